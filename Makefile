@@ -135,7 +135,7 @@ package-test: package  ## as root: install, upgrade and remove the packages on b
 release: setup  ## all files of release VERSION=X in dist/X, signed with KEY=ID of gpg; ARGS=--trial: without tests
 	@$(BIN)/python deploy/release/build.py "$(VERSION)" --key "$(KEY)" $(ARGS)
 
-release-test: setup  ## as root: make two releases; install the first as strangers do, upgrade under load, and build it twice
+release-test: setup  ## as root: install this release as strangers do, upgrade to it from the one before under load, and build it twice
 	@command -v systemd-nspawn >/dev/null || deploy/apt-install systemd-container debootstrap
 	@$(BIN)/python -m pytest -s tests/release --releases $(ARGS)
 

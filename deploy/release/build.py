@@ -34,6 +34,7 @@ SUMS = "SHA256SUMS"
 KEY = "skep.asc"
 # Names of Skep's files with a version, which would be another place to change.
 _NAMED = re.compile(r"\bskep[_-]v?\d+\.\d+\.\d+")
+_COMMIT = re.compile(r"^Commit `([0-9a-f]{40})`", re.MULTILINE)
 
 
 def git(*words: str) -> str:
@@ -47,6 +48,20 @@ def make(*targets: str) -> None:
     subprocess.run(("make", "-C", ROOT, "--no-print-directory", *targets, "ARGS="), check=True)
 
 
+def changes() -> dict[str, str]:
+    """The sections of CHANGELOG.md by their versions, the newest first."""
+    sections = re.split(r"^## ", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
+    return {each.partition("\n")[0]: each for each in sections[1:]}
+
+
+def earlier_commits() -> dict[str, str]:
+    """The commits of the releases before this one by their versions, the newest first; "" where
+    CHANGELOG.md names none. Tests of upgrades build the release before from its commit."""
+    found = {version: _COMMIT.search(text) for version, text in changes().items()}
+    found.pop(__version__, None)
+    return {version: line[1] if line else "" for version, line in found.items()}
+
+
 def problems(version: str) -> Iterator[str]:
     """What is missing for a release of this version."""
     if not version:
@@ -56,9 +71,11 @@ def problems(version: str) -> Iterator[str]:
         yield f"skep/__init__.py has version {__version__}, not {version}"
     if "version" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]:
         yield "pyproject.toml has a version of its own; remove it"
-    sections = re.split(r"^## ", (ROOT / "CHANGELOG.md").read_text(), flags=re.MULTILINE)
-    if not any(each.partition("\n")[0] == version and "\n- " in each for each in sections):
+    if "\n- " not in changes().get(version, ""):
         yield f"CHANGELOG.md lacks a section '## {version}' with what is new"
+    for earlier, commit in earlier_commits().items():
+        if not commit:
+            yield f"CHANGELOG.md: section {earlier} lacks the line 'Commit `ID`.' of that release"
     for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"), ROOT / "deploy/site/index.md"):
         for found in _NAMED.finditer(path.read_text()):
             yield f"{path.relative_to(ROOT)}: {found[0]}: write skep_*, which is right for all"
@@ -150,6 +167,8 @@ def main() -> None:
     if chosen.key:
         sign(folder, chosen.key)
     print(f"{folder}: {sum(1 for path in folder.iterdir())} files and folders")
+    commit = git("rev-parse", "HEAD").strip()
+    print(f"when it is published, add to its section of CHANGELOG.md: Commit `{commit}`.")
 
 
 if __name__ == "__main__":

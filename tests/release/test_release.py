@@ -1,10 +1,11 @@
-"""Two releases, as strangers get them: installed on a bare Debian by the first page, upgraded from
-one to the next under load, and built twice."""
+"""This release as strangers get it: installed on a bare Debian by the first page, as an upgrade
+from the release before under load, and built twice."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
@@ -13,18 +14,21 @@ from pathlib import Path
 import pytest
 
 from deploy.package import check
+from deploy.release.build import earlier_commits
 from skep import __version__
 from tests.pages import text
-from tests.pages.player import Player, Scene
+from tests.pages.player import WITHIN_S, Player, Scene
 from tests.pages.shell import Shell
-from tests.release.conftest import next_version
 from tests.support.load import Load, Report
+from tests.support.local_cluster import eventually
 from tests.support.testmachines import ADDRESSES, PROGRAM, clean, inside, machines
 
 Release = Callable[..., Path]
+BEFORE = next(iter(earlier_commits()))
 FOLDER = "/root/release"
 PER_S = 20.0
 UPGRADED_S = 1800.0
+HISTORY_S = 300.0
 NODES = tuple(ADDRESSES)
 PORT = 8080
 SERVER = ("python3", "-m", "http.server", "--protocol", "HTTP/1.1", str(PORT))
@@ -37,7 +41,8 @@ def test_another_clone_gives_the_same_files(release_of: Release) -> None:
     assert sums[0] == sums[1]
 
 
-def test_a_bare_debian_gets_a_cluster_by_the_first_page(release_of: Release) -> None:
+@pytest.mark.parametrize("installed", ["", BEFORE], ids=["bare", "upgrade"])
+def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installed: str) -> None:
     release = release_of(__version__)
     with tarfile.open(release / f"skep-{__version__}.tar.gz") as source:
         page = source.extractfile(f"skep-{__version__}/deploy/site/index.md")
@@ -53,6 +58,10 @@ def test_a_bare_debian_gets_a_cluster_by_the_first_page(release_of: Release) -> 
         assert before.run("apt-get update").code == 0
         machine = None
         try:
+            if installed:
+                [package] = release_of(installed).glob("*.deb")
+                shutil.copy(package, root / "root/before.deb")
+                assert before.run("apt-get install /root/before.deb", WITHIN_S).code == 0
             player = Player(Scene(), before, lambda command: not command.startswith("apt-get"))
             player.play([step for step in steps if isinstance(step, text.Command)])
             assert not player.problems, player.problems
@@ -61,6 +70,7 @@ def test_a_bare_debian_gets_a_cluster_by_the_first_page(release_of: Release) -> 
             player = Player(Scene(), shell, lambda command: command.startswith("apt-get"))
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)
+            assert __version__ in shell.run("skep version").output
             assert shell.run("skep down").code == 0
             shell.close()
         finally:
@@ -71,8 +81,8 @@ def test_a_bare_debian_gets_a_cluster_by_the_first_page(release_of: Release) -> 
 
 @pytest.fixture
 def cluster(release_of: Release) -> Iterator[None]:
-    """Five machines with the first release: three managers, two workers."""
-    [package] = release_of(__version__).glob("*.deb")
+    """Five machines with the release before: three managers, two workers."""
+    [package] = release_of(BEFORE).glob("*.deb")
     with machines(package):
         clean(*NODES)
         inside("m1", "skep", "init")
@@ -86,7 +96,7 @@ def cluster(release_of: Release) -> Iterator[None]:
 
 @pytest.mark.usefixtures("cluster")
 def test_an_upgrade_loses_no_request(release_of: Release) -> None:
-    version = next_version()
+    version = __version__
     [package] = release_of(version).glob("*.deb")
     with package.open("rb") as file:
         command = (PROGRAM, "in", "m1", "tee", "/root/next.deb")
@@ -113,3 +123,5 @@ def test_an_upgrade_loses_no_request(release_of: Release) -> None:
     ), said
     for name in NODES:
         assert inside(name, "skep", "version") == f"skep {version}\n"
+    # What is new works in a cluster that began with the release before.
+    eventually(lambda: "web" in inside("m2", "skep", "service", "stats"), HISTORY_S)

@@ -49,6 +49,16 @@ def test_this_version_can_be_released_and_no_other(release: ModuleType) -> None:
     ]
 
 
+def test_earlier_releases_must_name_their_commits(
+    release: ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert all(release.earlier_commits().values())
+    monkeypatch.setattr(release, "changes", lambda: {__version__: "\n- New.", "0.0.9": "\n- Old."})
+    assert list(release.problems(__version__)) == [
+        "CHANGELOG.md: section 0.0.9 lacks the line 'Commit `ID`.' of that release"
+    ]
+
+
 def test_the_same_packages_give_the_same_index(release: ModuleType, folder: Path) -> None:
     def written() -> dict[str, bytes]:
         release.index(folder, EPOCH)
