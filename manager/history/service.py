@@ -1,7 +1,7 @@
 """Keeps the history of what tasks, nodes and ports use, and answers questions about it.
 
-Nodes report to the leader, and every manager keeps a copy of what it gets: the others ask the
-leader for it. So there is a history while managers are replaced, and of nodes that are lost.
+Nodes report to the leader, and every manager keeps a copy: each one asks the others for what it
+lacks. So there is a history while managers are replaced, and of nodes that are lost.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
 from collections.abc import Iterable, Sequence
 
 from skep.api import codec
@@ -35,6 +34,7 @@ from skep.domain.messages.history import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, refuse
+from skep.manager.history.core.backlog import Backlog
 from skep.manager.history.core.keeping import (
     HOUR_S,
     KEPT_S,
@@ -44,7 +44,7 @@ from skep.manager.history.core.keeping import (
     Question,
     Table,
 )
-from skep.manager.history.core.marks import mark_of
+from skep.manager.history.core.marks import CRASH, mark_of
 from skep.manager.history.core.minutes import MINUTE_S, Minutes
 from skep.manager.history.core.quantiles import quantile
 from skep.manager.leader.client import LeaderClient
@@ -63,8 +63,6 @@ FIRST_PERIOD_S = 0.5
 # Readings of all nodes are here by then.
 LAG_S = 12
 CALL_DEADLINE_S = 5.0
-# Managers that were away for longer miss the time between.
-REPORTS_KEPT_S = 600.0
 # A node's clock may be wrong by any time; less than this comes from the network.
 SKEW_S = 2
 # What a node may have: some thousand tasks, ports and hosts.
@@ -75,22 +73,20 @@ NAMES_LIMIT = 1000
 
 
 class History:
-    """See the module. Without a `disk`, it takes and has nothing."""
+    """See the module. `address` is that of this manager's control API. Without a `disk`, it takes
+    and has nothing."""
 
     def __init__(
-        self, env: Env, store: Store, leader: LeaderClient, disk: HistoryDisk | None
+        self, env: Env, store: Store, leader: LeaderClient, address: str, disk: HistoryDisk | None
     ) -> None:
         self._env = env
         self._store = store
         self._leader = leader
+        self._address = address
         self._disk = disk
         self._minutes = Minutes()
         self._marks: list[Mark] = []
-        # What other managers may still have to get, with its number and time.
-        self._reports: deque[tuple[int, float, NodeReport]] = deque()
-        self._source = env.ids.new_id()
-        self._number = 0
-        self._followed = FollowHistoryRequest()
+        self._backlog = Backlog(env.ids.new_id())
         self.is_open = asyncio.Event()
 
     def handlers(self) -> dict[str, CallHandler]:
@@ -105,7 +101,7 @@ class History:
         return {**report, FOLLOW: self._give, **get, GET: called}
 
     async def run(self) -> None:
-        """Follow the leader, and write what is complete."""
+        """Follow the other managers, and write what is complete."""
         if self._disk is None:
             return
         try:
@@ -116,13 +112,14 @@ class History:
             return
         self._store.subscribe(self._committed, (Service, Task, Node))
         self.is_open.set()
-        summed_at = 0
+        summed_at, has_followed = 0, False
         while True:
             # A manager that has just been started lacks what wasn't on its disk yet.
-            await self._env.clock.sleep(PERIOD_S if self._followed.source else FIRST_PERIOD_S)
+            await self._env.clock.sleep(PERIOD_S if has_followed else FIRST_PERIOD_S)
+            has_followed = has_followed or self._leader.address is not None
+            await self._follow()
             if self._disk is None:
                 return
-            await self._follow()
             now_s = self._now_s()
             minutes, marks = self._minutes.over(now_s), self._marks
             self._marks = []
@@ -157,65 +154,46 @@ class History:
             raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
         if self._disk is not None:
             moments = _corrected(report, self._now_s())
-            self._take(NodeReport(node=caller.identity.name, moments=moments))
+            taken = NodeReport(node=caller.identity.name, moments=moments)
+            self._minutes.take(taken.node, taken.moments)
+            self._backlog.add(taken, self._env.now())
         return codec.encode(HistoryReportResponse())
-
-    def _take(self, report: NodeReport) -> None:
-        self._minutes.take(report.node, report.moments)
-        self._number += 1
-        now = self._env.now()
-        self._reports.append((self._number, now, report))
-        while self._reports[0][1] < now - REPORTS_KEPT_S:
-            self._reports.popleft()
 
     async def _give(self, data: bytes) -> bytes:
         """Give another manager the reports that it lacks."""
-        request = codec.decode(FollowHistoryRequest, data)
-        after = request.number if request.source == self._source else 0
-        reports = tuple(report for number, _, report in self._reports if number > after)
-        return codec.encode(
-            FollowHistoryResponse(source=self._source, number=self._number, reports=reports)
-        )
+        return codec.encode(self._backlog.answer(codec.decode(FollowHistoryRequest, data)))
 
     async def _follow(self) -> None:
-        """Get what the leader has that this manager lacks. One that leads soon after its start gets
-        what wasn't on its disk from another manager."""
-        if not self._leader.is_here:
-            if self._leader.address is not None:
-                await self._copy(self._leader.address)
-            return
-        if not self._followed.source:
-            for row in self._store.tables.all(Node):
-                if row.control_address and await self._copy(row.control_address):
-                    break
-        self._followed = FollowHistoryRequest(source=self._source, number=self._number)
+        """Copy what the other managers have, the leader first. The others may have reports of an
+        earlier leader."""
+        for address in dict.fromkeys((self._leader.address, *self._leader.managers)):
+            if address is None or address == self._address:
+                continue
+            try:
+                while await self._copy(address):
+                    pass
+            except CallError as error:
+                log.debug("history of=%s not read why=%s", address, error)
 
     async def _copy(self, address: str) -> bool:
-        """Take a manager's new reports; returns whether there were any."""
-        request = codec.encode(self._followed)
-        try:
-            data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
-        except CallError as error:
-            log.debug("history of=%s not read why=%s", address, error)
-            return False
+        """Copy a manager's next reports; returns whether it has more. Raises CallError."""
+        request = codec.encode(self._backlog.request())
+        data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
         answer = codec.decode(FollowHistoryResponse, data)
-        for report in answer.reports:
-            self._take(report)
-        self._followed = FollowHistoryRequest(source=answer.source, number=answer.number)
-        return bool(answer.reports)
+        for report in self._backlog.copy(answer, self._env.now()):
+            self._minutes.take(report.node, report.moments)
+        return answer.has_more
 
     def _committed(self, changes: list[Change]) -> None:
         for change in changes:
             mark = mark_of(change.old, change.row, self._now_s(), self._node_name)
             if mark is None:
                 continue
-            # A service that crashes all the time is one mark a minute.
-            same = (
-                each
+            # A service that crashes all the time has one mark for each `PERIOD_S`.
+            if mark.what != CRASH or not any(
+                (each.what, each.service, each.node) == (CRASH, mark.service, mark.node)
                 for each in self._marks[-20:]
-                if (each.what, each.service, each.node) == (mark.what, mark.service, mark.node)
-            )
-            if next(same, None) is None:
+            ):
                 self._marks.append(mark)
 
     def _node_name(self, node_id: str) -> str:

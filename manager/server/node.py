@@ -117,7 +117,7 @@ class ManagerNode:
             Expiry, delete_files=self._volumes.delete
         )
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
-        self._history = History(env, self.store, self.leader, history)
+        self._history = History(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes
         # Each is built once: these hold no state that a restart could mend.
         children = (

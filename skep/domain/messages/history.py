@@ -69,20 +69,33 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     moments: tuple[Moment, ...]
 
 
-class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
-    """Another manager asks the leader for the reports after this `number`, which a leader with this
-    `source` has given it."""
-
-    source: str = ""
-    number: int = 0
-
-
-class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
-    """The reports, and what to ask with the next time."""
+class PackedReport(Struct, frozen=True, kw_only=True):
+    """A `NodeReport` as msgpack, compressed by zlib. `source` identifies the process of the manager
+    that received it from its node, and `number` counts that one's reports from 1."""
 
     source: str
     number: int
-    reports: tuple[NodeReport, ...] = ()
+    data: bytes
+
+
+class HistoryPosition(Struct, frozen=True, kw_only=True):
+    """The number of the last report of a source that a manager has."""
+
+    source: str
+    number: int
+
+
+class FollowHistoryRequest(Struct, frozen=True, kw_only=True):
+    """Asks another manager for the reports after these positions, and all of other sources."""
+
+    positions: tuple[HistoryPosition, ...] = ()
+
+
+class FollowHistoryResponse(Struct, frozen=True, kw_only=True):
+    """The next reports, those of each source in their order. With `has_more`, ask again."""
+
+    reports: tuple[PackedReport, ...] = ()
+    has_more: bool = False
 
 
 class HistoryOf(enum.Enum):

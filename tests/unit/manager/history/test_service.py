@@ -34,7 +34,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.manager.history.adapters.database import HistoryFile
 from skep.manager.history.core.marks import mark_of
 from skep.manager.history.core.quantiles import quantile
-from skep.manager.history.service import FOLLOW, GET, LAG_S, REPORT, History
+from skep.manager.history.service import GET, LAG_S, REPORT, History
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, real_env
@@ -50,9 +50,8 @@ class Manager:
         self.store = Store(env)
         FakeRaft(self.store)
         self.leader = LeaderClient(env, is_here=True)
-        self.history = History(
-            env, self.store, self.leader, None if path is None else HistoryFile(path)
-        )
+        disk = None if path is None else HistoryFile(path)
+        self.history = History(env, self.store, self.leader, "m1", disk)
         self.calls = self.history.handlers()
 
     async def report(self, node_id: str, *readings: Reading, ahead_s: int = 0) -> None:
@@ -137,49 +136,33 @@ def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None
     run(tmp_path, body, after)
 
 
-def test_another_manager_copies_what_it_lacks(tmp_path: Path) -> None:
-    async def body(leader: Manager) -> None:
-        other = Manager(leader.env, tmp_path / "other.db")
-        other.leader.is_here, other.leader.address = False, "leader"
+def test_a_manager_copies_from_all_others_that_answer(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        others = {name: Manager(manager.env, tmp_path / f"{name}.db") for name in ("m3", "m4")}
+        for name, other in others.items():
+            await other.report("n1", used(f"at_{name}", "1", 1.0))
+        manager.leader.managers = ("m1", "m2", *others)
 
         async def call(address: str, method: str, data: bytes, *, deadline_s: float) -> bytes:
-            assert (address, method) == ("leader", FOLLOW)
-            return await leader.calls[FOLLOW](data)
+            assert address != "m1", "that is this one"
+            if address not in others:
+                raise CallError(Code.UNAVAILABLE, "it is down")
+            return await others[address].calls[method](data)
 
-        other.leader.call = call  # type: ignore[method-assign, assignment]
-        for slot in "12":
-            await leader.report("n1", used("web", slot, 1.0))
-            for _ in range(2):
-                await other.history._follow()
-        assert len(list(other.history._minutes.all())) == 2
-        assert len(other.history._reports) == 2, "each once"
+        manager.leader.call = call  # type: ignore[method-assign, assignment]
+        await manager.history._follow()
+        assert await manager.highest(HistoryOf.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
 
     run(tmp_path, body)
 
 
-def test_a_manager_that_leads_after_its_start_asks_the_others(tmp_path: Path) -> None:
-    async def body(other: Manager) -> None:
-        await other.report("n1", used("web", "1", 1.0))
-        leader = Manager(other.env, tmp_path / "leader.db")
-
-        def write(tx: Any) -> None:
-            for name in ("m1", "m2", "m3"):
-                tx.create(replace(node(name), id=NodeId(name), control_address=name))
-
-        await leader.store.update(write)
-        asked = []
-
-        async def call(address: str, method: str, data: bytes, *, deadline_s: float) -> bytes:
-            asked.append(address)
-            if address == "m1":
-                raise CallError(Code.UNAVAILABLE, "it is this one, or down")
-            return await other.calls[FOLLOW](data)
-
-        leader.leader.call = call  # type: ignore[method-assign, assignment]
-        for _ in range(2):
-            await leader.history._follow()
-        assert asked == ["m1", "m2"]
-        assert len(leader.history._reports) == 1
+def test_releases_in_quick_succession_each_have_a_mark(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        await manager.store.update(lambda tx: tx.create(service()))
+        [web] = manager.store.tables.all(Service)
+        await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
+        marks = (await manager.ask(HistoryOf.SERVICES)).marks
+        assert [mark.text for mark in marks] == ["revision 1", "revision 2"]
 
     run(tmp_path, body)
 
