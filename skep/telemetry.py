@@ -114,7 +114,8 @@ def serve(address: str, credentials: Credentials | None) -> bool:
             .server()
             .wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         )
-    threading.Thread(target=server.serve_forever, name="metrics", daemon=True).start()
+    # It would wake up twice a second to see whether it should end, which it never should.
+    threading.Thread(target=server.serve_forever, args=(None,), name="metrics", daemon=True).start()
     return True
 
 

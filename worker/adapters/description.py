@@ -29,7 +29,7 @@ from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import NOT_READY, STORAGE_NOTE
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.runtime import unreadable
-from skep.runtime.env import Env
+from skep.runtime.env import Channel, Env
 from skep.worker.adapters.pool import PoolKeeper
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.core.description import DockerNotes, away
@@ -202,10 +202,13 @@ async def network_notes(env: Env, address: str) -> Pairs:
     gives_up_at = env.now() + PATIENCE_S
     why = ""
     while (left_s := gives_up_at - env.now()) > 0:
+        channel = env.transport.channel(address)
         try:
-            return await _ask_netproxy(env, address, left_s)
+            return await _ask_netproxy(channel, left_s)
         except (CallError, Rejected) as error:
             why = str(error)
+        finally:
+            await channel.close()
         await env.clock.sleep(PAUSE_S)
     log.warning("notes=incomplete why=%r", why)
     text = f"not known: netproxy did not answer in {PATIENCE_S:g} s after the start"
@@ -217,15 +220,20 @@ async def follow_network(
 ) -> None:
     """Call `on_change` when the netproxy's notes differ from those `sent` last."""
     while address:
-        await env.clock.sleep(NETWORK_PERIOD_S)
+        # A connection costs several times as much as a call, and is kept until one fails.
+        channel = env.transport.channel(address)
         try:
-            notes = await _ask_netproxy(env, address, PATIENCE_S)
+            while True:
+                await env.clock.sleep(NETWORK_PERIOD_S)
+                notes = await _ask_netproxy(channel, PATIENCE_S)
+                if notes != sent:
+                    log.info("notes=changed")
+                    sent = notes
+                    on_change(notes)
         except (CallError, Rejected):
             continue
-        if notes != sent:
-            log.info("notes=changed")
-            sent = notes
-            on_change(notes)
+        finally:
+            await channel.close()
 
 
 async def follow_disk(env: Env, on_change: Callable[[str], None]) -> None:
@@ -247,16 +255,13 @@ async def follow_disk(env: Env, on_change: Callable[[str], None]) -> None:
         await env.clock.sleep(DISK_PERIOD_S)
 
 
-async def _ask_netproxy(env: Env, address: str, deadline_s: float) -> Pairs:
-    channel = env.transport.channel(address)
+async def _ask_netproxy(channel: Channel, deadline_s: float) -> Pairs:
     try:
         data = await channel.call(METHOD, codec.encode(FactsRequest()), deadline_s=deadline_s)
     except CallError as error:
         if error.code is Code.UNIMPLEMENTED:
             return ()
         raise
-    finally:
-        await channel.close()
     return codec.decode(FactsResponse, data).notes
 
 

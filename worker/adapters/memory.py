@@ -12,6 +12,7 @@ from pathlib import Path
 from skep.domain.base import TaskId
 from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
+from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.core.stats import Mounts, kills_file, kills_in, read_mounts
 
@@ -42,12 +43,8 @@ def count_kills(pids: Mapping[TaskId, int], mounts: Mounts) -> dict[TaskId, int]
     """The number of killed processes of tasks that have any. `pids` are their first processes."""
     found = {}
     for task_id, pid in pids.items():
-        try:
-            path = kills_file(Path(f"/proc/{pid}/cgroup").read_text(), mounts, task_id)
-            count = kills_in(Path(path).read_text()) if path else 0
-        except OSError:
-            # It has ended, or this kernel doesn't count.
-            continue
-        if count:
+        # A file is missing if the task has ended, or this kernel doesn't count.
+        path = kills_file(kernelfiles.read(f"/proc/{pid}/cgroup") or "", mounts, task_id)
+        if path and (count := kills_in(kernelfiles.read(path) or "")):
             found[task_id] = count
     return found

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from functools import lru_cache, partial
 from pathlib import Path
 
 from skep.domain.messages.execution import TaskUsage
+from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.docker.core.stats import files_of, read_mounts, usage_of
 
 ROOT = Path("/sys/fs/cgroup")
 PROCESSES = Path("/proc")
 # Podman's processes for containers are in this group, below the containers' own folder.
 HOLDERS = "conmon"
+# The paths of so many containers' files are remembered: more than a node runs.
+CONTAINERS_KEPT = 1024
 
 
 def kill(container_id: str) -> int:
@@ -58,36 +62,35 @@ def prune(parent: str) -> bool:
     return is_held
 
 
-# Reading what containers use from the kernel itself.
-#
-# The engine would be asked over HTTP and read the same files: a dozen small reads, a quarter of a
-# millisecond for each container. They block, and are for a scraper's thread.
 class UsageReader:
-    """The machine's control groups, as this process sees them."""
+    """Reads what containers use from the machine's control groups. The engine would be asked over
+    HTTP, and read the same files. Calls block."""
 
     def __init__(self) -> None:
-        self._mounts = read_mounts(_read("/proc/self/mountinfo") or "")
+        mounts = read_mounts(kernelfiles.read("/proc/self/mountinfo") or "")
+        self._files_of = lru_cache(CONTAINERS_KEPT)(partial(files_of, mounts=mounts))
         self._machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+        self._own_network = _network_of("self")
 
     def read(self, pid: int) -> TaskUsage | None:
         """The usage of the container of this process; None if there is no such process, or no
         container."""
-        files = files_of(_read(f"/proc/{pid}/cgroup") or "", self._mounts)
+        files = self._files_of(kernelfiles.read(f"/proc/{pid}/cgroup") or "")
         if not files:
             return None
-        texts = {name: text for name, path in files.items() if (text := _read(path)) is not None}
-        devices = _read(f"/proc/{pid}/net/dev") if _has_own_network(pid) else None
+        texts = {
+            name: text
+            for name, path in files.items()
+            if (text := kernelfiles.read(path)) is not None
+        }
+        has_network = _network_of(pid) not in (self._own_network, "")
+        devices = kernelfiles.read(f"/proc/{pid}/net/dev") if has_network else None
         return usage_of(texts, self._machine_bytes, devices)
 
 
-def _has_own_network(pid: int) -> bool:
-    with contextlib.suppress(OSError):
-        return os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net")
-    return False
-
-
-def _read(path: str) -> str | None:
+def _network_of(process: int | str) -> str:
+    """The name of a process's network namespace; "" if it has ended."""
     try:
-        return Path(path).read_text()
+        return os.readlink(f"/proc/{process}/ns/net")
     except OSError:
-        return None
+        return ""

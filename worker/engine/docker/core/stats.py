@@ -89,7 +89,7 @@ def kills_file(cgroup: str, mounts: Mounts, task_id: str) -> str:
 
 def kills_in(text: str) -> int:
     """The number in that file."""
-    return _pairs(text).get("oom_kill", 0)
+    return _value(text, "oom_kill") or 0
 
 
 def files_of(cgroup: str, mounts: Mounts) -> dict[str, str]:
@@ -112,8 +112,8 @@ def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) 
     """The usage from the contents of files, by their names. `devices` is the /proc/<pid>/net/dev of
     a container with a network namespace of its own."""
     memory = _number(texts.get("memory.usage_in_bytes") or texts.get("memory.current"))
-    stat = _pairs(texts.get("memory.stat", ""))
-    inactive = stat.get("total_inactive_file", stat.get("inactive_file", 0))
+    stat = texts.get("memory.stat", "")
+    inactive = _value(stat, "total_inactive_file") or _value(stat, "inactive_file") or 0
     limit = _number(texts.get("memory.limit_in_bytes") or texts.get("memory.max"))
     limit = min(limit or machine_bytes, machine_bytes)
     read, written = _block_bytes(texts)
@@ -123,9 +123,7 @@ def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) 
         memory_bytes=memory,
         # As Docker's own client reckons.
         working_set_bytes=memory - inactive if memory and memory > inactive else memory,
-        memory_limit_bytes=min(limit or machine_bytes, machine_bytes)
-        if memory is not None
-        else None,
+        memory_limit_bytes=None if memory is None else limit,
         pids=_number(texts.get("pids.current")),
         read_bytes=read,
         written_bytes=written,
@@ -145,16 +143,14 @@ def _folder(mount: tuple[str, str], path: str) -> str:
 def _cpu_ns(texts: Mapping[str, str]) -> int | None:
     if "cpuacct.usage" in texts:
         return _number(texts["cpuacct.usage"])
-    used_us = _pairs(texts.get("cpu.stat", "")).get("usage_usec")
+    used_us = _value(texts.get("cpu.stat", ""), "usage_usec")
     return None if used_us is None else used_us * MICROSECOND_NS
 
 
 def _throttled_ns(stat: str) -> int | None:
     """Version 1 counts nanoseconds, and version 2 microseconds."""
-    found = _pairs(stat)
-    if "throttled_usec" in found:
-        return found["throttled_usec"] * MICROSECOND_NS
-    return found.get("throttled_time")
+    throttled_us = _value(stat, "throttled_usec")
+    return _value(stat, "throttled_time") if throttled_us is None else throttled_us * MICROSECOND_NS
 
 
 def _block_bytes(texts: Mapping[str, str]) -> tuple[int | None, int | None]:
@@ -188,14 +184,10 @@ def _total(rows: Iterable[tuple[str, str]], name: str) -> int:
     return sum(_number(value) or 0 for each, value in rows if each == name)
 
 
-def _pairs(text: str) -> dict[str, int]:
-    """Lines of a name and a number."""
-    found = {}
-    for line in text.splitlines():
-        name, _, value = line.partition(" ")
-        if (number := _number(value)) is not None:
-            found[name] = number
-    return found
+def _value(text: str, name: str) -> int | None:
+    """The number after a name, in lines that each have one of both."""
+    _, _, rest = f"\n{text}".partition(f"\n{name} ")
+    return _number(rest.partition("\n")[0])
 
 
 def _number(text: str | None) -> int | None:
