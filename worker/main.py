@@ -45,6 +45,7 @@ from skep.worker.adapters.guard import Guards
 from skep.worker.adapters.installation import begin_installation
 from skep.worker.adapters.membership import Membership
 from skep.worker.adapters.memory import MemoryWatch
+from skep.worker.adapters.meter import Meter
 from skep.worker.adapters.metrics import (
     AgentMetrics,
     NodeMetrics,
@@ -251,7 +252,8 @@ def _recorder(
 ) -> Recorder:
     """Takes readings for the history."""
     folder, traffic = Path(config.tasks_dir), engines.network.traffic
-    return Recorder(env, managers, lambda: agent.tasks, _usages(engines), folder, traffic)
+    meter = Meter(env, lambda: agent.tasks, _usages(engines), folder, traffic)
+    return Recorder(env, managers, meter.read)
 
 
 def _usages(engines: Engines) -> Usages:

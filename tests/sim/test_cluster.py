@@ -116,6 +116,7 @@ STEPS = (
     "drained-jobs",
     "files",
     "hanging",
+    "history",
     "lost-machine",
     "misspelt",
     "one-is-full",

@@ -36,6 +36,16 @@ def machine_counts(
         if colon and name.strip() in links:
             counts = rest.split()
             received, sent = received + int(counts[0]), sent + int(counts[8])
-    paged = dict(line.split(" ", 1) for line in vmstat.splitlines() if line.startswith("pgpg"))
-    read, written = (int(paged.get(name, 0)) * _KIB for name in ("pgpgin", "pgpgout"))
+    read, written = _bytes(vmstat, "pgpgin "), _bytes(vmstat, "pgpgout ")
     return MachineCounts(busy / ticks_per_s, received, sent, read, written)
+
+
+def used_memory(meminfo: str) -> int:
+    """The bytes that programs can't have any more, by /proc/meminfo."""
+    return _bytes(meminfo, "MemTotal:") - _bytes(meminfo, "MemAvailable:")
+
+
+def _bytes(text: str, name: str) -> int:
+    """The KiB that follow a name, as bytes; 0 without that name."""
+    words = text.partition(name)[2].split(None, 1)
+    return int(words[0]) * _KIB if words else 0

@@ -41,14 +41,15 @@ def readings(before: NodeCounts, now: NodeCounts) -> Iterable[Reading]:
     values = (cpu, float(now.memory), *rates, float(now.disk))
     yield Reading(subject=Subject.NODE, values=values)
     # While a task is replaced, its slot has two.
-    slots: dict[tuple[str, str], list[float]] = {}
+    slots: dict[tuple[str, str], tuple[float, ...]] = {}
     for id_, task in now.tasks.items():
         old = before.tasks.get(id_)
         used = _values(TaskUsage() if old is None else old.usage, task.usage, span_s)
-        of_slot = slots.setdefault((task.service, task.slot), [0.0] * len(used))
-        of_slot[:] = (a + b for a, b in zip(of_slot, used, strict=True))
+        if (other := slots.get((task.service, task.slot))) is not None:
+            used = tuple(a + b for a, b in zip(other, used, strict=True))
+        slots[task.service, task.slot] = used
     for (service, slot), sums in slots.items():
-        yield Reading(subject=Subject.TASK, service=service, name=slot, values=tuple(sums))
+        yield Reading(subject=Subject.TASK, service=service, name=slot, values=sums)
     for key, counts in now.traffic.items():
         # What counts them may have been started again.
         was = before.traffic.get(key, counts)

@@ -40,7 +40,7 @@ from skep.worker.core import neighbours, stopping
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.health import Health
 from skep.worker.core.state import Change
-from tests.sim.ablations import identity, jobs, networks, stacks, storage
+from tests.sim.ablations import history, identity, jobs, networks, stacks, storage
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.disk import DiskView
 
@@ -438,6 +438,7 @@ ABLATIONS = {
     "whole stacks": Ablation(storage.whole_stacks, "files", range(5), ("left behind",)),
     # A lost node that stores is replaced only if the other copies lack nothing.
     "whole copies": Ablation(storage.whole_copies, "copies", range(10, 20), ("writes are lost",)),
+    **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,
     **stacks.STACKS,

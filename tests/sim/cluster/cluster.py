@@ -21,6 +21,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import ENGINES
 from skep.errors import Retryable
+from skep.manager.history.core.keeping import HistoryDisk
 from skep.manager.leader.founding import ManagerConfig
 from skep.manager.raft.core.model import DiskFailed, Settings
 from skep.manager.reconciler.index import Followed
@@ -76,6 +77,7 @@ class SimCluster:
         self.connections = OpenConnections(world)
         self.has_storage = has_storage
         self.keeps_storage = False
+        self.history_disks: Mapping[str, HistoryDisk] = {}
         # The tasks of jobs that people stop. None: managers may have other reasons as well.
         self.stopped_by_hand: set[TaskId] | None = None
         self.starts: Counter[str] = Counter()
@@ -146,6 +148,7 @@ class SimCluster:
                 subnet_prefix=29,
             ),
             settings=self._settings,
+            history=self.history_disks.get(env.node),
             on_fatal=first_of(died),
         )
         node.components.keeps_storage = self.keeps_storage

@@ -1,0 +1,110 @@
+"""The history, while leaders are killed and nodes are cut off.
+
+Each node reports a steady use. In the end, every manager must have all of it, except for what a
+leader had received in the last seconds before it was killed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from skep.client import connect
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.history import MEASURES, STEP_S, HistoryOf, Mark, Reading, Subject
+from skep.domain.rows.nodes import NodeDescription
+from skep.manager.history.adapters.database import Database
+from skep.manager.history.core.keeping import Question, Table
+from skep.manager.history.core.minutes import Minute
+from skep.manager.history.service import LAG_S, PERIOD_S
+from skep.runtime.env import Env
+from skep.worker.adapters.recorder import MOMENTS_AT_ONCE, Recorder
+from skep.worker.agent.agent import Agent
+from skep.worker.images.managers import ManagerCalls
+from tests.sim.cluster.cluster import MANAGERS, SimCluster, errors_are_problems
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.returning_nodes import strike
+from tests.sim.scenarios.updates import started
+
+CUT_S, CALM_S = 45.0, 15.0
+# The points that a killed leader may take with it: those since the others have last asked.
+LOST_POINTS = int(PERIOD_S) // STEP_S + MOMENTS_AT_ONCE
+USE = Reading(subject=Subject.NODE, values=(1.0,) * len(MEASURES[Subject.NODE]))
+
+
+class MemoryDisk:
+    """The real database, in memory and without its thread; see `HistoryDisk`."""
+
+    def __init__(self) -> None:
+        self.database = Database(Path(":memory:"))
+
+    async def open(self) -> None: ...
+
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
+        self.database.write(minutes, marks)
+
+    async def sum_up(self, now_s: int) -> None:
+        self.database.sum_up(now_s)
+
+    async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
+        return self.database.read(question, recent)
+
+    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+        return self.database.marks(since_s)
+
+    async def close(self) -> None: ...
+
+
+async def history(world: World) -> None:
+    """See the module."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world)
+        disks = {process.name: MemoryDisk() for process in cluster.processes[:MANAGERS]}
+        cluster.history_disks = disks
+        for worker in cluster.workers:
+            worker.equip = partial(_record, cluster.control_addresses)
+        try:
+            await _play(cluster)
+        finally:
+            for disk in disks.values():
+                disk.database.close()
+
+
+def _record(managers: Sequence[str], env: Env, _: Agent, __: NodeDescription) -> None:
+    async def read() -> tuple[Reading, ...]:
+        return (USE,)
+
+    env.spawn("history", Recorder(env, ManagerCalls(env, lambda: (*managers,)), read).run())
+
+
+async def _play(cluster: SimCluster) -> None:
+    world, rng = cluster.world, cluster.world.rng("history")
+    await started(cluster)
+    env = world.nodes["operator"].env
+    began_s = env.wall() // SECOND_NS + STEP_S
+    heal = strike(world, rng.choice(cluster.workers).agent, "cut")
+    await env.clock.sleep(rng.uniform(CUT_S, CUT_S + PERIOD_S))
+    leader = cluster.leader()
+    assert leader is not None
+    revive = strike(world, world.nodes[leader.config.node_id], "kill")
+    await env.clock.sleep(rng.uniform(1.0, PERIOD_S))
+    heal()
+    revive()
+    await env.clock.sleep(CALM_S)
+    span_s = (env.wall() // SECOND_NS - began_s) // STEP_S * STEP_S
+    await env.clock.sleep(PERIOD_S + MOMENTS_AT_ONCE * STEP_S)
+    for address in cluster.control_addresses:
+        client = connect([address], env=env)
+        since_s = env.wall() // SECOND_NS - LAG_S - began_s
+        found = await client.history.get(
+            HistoryOf.NODES, since_s=since_s, step_s=STEP_S, is_stale=True
+        )
+        await client.close()
+        curves = {each.name: each.points for each in found.curves if each.measure == "cpu"}
+        for worker in cluster.workers:
+            first = math.ceil((began_s - found.first_s) / STEP_S)
+            points = curves.get(worker.name, ())[first : first + span_s // STEP_S]
+            if span_s // STEP_S - points.count(1.0) > LOST_POINTS:
+                raise Violation(f"{address} lacks the history of {worker.name}: {points}")

@@ -1,0 +1,97 @@
+"""Measures what the node and its tasks use, for the history."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from pathlib import Path
+
+from skep.domain.messages.attach import TrafficCount
+from skep.domain.messages.execution import TaskUsage
+from skep.domain.messages.history import Reading
+from skep.domain.rows.states import TaskState
+from skep.runtime.env import Env
+from skep.worker.core.machine import machine_counts, used_memory
+from skep.worker.core.readings import NodeCounts, TaskCounts, readings
+from skep.worker.core.task import TaskMachine
+from skep.worker.engine.adapters import kernelfiles
+from skep.worker.engine.adapters.work import Work
+
+
+class Meter:
+    """`tasks` are those of this node, whose usage `usages` read for each engine by the pid of a
+    task's first process; `folder` is on the disk with their data. `traffic` counts connections and
+    requests to services."""
+
+    def __init__(
+        self,
+        env: Env,
+        tasks: Callable[[], Iterable[TaskMachine]],
+        usages: Mapping[str, Callable[[int], TaskUsage | None]],
+        folder: Path,
+        traffic: Callable[[], Awaitable[Iterable[TrafficCount]]],
+    ) -> None:
+        self._env = env
+        self._tasks = tasks
+        self._usages = usages
+        self._folder = folder
+        self._traffic = traffic
+        self._work = Work(env, "history", 1)
+        self._before: NodeCounts | None = None
+
+    async def read(self) -> tuple[Reading, ...]:
+        """The use since the last call; nothing the first time. Raises OSError, ValueError."""
+        traffic = await self._traffic()
+        return await self._work.in_thread(self._read, self._env.now(), self._running(), traffic)
+
+    def _running(self) -> list[tuple[str, str, str, str, int]]:
+        return [
+            (task.id, task.service_name, task.slot_name, spec.task.engine, machine.status.pid)
+            for machine in self._tasks()
+            for task, spec in ((machine.assignment.task, machine.assignment.spec),)
+            if machine.status.pid and machine.status.state is TaskState.RUNNING
+        ]
+
+    def _read(
+        self,
+        at_s: float,
+        running: list[tuple[str, str, str, str, int]],
+        traffic: Iterable[TrafficCount],
+    ) -> tuple[Reading, ...]:
+        tasks = {}
+        for id_, service, slot, engine, pid in running:
+            usage = self._usages[engine](pid) if engine in self._usages else None
+            if usage is not None:
+                tasks[id_] = TaskCounts(service, slot, usage)
+        counts = machine_counts(
+            _text("/proc/stat"),
+            _text("/proc/net/dev"),
+            _text("/proc/vmstat"),
+            _links(),
+            os.sysconf("SC_CLK_TCK"),
+        )
+        now = NodeCounts(
+            at_s,
+            counts,
+            used_memory(_text("/proc/meminfo")),
+            shutil.disk_usage(self._folder).used,
+            tasks,
+            {(each.subject, each.service, each.name): each.values for each in traffic},
+        )
+        before, self._before = self._before, now
+        return () if before is None else tuple(readings(before, now))
+
+
+def _text(path: str) -> str:
+    if (text := kernelfiles.read(path)) is None:
+        raise OSError(f"{path} can't be read")
+    return text
+
+
+def _links() -> list[str]:
+    """The machine's own links to networks: all others only pass on what goes through these. In a
+    namespace, where there are none, all count but loopback."""
+    names = [name for name in os.listdir("/sys/class/net") if name != "lo"]
+    own = [name for name in names if os.path.exists(f"/sys/class/net/{name}/device")]
+    return own or names
