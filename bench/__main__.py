@@ -26,7 +26,7 @@ NAMES = (
     *("cli", "cluster", "rollout", "schedule", "neighbours"),
     *("store", "storage", "steady", "swarm", "swarm.growth"),
     *("net", "changes", "dns", "ingress"),
-    *("containers", "images", "edits", "volumes", "dockerapi", "ui"),
+    *("containers", "images", "edits", "volumes", "dockerapi", "history", "ui"),
 )
 
 

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
+from bench.machine import memory_mb
 from bench.report import Effort, Row, against, at_most, percentile, run, seconds
 from tests.support.local_cluster import (
     ROOT,
@@ -76,7 +77,7 @@ def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
     for kind in KINDS:
         used = [100 * (_cpu_s(pid) - before[pid]) / span_s for pid in pids[kind]]
         total += sum(used)
-        memory = [_memory_mb(pid) for pid in pids[kind]]
+        memory = [memory_mb(pid) for pid in pids[kind]]
         worst = max(each["Pss"] for each in memory)
         yield at_most(f"idle {kind}, PSS", "MB", worst, MEMORY_AIM_MB[kind])
         yield Row(f"idle {kind}, USS", "MB", max(each["Uss"] for each in memory))
@@ -217,19 +218,6 @@ def _settle(cluster: LocalCluster, look: Callable[[], bool]) -> None:
 def _cpu_s(pid: int) -> float:
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def _memory_mb(pid: int) -> dict[str, float]:
-    """PSS, USS and RSS."""
-    found: dict[str, float] = {"Uss": 0.0}
-    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]:
-        name, amount = line.split()[:2]
-        kilobytes = float(amount) / 1024
-        if name in ("Pss:", "Rss:"):
-            found[name[:-1]] = kilobytes
-        if name in ("Private_Clean:", "Private_Dirty:"):
-            found["Uss"] += kilobytes
-    return found
 
 
 if __name__ == "__main__":

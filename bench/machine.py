@@ -6,12 +6,14 @@ import contextlib
 import fcntl
 import os
 import platform
+import subprocess
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
+ROOT = Path(__file__).parent.parent
 # A machine that uses more of its processors than this isn't quiet.
 QUIET_SHARE = 0.05
 
@@ -47,6 +49,27 @@ def busy_share(span_s: float = 1.0) -> float:
     time.sleep(span_s)
     after, idle_after = _ticks()
     return 1 - (idle_after - idle_before) / max(1, after - before)
+
+
+def memory_mb(pid: int | str) -> dict[str, float]:
+    """The "Pss", "Uss" and "Rss" of a process."""
+    found: dict[str, float] = {"Uss": 0.0}
+    for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:]:
+        name, amount = line.split()[:2]
+        kilobytes = float(amount) / 1024
+        if name in ("Pss:", "Rss:"):
+            found[name[:-1]] = kilobytes
+        if name in ("Private_Clean:", "Private_Dirty:"):
+            found["Uss"] += kilobytes
+    return found
+
+
+def checked_out(commit: str, folder: Path) -> Path:
+    """A new folder with the files of a commit."""
+    folder.mkdir(exist_ok=True)
+    packed = subprocess.run(("git", "-C", ROOT, "archive", commit), capture_output=True, check=True)
+    subprocess.run(("tar", "-x", "-C", folder), input=packed.stdout, check=True)
+    return folder
 
 
 def _ticks() -> tuple[int, int]:

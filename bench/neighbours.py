@@ -26,6 +26,7 @@ from typing import Any
 
 from bench import report
 from bench.leader import first_of
+from bench.machine import checked_out
 from bench.report import Row, at_most, percentile, run
 from skep.cli.context import userfile
 from skep.client import ClientError, Cluster, connect
@@ -85,10 +86,8 @@ def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     yield from _rows("", _figures(ROOT, span_s), has_aims=True)
     if commit is not None:
         with tempfile.TemporaryDirectory() as folder:
-            archive = ("git", "-C", str(ROOT), "archive", commit)
-            packed = subprocess.run(archive, capture_output=True, check=True)
-            subprocess.run(("tar", "-x", "-C", folder), input=packed.stdout, check=True)
-            yield from _rows(f"{commit}: ", _figures(Path(folder), span_s), has_aims=False)
+            earlier = checked_out(commit, Path(folder))
+            yield from _rows(f"{commit}: ", _figures(earlier, span_s), has_aims=False)
 
 
 def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:

@@ -19,9 +19,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from bench.machine import ROOT, checked_out
 from bench.report import Effort, Row, at_most, paired, percentile, run
 
-ROOT = Path(__file__).parent.parent
 LEADER = Path(__file__).with_name("leader.py")
 NODES = 1_000
 ROUNDS = 5
@@ -76,8 +76,7 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
     with ExitStack() as stack:
         earlier = None
         if commit is not None:
-            earlier = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            _check_out(commit, earlier)
+            earlier = checked_out(commit, Path(stack.enter_context(tempfile.TemporaryDirectory())))
         ten, ten_before = _in_turns(few, earlier, rounds)
         name = "10 services of 1,000 replicas"
         cpu_s = [each.cpu_s for each in ten]
@@ -109,13 +108,6 @@ def _in_turns(case: Case, earlier: Path | None, rounds: int) -> tuple[list[Figur
         if earlier is not None:
             theirs.append(_figures(earlier, case))
     return ours, theirs
-
-
-def _check_out(commit: str, folder: Path) -> None:
-    packed = subprocess.run(
-        ("git", "-C", str(ROOT), "archive", commit), capture_output=True, check=True
-    )
-    subprocess.run(("tar", "-x", "-C", str(folder)), input=packed.stdout, check=True)
 
 
 def _figures(source: Path, case: Case) -> Figures:

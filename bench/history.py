@@ -1,0 +1,194 @@
+"""Measures what the history costs a manager and an agent, and how long a question takes.
+
+The manager's part runs in this process with a real disk, and with a clock that is put forward
+through an hour of reports. With `--beside COMMIT`, a second agent of the same cluster runs that
+commit at the same time, with as many tasks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import dataclasses
+import random
+import statistics
+import tempfile
+import time
+from collections.abc import AsyncGenerator, Iterator
+from functools import partial
+from pathlib import Path
+
+from bench import machine
+from bench.net.load import cpu_s
+from bench.report import Effort, Row, at_most, in_loop, paired, run, skipped, with_greatest_ratio
+from skep.api import codec
+from skep.domain.base import SECOND_NS, ClusterId, Monotonic, WallNs
+from skep.domain.identity import Caller, Identity, Role, current_caller
+from skep.domain.messages.history import (
+    STEP_S,
+    GetHistoryRequest,
+    GetHistoryResponse,
+    HistoryOf,
+    HistoryReport,
+    Moment,
+    Reading,
+    Subject,
+)
+from skep.manager.history.adapters.database import HistoryFile
+from skep.manager.history.core.keeping import HOUR_S
+from skep.manager.history.service import GET, PERIOD_S, REPORT, History
+from skep.manager.leader.client import LeaderClient
+from skep.manager.store.store import Store
+from skep.rpc.transport import GrpcTransport
+from skep.runtime.disk import RealDisk
+from skep.runtime.env import LoopClock, real_env
+from tests.support.dockerd import BUSYBOX, dockerd
+from tests.support.imageshop import cluster_on
+from tests.support.local_cluster import LocalCluster, eventually, local_cluster
+from tests.support.netcluster import why_not
+
+NODES, SERVICES, REPLICAS = 20, 200, 5
+TASKS_OF_AGENT = 50
+WITHIN_S = 120.0
+
+
+class SteppedClock(LoopClock):
+    """A clock whose sleeper waits for `step`."""
+
+    def __init__(self) -> None:
+        self._ahead_s = 0.0
+        self._is_asleep, self._is_due = asyncio.Event(), asyncio.Event()
+
+    def now(self) -> Monotonic:
+        return Monotonic(super().now() + self._ahead_s)
+
+    def wall(self) -> WallNs:
+        return WallNs(super().wall() + int(self._ahead_s) * SECOND_NS)
+
+    async def sleep(self, delay_s: float) -> None:
+        self._is_asleep.set()
+        await self._is_due.wait()
+        self._is_due.clear()
+
+    async def step(self, by_s: float) -> None:
+        """Put the clock forward, and let the sleeper work until it sleeps again."""
+        await self._is_asleep.wait()
+        self._ahead_s += by_s
+        self._is_asleep.clear()
+        self._is_due.set()
+        await self._is_asleep.wait()
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("--beside", metavar="COMMIT", help="an earlier commit to compare with")
+    commit = parser.parse_known_args()[0].beside
+    run("history", "what the history costs", partial(measure, commit), parser)
+
+
+def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
+    """All figures."""
+    yield from in_loop(_manager(effort))
+    flags = ("--managers", "1", "--workers", "2")
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        earlier = None if commit is None else (commit, machine.checked_out(commit, folder / "old"))
+        with local_cluster(folder / "processes", *flags, stack=None) as cluster:
+            yield from _agents("processes", cluster, ("--",), earlier, effort)
+        if why := why_not("containers"):
+            yield skipped("an agent with containers", why)
+            return
+        with (
+            dockerd() as one,
+            dockerd() as two,
+            cluster_on({"w1": one, "w2": two}, folder / "containers", *flags) as cluster,
+        ):
+            yield from _agents("containers", cluster, (BUSYBOX,), earlier, effort)
+
+
+async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
+    with tempfile.TemporaryDirectory() as name, contextlib.closing(RealDisk(Path(name))) as disk:
+        clock = SteppedClock()
+        env = dataclasses.replace(real_env("m1", GrpcTransport(), disk), clock=clock)
+        before_mb = machine.memory_mb("self")["Rss"]
+        file = HistoryFile(Path(name, "history.db"))
+        history = History(env, Store(env), LeaderClient(env, is_here=True), "m1", file)
+        running, calls = env.spawn("history", history.run()), history.handlers()
+        for _ in range(int(effort.of(HOUR_S, HOUR_S, 120) / PERIOD_S)):
+            await clock.step(PERIOD_S)
+            for node in range(NODES):
+                identity = Identity(cluster_id=ClusterId("c"), role=Role.WORKER, name=f"w{node}")
+                current_caller.set(Caller(identity=identity, serial="1", expires_ns=0))
+                await calls[REPORT](codec.encode(_report(node, env.wall() // SECOND_NS)))
+        grown_mb = machine.memory_mb("self")["Rss"] - before_mb
+        yield at_most("a manager's memory for the history of 1,000 tasks", "MB", grown_mb, 15)
+        request, times_ms = codec.encode(GetHistoryRequest(of=HistoryOf.SERVICES)), []
+        for _ in range(effort.of(20, 5, 1)):
+            began = time.perf_counter()
+            answer = codec.decode(GetHistoryResponse, await calls[GET](request))
+            times_ms.append(1000 * (time.perf_counter() - began))
+            assert len({curve.name for curve in answer.curves}) == SERVICES
+        label = f"the last hour of {SERVICES} services, by minutes: median of {len(times_ms)}"
+        yield at_most(label, "ms", statistics.median(times_ms), 100)
+        running.cancel()
+        await history.close()
+
+
+def _report(node: int, now_s: int) -> HistoryReport:
+    """Two moments of a node's tasks, whose values don't repeat."""
+
+    def reading(task: int) -> Reading:
+        values = (*(random.random() for _ in range(6)), 0.0)
+        service, slot = f"shop_web{task // REPLICAS}", str(task % REPLICAS + 1)
+        return Reading(subject=Subject.TASK, service=service, name=slot, values=values)
+
+    tasks = range(node, SERVICES * REPLICAS, NODES)
+    times = (now_s - STEP_S, now_s)
+    moments = (Moment(at_s=at_s, readings=tuple(map(reading, tasks))) for at_s in times)
+    return HistoryReport(now_s=now_s, moments=tuple(moments))
+
+
+def _agents(
+    kind: str,
+    cluster: LocalCluster,
+    image: tuple[str, ...],
+    earlier: tuple[str, Path] | None,
+    effort: Effort,
+) -> Iterator[Row]:
+    """The processor time and memory of w1's agent, and of w2's with an earlier commit."""
+    if earlier is not None:
+        # Both become programs of their own: a fork would share memory with others.
+        for node, source in (("w1", machine.ROOT), ("w2", earlier[1])):
+            cluster.environ["PYTHONPATH"] = str(source)
+            cluster.kill(f"{node}.agent")
+            cluster.start(f"{node}.agent")
+        del cluster.environ["PYTHONPATH"]
+    count = effort.of(TASKS_OF_AGENT, TASKS_OF_AGENT, 1)
+    for node in ("w1", "w2"):
+        flags = ("--name", node, "--replicas", str(count), "--constraint", f"node.hostname=={node}")
+        cluster.skep("service", "create", "--detach", *flags, *image, "sleep", "86400")
+    eventually(lambda: len(cluster.running("w1") + cluster.running("w2")) == 2 * count, WITHIN_S)
+    pids = [cluster.pid_of(f"{node}.agent") for node in ("w1", "w2")]
+    rounds, span_s = effort.of((5, 30.0), (2, 10.0), (1, 0.1))
+    time.sleep(span_s / 3)
+    ours, theirs = list[float](), list[float]()
+    for _ in range(rounds):
+        before_s = [cpu_s([pid]) for pid in pids]
+        time.sleep(span_s)
+        for used, pid, was_s in zip((ours, theirs), pids, before_s, strict=True):
+            used.append(100 * (cpu_s([pid]) - was_s) / span_s)
+    name = f"an agent with {TASKS_OF_AGENT} {kind}"
+    row = Row(f"{name}: of one core", "%", statistics.median(ours))
+    own_mb, other_mb = (machine.memory_mb(pid)["Rss"] for pid in pids)
+    if earlier is None:
+        yield from (row, Row(f"{name}: memory", "MB", own_mb))
+        return
+    row = dataclasses.replace(row, peer_name=earlier[0])
+    yield with_greatest_ratio(paired(row, ours, theirs), 1.05)
+    yield at_most(f"{name}: more memory than with {earlier[0]}", "MB", own_mb - other_mb, 6)
+
+
+if __name__ == "__main__":
+    main()
