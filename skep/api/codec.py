@@ -75,7 +75,8 @@ def _check(of: Any) -> None:
                 raise Rejected(str(error)) from None
         case Struct():
             parts = ((name, getattr(of, name)) for name in of.__struct_fields__)
-        case tuple():
+        # Any float can be carried, and the history has many thousands in one message.
+        case tuple() if not (of and type(of[0]) is float):
             parts = ((f"[{place}]", each) for place, each in enumerate(of))
     for name, part in parts:
         try:

@@ -287,18 +287,22 @@ class Database:
                 where = where.replace(f"'{Subject.TASK.value}'", f"'{_ALL_TASKS}'", 1)
             tier = "minutes" if step_s < QUARTER_S else "quarters"
             own_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
-            sums = ", ".join(
-                f"sum(v{number}) * {own_s} / {step_s}.0" for number in range(table.width)
-            )
+            # To group takes SQLite longer than all the rest, and rows of own steps need none.
+            value, grouping = f"sum(v{{}}) * {own_s} / {step_s}.0", "GROUP BY 1, 2"
+            if step_s == own_s:
+                value, grouping = "v{}", ""
+            sums = ", ".join(map(value.format, range(table.width)))
             rows = self._db.execute(
                 f"SELECT {_NAMES[of]}, (at - {first_s}) / {step_s}, {sums} "
                 f"FROM series JOIN {tier} ON series = id "
-                f"WHERE {where} AND at >= ? AND at < ? GROUP BY 1, 2",
+                f"WHERE {where} AND at >= ? AND at < ? {grouping}",
                 (*values, *span),
             )
-            for name, place, *averages in rows:
-                table.add(name, place, averages)
+            for row in rows:
+                table.add(row[0], row[1], row[2:])
         for minute in recent:
+            if minute.at_s >= span[1]:
+                continue
             name = name_of(of, minute.series)
             is_named = not names or name in names or minute.series.service in names
             if minute.series.subject is SUBJECTS[of] and is_named:
@@ -307,7 +311,7 @@ class Database:
                 else:
                     place = (minute.at_s - first_s) // step_s
                     table.add(name, place, [each * MINUTE_S / step_s for each in minute.averages()])
-        return table.found
+        return table.columns()
 
     def marks(self, since_s: int) -> tuple[Mark, ...]:
         """The marks since this time, the oldest first."""
@@ -325,20 +329,30 @@ class _Table:
 
     def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
         self.width = width
-        self.found: Table = {}
+        self._steps: dict[str, list[Sequence[float | None]]] = {}
+        self._unknown = (None,) * width
         self._first_s, self._count, self._step_s = first_s, count, step_s
 
     def add(self, name: str, place: int, values: Sequence[float | None]) -> None:
         """Add the values of one step. Unknown ones are None or not a number."""
         if not 0 <= place < self._count:
             return
-        columns = self.found.get(name)
-        if columns is None:
-            columns = self.found[name] = [[math.nan] * self._count for _ in range(self.width)]
-        for column, value in zip(columns, values, strict=True):
-            if value is not None and value == value:
-                old = column[place]
-                column[place] = value if old != old else old + value
+        steps = self._steps.get(name)
+        if steps is None:
+            steps = self._steps[name] = [self._unknown] * self._count
+        if steps[place] is not self._unknown:
+            values = list(map(_sum, steps[place], values))
+        steps[place] = values
+
+    def columns(self) -> Table:
+        """The points of each measure."""
+        return {
+            name: [
+                [math.nan if value is None else value for value in column]
+                for column in zip(*steps, strict=True)
+            ]
+            for name, steps in self._steps.items()
+        }
 
     def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
         """Add all points of a minute."""
@@ -348,6 +362,13 @@ class _Table:
             if values[0] == values[0]:
                 place = (at_s + number * STEP_S - self._first_s) // self._step_s
                 self.add(name, place, [each * share for each in values])
+
+
+def _sum(one: float | None, other: float | None) -> float | None:
+    """The sum of those that are known."""
+    if one is None or math.isnan(one):
+        return other
+    return one if other is None or math.isnan(other) else one + other
 
 
 def _padded(values: Sequence[float]) -> list[float | None]:

@@ -39,6 +39,9 @@ class Minute(NamedTuple):
         """Each measure on average over the minute. Where there was no reading, nothing was used; a
         measure without any is unknown, and not a number."""
         width = len(self.points) // POINTS
+        sums = [sum(self.points[at::width]) for at in range(width)]
+        if not math.isnan(sum(sums)):
+            return [each / POINTS for each in sums]
         columns = ([each for each in self.points[at::width] if each == each] for at in range(width))
         return [sum(known) / POINTS if known else math.nan for known in columns]
 
