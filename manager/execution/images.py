@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from skep.api import codec
@@ -27,6 +27,7 @@ from skep.domain.messages.images import (
     PushJob,
 )
 from skep.domain.rows.images import Image
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code, Retryable
 from skep.identity.certificates import read_caller
@@ -46,6 +47,23 @@ PUSH = "skep.v1.Execution/Push"
 SERVICE = "skep.v1.Images"
 # A client waits for the answer to each manifest before it sends many others.
 MANIFESTS_LIMIT = 100
+# Nodes find a new leader within about a second.
+RECONNECT_S = 3.0
+LOOK_S = 0.1
+
+
+async def first_connected(
+    env: Env, nodes: Sequence[Node], is_connected: Callable[[NodeId], bool]
+) -> Node:
+    """The first of these nodes that has a session. The very first one has `RECONNECT_S` to get one,
+    since another one would need all layers anew. Raises CallError if none has."""
+    gives_up_at = env.now() + RECONNECT_S
+    while not is_connected(nodes[0].id) and env.now() < gives_up_at:
+        await env.clock.sleep(LOOK_S)
+    for node in nodes:
+        if is_connected(node.id):
+            return node
+    raise CallError(Code.UNAVAILABLE, f"node {nodes[0].name} isn't connected at the moment")
 
 
 @dataclass(eq=False)
@@ -73,11 +91,10 @@ class Pushes:
         except CallError as error:
             self.note(PUSH, request.name, error.message)
             raise
-        node = ownimages.node_for(
-            view,
-            request.name,
+        node = await first_connected(
+            self.env,
+            ownimages.nodes_for(view, request),
             lambda node_id: sessions.session_of(node_id) is not None,
-            request.full,
         )
         message = ExecStreamRequest(
             stream_id=self.env.ids.new_id(),
@@ -132,10 +149,10 @@ class _Recorded:
         output = codec.decode(ExecOutput, frame)
         push = output.push
         image = None if push is None else self._pushed.pop(push.number, None)
-        if push is not None and image is not None and not push.problem:
-            await self.record(replace(image, blobs=push.blobs))
-            frame = codec.encode(replace(output, push=replace(push, image=image.reference)))
-        elif push is not None and push.is_full:
+        if push is not None:
+            if image is not None and not push.problem:
+                await self.record(replace(image, blobs=push.blobs))
+                push = replace(push, image=image.reference)
             frame = codec.encode(replace(output, push=replace(push, node=self.node_id)))
         await self.stream.send(frame)
 

@@ -48,10 +48,12 @@ class PushedImage(Struct, frozen=True, kw_only=True):
 class ImagePush:
     """A push of images with one name. Calls may run at the same time. All of them raise Refused,
     NoSpace, PermissionDenied, and OutcomeUnknown when the connection is lost: then open another
-    push, which has the complete blobs of this one."""
+    push to the same `node`, which has the complete blobs of this one. That is the node's id, or ""
+    before its first answer."""
 
     def __init__(self, work: Execution) -> None:
         self._work = work
+        self.node = ""
         self._number = 0
         self._answers: dict[int, asyncio.Future[PushOutput]] = {}
         self._end: ClientError | None = None
@@ -118,6 +120,7 @@ class ImagePush:
                 output = codec.decode(ExecOutput, frame).push
                 if output is None:
                     continue
+                self.node = output.node
                 if not output.number:
                     _check(output)
                 if (waiting := self._answers.get(output.number)) and not waiting.done():
@@ -156,11 +159,13 @@ class Images(Part):
         return await self._remove("RemoveImage", id_)
 
     @contextlib.asynccontextmanager
-    async def push(self, name: str, full: Sequence[str] = ()) -> AsyncIterator[ImagePush]:
+    async def push(
+        self, name: str, full: Sequence[str] = (), node: str = ""
+    ) -> AsyncIterator[ImagePush]:
         """Push images with a name such as "shop/web", which begins with that of the stack, to none
-        of the `full` nodes (see NoSpace). Raises PermissionDenied, Refused, InvalidArgument, and
-        Unavailable."""
-        work = await on_push(self._caller, PushRequest(name=name, full=tuple(full)))
+        of the `full` nodes (see NoSpace), and if possible to `node` (see ImagePush). Raises
+        PermissionDenied, Refused, InvalidArgument, and Unavailable."""
+        work = await on_push(self._caller, PushRequest(name=name, full=tuple(full), node=node))
         push = ImagePush(work)
         receiving = self._caller.tasks.spawn(f"push/{name}", push.receive())
         try:

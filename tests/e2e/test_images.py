@@ -168,6 +168,7 @@ def test_two_pushes_of_one_name_at_a_time_both_succeed(shop: Shop) -> None:
 def test_a_node_that_joins_later_gets_what_its_tasks_need(shop: Shop) -> None:
     build(shop.builder, "old:1", "base:1", MIB, 20)
     sent = push(shop.builder, shop.cluster, "old:1", "shop/old:1")
+    eventually(lambda: len(nodes_with(shop, "shop/old")) == 2, WITHIN_S, "a second copy")
     shop.cluster.skep("node", "rm", "--force", "w3", within_s=WITHIN_S)
     shop.cluster.skep("local", "start", "w3", within_s=WITHIN_S)
     use_engines(shop.cluster, {"w3": shop.other})

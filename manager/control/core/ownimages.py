@@ -6,12 +6,12 @@ Names begin with a stack's, as in "shop/web", and images belong to that stack. O
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Iterator
 
 from skep.domain.address import parse_host, show_address
 from skep.domain.base import NodeId, lookup, replace
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
-from skep.domain.messages.images import ImageReport, ImageSources
+from skep.domain.messages.images import ImageReport, ImageSources, PushRequest
 from skep.domain.rows.images import (
     PORT_NOTE,
     Blob,
@@ -70,19 +70,11 @@ def may_use(user: User | None, image: Image) -> bool:
     return user is None or not stack or user.covers(stack)
 
 
-def node_for(
-    view: View, name: str, is_connected: Callable[[NodeId], bool], full: Container[str] = ()
-) -> Node:
-    """The node that receives images of this name, none of the `full` ones. Raises CallError if none
-    can."""
-    found = in_order(name, view.all(Image), view.all(Node))
-    able = [node for node in found if node.id not in full]
-    for node in able:
-        if is_connected(node.id):
-            return node
-    if able:
-        # A new leader's first ones connect within a second.
-        raise CallError(Code.UNAVAILABLE, f"node {able[0].name} isn't connected at the moment")
+def nodes_for(view: View, request: PushRequest) -> list[Node]:
+    """The nodes that can receive a push, the best one first. Raises CallError if there is none."""
+    found = in_order(request.name, view.all(Image), view.all(Node))
+    if able := [node for node in found if node.id not in request.full]:
+        return sorted(able, key=lambda node: node.id != request.node)
     if found:
         names = ", ".join(sorted(node.name for node in found)[:NAMES_LIMIT])
         raise failed_precondition(

@@ -96,11 +96,14 @@ async def send(
     """Send an image of the engine, which becomes `name` ("shop/web:1") in the cluster. `say` gets
     lines of progress. Raises Failure, and ClientError."""
     repository = name.rpartition(":")[0]
-    tries, full = 1, list[str]()
+    tries, full, node = 1, list[str](), ""
     while True:
         try:
-            async with cluster.images.push(repository, full) as push:
-                return await _Job(push, engine, image, name, say).run()
+            async with cluster.images.push(repository, full, node) as push:
+                try:
+                    return await _Job(push, engine, image, name, say).run()
+                finally:
+                    node = push.node or node
         except NoSpace as error:
             if not error.node or error.node in full:
                 raise

@@ -13,10 +13,11 @@ from skep.domain.rows.images import Blob, Image
 class PushRequest(Struct, frozen=True, kw_only=True):
     """The first message of a client that pushes images with this `name`, such as "shop/web": it has
     neither a server nor a tag, and begins with the stack's name. `full` are the ids of nodes that
-    have had no room for them."""
+    have had no room for them. After an interruption, `node` is the one that has the first blobs."""
 
     name: str
     full: tuple[str, ...] = ()
+    node: str = ""
 
 
 class PushJob(Struct, frozen=True, kw_only=True):
@@ -73,8 +74,7 @@ class PushOutput(Struct, frozen=True, kw_only=True):
     """The answer to a request: the blobs or layers that were found, or that are stored now. For a
     manifest with a tag, `blobs` are all of the image, and `image` is its name for services, such as
     "skep.internal/shop/web:1@sha256:...". `problem` says why the request has failed, in words for
-    users; if the node's disk `is_full`, all others will fail as well, and `node` is the node's
-    id."""
+    users; if the node's disk `is_full`, all others will fail as well. `node` is the node's id."""
 
     number: int = 0
     blobs: tuple[Blob, ...] = ()

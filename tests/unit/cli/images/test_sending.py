@@ -48,10 +48,12 @@ class FakeCluster:
         self.breaks_at, self.node = breaks_at, ""
         self.full = ("w1", "w2", "w3")[:full_count]
         self.pushes = 0
+        self.asked_for: list[str] = []
 
     @contextlib.asynccontextmanager
-    async def push(self, name: str, full: Sequence[str]) -> AsyncIterator[FakeCluster]:
+    async def push(self, name: str, full: Sequence[str], node: str) -> AsyncIterator[FakeCluster]:
         assert name == "shop/web"
+        self.asked_for.append(node)
         if len(full) == 3:
             raise client.Refused("no node has space left for images")
         self.node = ("w1", "w2", "w3")[len(full)]
@@ -179,7 +181,7 @@ def test_an_engine_that_is_far_away_is_read() -> None:
 def test_a_cut_connection_costs_no_complete_layer(is_near: bool) -> None:
     cluster = FakeCluster(breaks_at=1)
     found = sent(cluster, FakeEngine(is_near=is_near))
-    assert cluster.pushes == 2
+    assert cluster.asked_for == ["", "w1"]
     assert len(cluster.blobs) == 3
     assert found.image.startswith("skep.internal/shop/web:1@sha256:")
 

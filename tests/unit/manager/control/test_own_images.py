@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import pytest
 
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest, RemoveRequest
-from skep.domain.messages.images import ImageReport
+from skep.domain.messages.images import ImageReport, PushRequest
 from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.people import Quota, User, UserRole
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.errors import CallError, Code, Rejected
+from skep.errors import CallError, Rejected
 from skep.manager.control.core import ownimages
 from skep.manager.control.core.nodes import check_content
 from skep.manager.control.core.rights import check_writes
@@ -65,19 +64,21 @@ def test_a_push_becomes_an_image_with_one_copy_and_a_second_one_moves_its_tag() 
         pushed(store, "shop/db", limited)
 
 
-def test_a_push_goes_to_a_node_that_has_the_stacks_images_and_waits_for_a_connection() -> None:
+def test_a_push_goes_to_the_node_where_it_began_or_that_has_the_stacks_images() -> None:
     store = MemoryStore(keeping("n1"), keeping("n2"), node("n3"), image("shop/web", "n2"))
-    find = partial(ownimages.node_for, store.tables, "shop/db")
-    assert find(lambda _: True).id == "n2"
-    assert find(lambda node_id: node_id == "n1").id == "n1"
-    with pytest.raises(CallError, match="isn't connected") as error:
-        find(lambda _: False)
-    assert error.value.code is Code.UNAVAILABLE, "clients try again"
-    assert find(lambda _: True, ("n2",)).id == "n1"
+
+    def found(**about: Any) -> list[str]:
+        request = PushRequest(name="shop/db", **about)
+        return [each.id for each in ownimages.nodes_for(store.tables, request)]
+
+    assert found() == found(node="n3") == ["n2", "n1"]
+    assert found(node="n1") == ["n1", "n2"]
+    assert found(node="n2", full=("n2",)) == ["n1"]
     with pytest.raises(CallError, match="space left for images: make room on one of n1, n2"):
-        find(lambda _: True, ("n1", "n2"))
+        found(full=("n1", "n2"))
+    store = MemoryStore(node("n3"))
     with pytest.raises(CallError, match="no node is ready that keeps images"):
-        ownimages.node_for(MemoryStore(node("n3")).tables, "shop/db", lambda _: True)
+        found()
 
 
 def test_a_push_uses_only_what_its_user_may_read() -> None:
