@@ -22,16 +22,16 @@ class Group:
     is_patient: bool = False
 
 
-# What takes longest begins first. `relay` mostly waits, and would leave processors idle at the end.
+# What takes longest begins first.
 GROUPS = (
     Group("clusters", "tests/e2e", "clusters that are made for one test"),
     Group("machines", "tests/e2e", "machines that join, and what they store"),
     Group("shared", "tests/e2e", "the cluster of processes that tests leave as they found it"),
-    Group("containers", "tests/e2e", "networks and the course, in containers"),
-    Group("relay", "tests/e2e", "networks in the relay plane"),
     Group("engine", "tests/e2e", "containers, and clusters of them that are broken"),
+    Group("containers", "tests/e2e", "networks and the course, in containers"),
     Group("netproxy", "tests/unit/netproxy", "netproxy, in its own processes and in the kernel"),
     Group("worker", "tests/unit/worker", "the agent, and processes that it starts"),
+    Group("relay", "tests/e2e", "networks in the relay plane"),
     Group("benches", "tests/e2e", "benchmarks, each row once"),
     Group("storms", "tests/sim", "simulated clusters", is_patient=True),
     Group("raft", "tests/sim", "simulated managers and their database", is_patient=True),
