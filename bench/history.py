@@ -23,7 +23,7 @@ from bench import machine
 from bench.net.load import cpu_s
 from bench.report import Effort, Row, at_most, in_loop, paired, run, skipped, with_greatest_ratio
 from skep.api import codec
-from skep.domain.base import SECOND_NS, ClusterId, Monotonic, WallNs
+from skep.domain.base import SECOND_NS, ClusterId
 from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.history import (
     STEP_S,
@@ -42,7 +42,7 @@ from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
-from skep.runtime.env import LoopClock, real_env
+from skep.runtime.env import LoopClock, Monotonic, WallNs, real_env
 from tests.support.dockerd import BUSYBOX, dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
