@@ -28,7 +28,6 @@ from skep.domain.messages.history import (
     HistoryReportResponse,
     Mark,
     Moment,
-    NodeReport,
     Subject,
 )
 from skep.domain.rows.nodes import Node
@@ -153,10 +152,10 @@ class History:
         if caller is None:
             raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
         if self._disk is not None:
-            moments = _corrected(report, self._now_s())
-            taken = NodeReport(node=caller.identity.name, moments=moments)
-            self._minutes.take(taken.node, taken.moments)
-            self._backlog.add(taken, self._env.now())
+            node, now_s = caller.identity.name, self._now_s()
+            report = HistoryReport(now_s=now_s, moments=_corrected(report, now_s))
+            self._minutes.take(node, report.moments)
+            self._backlog.add(node, report, self._env.now())
         return codec.encode(HistoryReportResponse())
 
     async def _give(self, data: bytes) -> bytes:
@@ -180,8 +179,8 @@ class History:
         request = codec.encode(self._backlog.request())
         data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
         answer = codec.decode(FollowHistoryResponse, data)
-        for report in self._backlog.copy(answer, self._env.now()):
-            self._minutes.take(report.node, report.moments)
+        for node, report in self._backlog.copy(answer, self._env.now()):
+            self._minutes.take(node, report.moments)
         return answer.has_more
 
     def _committed(self, changes: list[Change]) -> None:

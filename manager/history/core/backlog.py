@@ -15,7 +15,7 @@ from skep.domain.messages.history import (
     FollowHistoryRequest,
     FollowHistoryResponse,
     HistoryPosition,
-    NodeReport,
+    HistoryReport,
     PackedReport,
 )
 
@@ -28,7 +28,7 @@ ANSWER_BYTES = 128 * 1024
 # Each start of a leader makes one. Far more than can have reports that are still kept.
 SOURCES_LIMIT = 100
 
-_decode = decoder(NodeReport)
+_decode = decoder(HistoryReport)
 
 
 class Backlog:
@@ -42,11 +42,11 @@ class Backlog:
         self._added: deque[tuple[float, str]] = deque()
         self.size_bytes = 0
 
-    def add(self, report: NodeReport, now: float) -> None:
+    def add(self, node: str, report: HistoryReport, now: float) -> None:
         """Keep a report that came from its node."""
         number = self._positions.get(self._source, 0) + 1
         data = zlib.compress(encode(report), 1)
-        self._keep(PackedReport(source=self._source, number=number, data=data), now)
+        self._keep(PackedReport(source=self._source, number=number, node=node, data=data), now)
 
     def request(self) -> FollowHistoryRequest:
         """The request for what this manager lacks."""
@@ -65,13 +65,13 @@ class Backlog:
             size_bytes += len(report.data)
         return FollowHistoryResponse(reports=tuple(found))
 
-    def copy(self, answer: FollowHistoryResponse, now: float) -> list[NodeReport]:
-        """Keep the reports of another manager. Returns those that are new."""
+    def copy(self, answer: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:
+        """Keep the reports of another manager. Returns those that are new, with their nodes."""
         new = []
         for packed in answer.reports:
             if packed.number > self._positions.get(packed.source, 0):
                 self._keep(packed, now)
-                new.append(_decode(zlib.decompress(packed.data)))
+                new.append((packed.node, _decode(zlib.decompress(packed.data))))
         return new
 
     def _after(self, positions: dict[str, int]) -> Iterator[PackedReport]:

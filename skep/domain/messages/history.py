@@ -62,19 +62,14 @@ class HistoryReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges a `HistoryReport`."""
 
 
-class NodeReport(Struct, frozen=True, kw_only=True):
-    """The moments that a node (by its id) has reported, by the leader's clock."""
-
-    node: str
-    moments: tuple[Moment, ...]
-
-
 class PackedReport(Struct, frozen=True, kw_only=True):
-    """A `NodeReport` as msgpack, compressed by zlib. `source` identifies the process of the manager
-    that received it from its node, and `number` counts that one's reports from 1."""
+    """The `HistoryReport` of a node (by its id) as msgpack, compressed by zlib, with times by a
+    manager's clock. `source` identifies that manager's process, and `number` counts its reports
+    from 1."""
 
     source: str
     number: int
+    node: str
     data: bytes
 
 
