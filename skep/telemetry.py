@@ -147,8 +147,9 @@ def watch_loop(env: Env) -> asyncio.Task[None]:
     async def watch() -> None:
         nonlocal longest_s
         while True:
-            due = env.now() + LOOK_PERIOD_S
-            await env.clock.sleep(LOOK_PERIOD_S)
+            wait_s = env.until_tick(LOOK_PERIOD_S)
+            due = env.now() + wait_s
+            await env.clock.sleep(wait_s)
             late_s = env.now() - due
             if late_s > STALL_S:
                 stalls.inc()

@@ -322,6 +322,9 @@ class LoopSpawn:
 # ----------------------------------------------------------------------------------------- env
 
 
+_EARLY_S = 0.001
+
+
 def _uptime() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
@@ -354,6 +357,12 @@ class Env:
     def now(self) -> Monotonic:
         """Monotonic seconds of this process."""
         return self.clock.now()
+
+    def until_tick(self, period_s: float) -> float:
+        """The seconds until `now` is the next multiple of a period. Regular checks that wait this
+        long wake the process together, and waking up is most of what they cost."""
+        # A timer may be a little early, and is then at its tick, not before it.
+        return period_s - (self.now() + _EARLY_S) % period_s + _EARLY_S
 
     def wall(self) -> WallNs:
         """Nanoseconds since the epoch."""

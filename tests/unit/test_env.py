@@ -16,6 +16,7 @@ from skep.errors import Rejected
 from skep.runtime import diskwork
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import ID_ALPHABET, ID_LENGTH, Env, LoopClock, LoopSpawn, RandomIds
+from tests.sim.environment.world import World, simulate
 from tests.support.simulated import in_simulation
 
 
@@ -238,3 +239,14 @@ def test_components_have_dice_of_their_own() -> None:
         assert [a.random() for _ in range(3)] != [b.random() for _ in range(3)]
 
     in_simulation(body, (1,))
+
+
+def test_regular_checks_wake_a_process_together() -> None:
+    async def scenario(world: World) -> None:
+        env = world.node("w1").boot()
+        await env.clock.sleep(0.3)
+        await env.clock.sleep(env.until_tick(2.0))
+        assert env.until_tick(2.0) == pytest.approx(2.0), "at a tick, the next one is meant"
+        assert env.until_tick(0.25) == pytest.approx(0.25)
+
+    simulate("ticks", scenario, 0)

@@ -124,7 +124,7 @@ class NodeDescriber:
                 self._record_notes = unreadable.notes(RECORDS_NOTE, self.records)
                 if self._record_notes != before:
                     on_change(self._description())
-                await self._env.clock.sleep(RECORDS_PERIOD_S)
+                await self._env.clock.sleep(self._env.until_tick(RECORDS_PERIOD_S))
 
         network = follow_network(self._env, self._netproxy, self._network_notes, network_changed)
         storage = self._storage.follow(self._storage_notes, storage_changed)
@@ -186,7 +186,7 @@ class StorageWatch:
     async def follow(self, sent: Pairs, on_change: Callable[[Pairs], None]) -> None:
         """Call `on_change` when the notes differ from those `sent` last."""
         while True:
-            await self._env.clock.sleep(STORAGE_PERIOD_S)
+            await self._env.clock.sleep(self._env.until_tick(STORAGE_PERIOD_S))
             notes = await self.notes()
             if notes != sent:
                 log.info("storage=%s", notes[-1][1])
@@ -224,7 +224,7 @@ async def follow_network(
         channel = env.transport.channel(address)
         try:
             while True:
-                await env.clock.sleep(NETWORK_PERIOD_S)
+                await env.clock.sleep(env.until_tick(NETWORK_PERIOD_S))
                 notes = await _ask_netproxy(channel, PATIENCE_S)
                 if notes != sent:
                     log.info("notes=changed")
@@ -252,7 +252,7 @@ async def follow_disk(env: Env, on_change: Callable[[str], None]) -> None:
                 problem = full if is_full else ""
                 log.warning("disk is_full=%s free=%d", is_full, free)
                 on_change(problem)
-        await env.clock.sleep(DISK_PERIOD_S)
+        await env.clock.sleep(env.until_tick(DISK_PERIOD_S))
 
 
 async def _ask_netproxy(channel: Channel, deadline_s: float) -> Pairs:
@@ -279,7 +279,7 @@ async def follow_docker(
     """Call `on_change` when the Docker engine's notes differ from those `sent` last."""
     silent_since: float | None = None
     while True:
-        await env.clock.sleep(DOCKER_PERIOD_S)
+        await env.clock.sleep(env.until_tick(DOCKER_PERIOD_S))
         now = DockerNotes(notes=away(engine.watch.why, sent.notes))
         if engine.watch.gone_since is None:
             # An engine that hangs keeps its connections open, so ask it.

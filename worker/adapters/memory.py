@@ -31,7 +31,7 @@ class MemoryWatch:
     async def run(self) -> None:
         """Look while the agent runs."""
         while True:
-            await self._env.clock.sleep(PERIOD_S)
+            await self._env.clock.sleep(self._env.until_tick(PERIOD_S))
             core = self._agent.view.core
             tasks = core.tasks if core is not None else ()
             pids = {task.assignment.task.id: task.status.pid for task in tasks if task.status.pid}

@@ -278,12 +278,13 @@ class LogKeeper:
     async def _keep(self) -> None:
         while True:
             is_followed = any(task.followers for task in self._tasks.values())
-            if not is_followed and self._env.now() >= self._active_until:
+            if is_followed or self._env.now() < self._active_until:
+                await self._env.clock.sleep(LOOK_PERIOD_S)
+            else:
                 self._activity.clear()
                 with contextlib.suppress(TimeoutError):
-                    idle_s = IDLE_PERIOD_S - LOOK_PERIOD_S
+                    idle_s = self._env.until_tick(IDLE_PERIOD_S)
                     await self._env.clock.within(idle_s, self._activity.wait())
-            await self._env.clock.sleep(LOOK_PERIOD_S)
             for task_id, place in tuple(self._running.items()):
                 if task_id not in self._tasks:
                     await self.task(task_id, place)
