@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from tests.pages import cliscene
 from tests.pages.player import Scene
 from tests.pages.shell import Typed
 from tests.support.local_cluster import ROOT
-from tests.support.testmachines import HERE, LOGIN, PRIVATE_PORT
+from tests.support.testmachines import ADDRESSES, HERE, LOGIN, PRIVATE_PORT
 
 PROCESSES = "skep up --managers 1"
 CONTAINERS = """
@@ -39,6 +40,11 @@ CERTIFICATE = (
 )
 # The first nodes of a local cluster with containers.
 MANAGER, WORKER = "172.30.32.1", "172.30.32.2"
+# The machine of the pages that need one. Others for several runs at a time.
+HOST = os.environ.get("SKEP_TEST_HOST", "w1")
+SCRAPED = (
+    "skep exec monitoring_prometheus.1 -- promtool query instant http://localhost:9090 'sum(up)'"
+)
 
 ONE_MACHINE = {
     "index.md": Scene(),
@@ -95,6 +101,11 @@ ONE_MACHINE = {
         before={"cat key.pem *": CERTIFICATE},
         is_apart=True,
     ),
+    "grafana.md": Scene(
+        first="skep init\nopenssl rand -hex 16 >password.txt",
+        names={"192.0.2.10": ADDRESSES[HOST]},
+        before={"skep exec *": f"until {SCRAPED} | grep -q '=> 3 '; do sleep 2; done"},
+    ),
     "previews.md": Scene(
         first=CONTAINERS,
         files={"compose.yaml": f"{SHOP}    x-http: shop.example.org\n"},
@@ -123,7 +134,8 @@ ONE_MACHINE = {
     ),
     "docker-api.md": Scene(
         first=CONTAINERS,
-        files={"shop.yml": SHOP.partition("\n")[2]},
+        # Docker 20.10 takes no file without a version.
+        files={"shop.yml": SHOP.replace("name: shop", 'version: "3.8"')},
         names={"192.0.2.10": MANAGER, "FOLDER": "/root/.local/share/skep/default/identity"},
         before={"skep user create *": "unset DOCKER_HOST DOCKER_TLS_VERIFY DOCKER_CERT_PATH"},
     ),
@@ -181,7 +193,11 @@ ONE_MACHINE = {
             """,
             "tar *": "skep exec -i store_db.1 -- psql -U postgres -c 'DROP TABLE sold'",
             "file 2": "skep exec -i store_db.1 -- psql -U postgres -c 'SELECT * FROM sold'",
-            "skep registry *": f"curl -sf {WORKER}",
+            "skep node update *": f"curl -sf {WORKER}",
+            "skep registry *": """
+                until skep service why learn_model | grep -q nvidia-container; do sleep 1; done
+                skep stack rm learn
+            """,
             "curl *": """
                 export SKEP_USER="$(cat ci.skep)" CI_COMMIT_REF_SLUG=new-cart
                 export SKEP_PACKAGE=file://$(ls $PWD/skep_*.deb)

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.pages import text
 from tests.pages.leftout import reason
 from tests.pages.player import Player
-from tests.pages.scenes import ONE_MACHINE, place
+from tests.pages.scenes import HOST, ONE_MACHINE, place
 from tests.pages.shell import Shell
 from tests.support.testmachines import FOLDER, PROGRAM, clean
-
-# Others for several runs at a time.
-HOST = os.environ.get("SKEP_TEST_HOST", "w1")
 
 
 def shell_on(machine: str) -> Shell:

@@ -74,6 +74,7 @@ def images(*, with_gitea: bool = False) -> dict[str, Image]:
         "library/redis:7": redis,
         "library/traefik:v3.7": _traefik(common),
         "library/caddy:2": _caddy(common),
+        "prom/prometheus:latest": _prometheus(common),
         **{f"{name}:{tag}": own for name in OWN for tag in ("4", "5")},
     }
     if with_gitea:
@@ -142,6 +143,17 @@ def _caddy(common: tuple[bytes, ...]) -> Image:
     program = suite_root(SUITE, ["caddy"]) / "usr/bin/caddy"
     own = layer_of({"usr/bin/caddy": program.read_bytes()})
     return image_of((*common, own), Cmd=["caddy", "run"], Env=[_PATH], ExposedPorts={"80/tcp": {}})
+
+
+def _prometheus(common: tuple[bytes, ...]) -> Image:
+    root = suite_root(SUITE, ["prometheus", "promtool"])
+    paths = ("usr/bin/prometheus", "usr/bin/promtool")
+    return image_of(
+        (*common, layer_of({path: (root / path).read_bytes() for path in paths})),
+        Entrypoint=["prometheus"],
+        Cmd=["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"],
+        Env=[_PATH],
+    )
 
 
 def _giteas(common: tuple[bytes, ...]) -> Iterator[tuple[str, Image]]:
