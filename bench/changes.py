@@ -27,10 +27,10 @@ from skep.netproxy.kernel.vips.adapters.modes import BPF, NFT
 from tests.support.netns import lab, why_not
 
 OUTSIDE = "n5"
-CHANGES, QUICK_CHANGES = 200, 20
+CHANGES, QUICK_CHANGES = 1000, 20
 TASKS = 5
 PER_S = 5000.0
-LIMIT_S = 400.0
+LIMIT_S = 900.0
 # Identifies errors in wrk's output.
 COUNTS = re.compile(r"(?:connect|read|write|timeout|responses:) (\d+)")
 
@@ -41,7 +41,7 @@ def main() -> None:
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Both kinds of virtual addresses."""
+    """Virtual addresses and published ports, by BPF and by nftables."""
     # Both begin six processes, and differ in what `bench.net` shows as well.
     for mode in effort.of((BPF, NFT), (BPF, NFT), (NFT,)):
         if why := why_not() or missing() or (bpf_vips if mode == BPF else nft_vips).supported():

@@ -72,6 +72,12 @@ def checked_out(commit: str, folder: Path) -> Path:
     return folder
 
 
+def busy_s() -> float:
+    """The seconds for which all processors have worked, also in the kernel for no process."""
+    ticks, idle = _ticks()
+    return (ticks - idle) / os.sysconf("SC_CLK_TCK")
+
+
 def _ticks() -> tuple[int, int]:
     """The ticks of all processors, and those of them without work."""
     ticks = [int(each) for each in Path("/proc/stat").read_text().split("\n")[0].split()[1:9]]

@@ -1,8 +1,8 @@
 """Parses the output of load generators, and computes ratios of pairs.
 
 Absolute rates depend on other load on the machine, so none has an aim. Paths are measured in turns,
-A B A B, and a result is the median of the ratios of neighbours. The CPU per request hardly depends
-on other load.
+A B A B, and a result is the median of the ratios of neighbours. The CPU per request is that of
+the whole machine, since BPF and the rules work outside of any process: it needs a quiet one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LOADS = (KEPT, NEW, BULK)
 
 @dataclass(frozen=True)
 class Reading:
-    """One run of a load: requests per second, their number, and the CPU of all participants. The
+    """One run of a load: requests per second, their number, and the CPU of the whole machine. The
     number counts requests, connections or GB; `errors` describes failures."""
 
     rate: float

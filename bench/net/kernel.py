@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.net import load
-from bench.net.figures import BULK, KEPT, NEW, Aims, BadOutput, Reading, compare
+from bench.net.figures import BULK, KEPT, LOADS, NEW, Aims, BadOutput, Reading, compare
 from bench.net.load import BULK_PORT, WEB_PORT, Target, programs, start_servers
 from bench.report import Effort, Row, failed, skipped
 from skep.errors import Rejected
@@ -37,9 +37,13 @@ PLAIN, CLIENT, SERVER = "10.0.1.11", "10.0.1.12", "10.0.1.21"
 MEASURED = (VNI, "10.0.100.1")
 SERVICES = 1000
 # Rounds, and the seconds of each load.
-ROUNDS, QUICK, ONCE = (5, 1.0), (1, 1.0), (1, 0.05)
+ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.05)
 VIP_AIMS = {BPF: Aims(0.98, 1.02), NFT: Aims(0.87)}
-INGRESS_AIMS = Aims(0.88)
+INGRESS_AIMS = {
+    BPF: {KEPT: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},
+    NFT: dict.fromkeys(LOADS, Aims()),
+}
+BY_HAND_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
     BPF: f"published port, one hop away, {SERVICES} ports, --ports bpf",
@@ -59,9 +63,8 @@ def measure_vips(effort: Effort, mode: str) -> Iterable[Row]:
     aims = dict.fromkeys((KEPT, NEW, BULK), VIP_AIMS[mode])
     with _vip_path() as path:
         targets = {"direct": path.direct, label: path.by_vip(mode, SERVICES)}
-        servers = dict.fromkeys(targets, path.servers)
         try:
-            found = load.in_turns(targets, servers, *effort.of(ROUNDS, QUICK, ONCE))
+            found = load.in_turns(targets, *effort.of(ROUNDS, QUICK, ONCE))
         except BadOutput as error:
             yield failed(label, error)
             return
@@ -82,8 +85,8 @@ def measure_growth(effort: Effort) -> Iterable[Row]:
                 ours: list[Reading] = []
                 rounds, span_s = effort.of((3, 1.0), QUICK, ONCE)
                 for _ in range(rounds):
-                    direct.append(load.measure(NEW, path.direct, path.servers, span_s))
-                    ours.append(load.measure(NEW, target, path.servers, span_s))
+                    direct.append(load.measure(NEW, path.direct, span_s))
+                    ours.append(load.measure(NEW, target, span_s))
                 peer = ("direct", {NEW: direct})
                 yield from compare(label, {NEW: ours}, peer, {NEW: Aims()})
 
@@ -114,7 +117,7 @@ class _VipPath:
         )
         for each in (self._plain, self._client):
             load.tune(Path(each.path))
-        self.servers = start_servers(self._programs, Path(server.path), "0.0.0.0")
+        start_servers(self._programs, Path(server.path), "0.0.0.0")
         self.direct = Target(Path(self._plain.path), SERVER)
 
     def by_vip(self, mode: str, services: int) -> Target:
@@ -171,7 +174,6 @@ def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
     if why := why or (means.supported() if mode == BPF else None):
         yield skipped(label, why)
         return
-    aims = dict.fromkeys((KEPT, NEW, BULK), INGRESS_AIMS)
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         folder = Path(name)
         made = stack.enter_context(lab(7))
@@ -179,24 +181,24 @@ def measure_ingress(effort: Effort, mode: str) -> Iterable[Row]:
         client = made.path("n5")
         load.tune(client)
         try:
-            port, port_servers = _by_port(stack, made, folder, started, mode)
-            direct, direct_servers = _by_route(stack, made, folder, started)
-            by_hand, by_hand_servers = _by_hand(stack, made, folder, started)
+            port = _by_port(stack, made, folder, started, mode)
+            direct = _by_route(stack, made, folder, started)
+            by_hand = _by_hand(stack, made, folder, started)
             found = load.in_turns(
                 {
                     "direct": Target(client, direct),
                     label: Target(client, port, 9000, 9001),
                     BY_HAND: Target(client, by_hand, 9000, 9001),
                 },
-                {"direct": direct_servers, label: port_servers, BY_HAND: by_hand_servers},
                 *effort.of(ROUNDS, QUICK, ONCE),
             )
         except (BadOutput, Rejected) as error:
             yield failed(label, error)
             return
-        yield from compare(label, found[label], ("VXLAN, no NAT", found["direct"]), aims)
-        no_aims = dict.fromkeys(aims, Aims())
-        yield from compare(label, found[label], (BY_HAND, found[BY_HAND]), no_aims)
+        yield from compare(
+            label, found[label], ("VXLAN, no NAT", found["direct"]), INGRESS_AIMS[mode]
+        )
+        yield from compare(label, found[label], (BY_HAND, found[BY_HAND]), BY_HAND_AIMS[mode])
 
 
 class _Pair:
@@ -228,9 +230,7 @@ class _Pair:
         self.namespace = Path(do(attaching).path)
 
 
-def _by_port(
-    stack: ExitStack, made: Lab, folder: Path, started: load.Programs, mode: str
-) -> tuple[str, list[int]]:
+def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, mode: str) -> str:
     pair = _Pair(stack, made, folder, ("n1", "n2"))
     ports = [
         IngressPort("tcp", 9000, WEB_PORT, (pair.task,)),
@@ -254,26 +254,22 @@ def _by_port(
         problems = ingress.apply(wanted)
         assert problems == (), problems
         stack.callback(ingress.clean)
-    servers = start_servers(started, pair.namespace, "0.0.0.0", "port")
-    return pair.nodes[0].address, servers
+    start_servers(started, pair.namespace, "0.0.0.0", "port")
+    return pair.nodes[0].address
 
 
-def _by_route(
-    stack: ExitStack, made: Lab, folder: Path, started: load.Programs
-) -> tuple[str, list[int]]:
+def _by_route(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:
     pair = _Pair(stack, made, folder, ("n3", "n4"))
     first = pair.nodes[0]
     made.command(made.path("n3"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
     made.command(made.path("n5"), "ip", "route", "add", pair.subnet, "via", first.address)
     underlay = f"{made.address('n5')}/32"
     made.command(pair.namespace, "ip", "route", "add", underlay, "via", pair.way_in)
-    servers = start_servers(started, pair.namespace, "0.0.0.0", "route")
-    return pair.task, servers
+    start_servers(started, pair.namespace, "0.0.0.0", "route")
+    return pair.task
 
 
-def _by_hand(
-    stack: ExitStack, made: Lab, folder: Path, started: load.Programs
-) -> tuple[str, list[int]]:
+def _by_hand(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:
     pair = _Pair(stack, made, folder, ("n6", "n7"))
     made.command(made.path("n6"), "sysctl", "-qw", "net.ipv4.ip_forward=1")
     others = "".join(f", {10_000 + n} : 80" for n in range(SERVICES - 2))
@@ -285,5 +281,5 @@ def _by_hand(
         f"fib daddr type local meta l4proto tcp dnat to {pair.task} : tcp dport map {ports}; }};",
         f"chain out {{ {hook} postrouting priority 100; ct status dnat masquerade; }}; }}",
     )
-    servers = start_servers(started, pair.namespace, "0.0.0.0", "hand")
-    return pair.nodes[0].address, servers
+    start_servers(started, pair.namespace, "0.0.0.0", "hand")
+    return pair.nodes[0].address

@@ -1,18 +1,17 @@
-"""Servers and load generators, and the processor time of both."""
+"""Servers and load generators, and the processor time that the machine takes for them."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 import socket
 import subprocess
-import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from bench.machine import busy_s
 from bench.net.figures import (
     BULK,
     KEPT,
@@ -31,6 +30,8 @@ CONNECTIONS = 32
 SPAN_S, PATIENT_S = 1.0, 3.0
 PATIENCE_S = 20.0
 START_S = 10.0
+# The kernel counts the machine's processor time in such steps.
+TICK_S = 0.01
 TOOLS = ("wrk", "iperf3", "nginx")
 # The size of health checks and small API answers.
 NGINX = """\
@@ -61,14 +62,13 @@ def missing() -> str:
 @dataclass(frozen=True)
 class Target:
     """Where clients run and connect to: the ports of a web server and of iperf3. Clients join
-    `cgroup`; `pids` are the processes between them and the servers."""
+    `cgroup`."""
 
     namespace: Path
     host: str
     web_port: int = WEB_PORT
     bulk_port: int = BULK_PORT
     cgroup: str = ""
-    pids: Sequence[int] = ()
 
 
 @dataclass
@@ -121,18 +121,17 @@ def programs(folder: Path) -> Iterator[Programs]:
         made.close()
 
 
-def start_servers(made: Programs, namespace: Path, address: str, name: str = "server") -> list[int]:
-    """A web server and iperf3's, listening; their process ids."""
+def start_servers(made: Programs, namespace: Path, address: str, name: str = "server") -> None:
+    """Start a web server and iperf3's, and wait until they listen."""
     text = NGINX.format(folder=made.folder, name=name, address=address, port=WEB_PORT, text=TEXT)
     config = made.folder / f"{name}.conf"
     config.write_text(text)
     tune(namespace)
-    web = made.start(namespace, f"{name}-web", "nginx", "-c", str(config))
+    made.start(namespace, f"{name}-web", "nginx", "-c", str(config))
     bulk = ("iperf3", "--server", "--bind", address, "--port", str(BULK_PORT))
-    pids = [web.pid, made.start(namespace, f"{name}-bulk", *bulk).pid]
+    made.start(namespace, f"{name}-bulk", *bulk)
     for port in (WEB_PORT, BULK_PORT):
         until_open(namespace, address, port)
-    return pids
 
 
 def tune(namespace: Path) -> None:
@@ -166,44 +165,39 @@ def until_open(namespace: Path, host: str, port: int) -> None:
         time.sleep(0.02)
 
 
-def measure(load: Load, target: Target, servers: Sequence[int], span_s: float = SPAN_S) -> Reading:
+def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
     """One run of one load, of `span_s`. Raises BadOutput."""
-    pids = [*servers, *target.pids]
-    before_s = cpu_s(pids)
-    text, client_s = _client(target, _command(load, target, span_s))
-    after_s = cpu_s(pids)
+    before_s = busy_s()
+    text = _client(target, _command(load, target, span_s))
+    used_s = max(busy_s() - before_s, TICK_S)
     parse = parse_iperf if load is BULK else parse_wrk
     rate, pieces, errors = parse(text)
-    return Reading(rate, pieces, client_s + after_s - before_s, errors)
+    return Reading(rate, pieces, used_s, errors)
 
 
 def in_turns(
-    targets: Mapping[str, Target],
-    servers: Mapping[str, Sequence[int]],
-    rounds: int,
-    span_s: float,
+    targets: Mapping[str, Target], rounds: int, span_s: float
 ) -> dict[str, dict[Load, list[Reading]]]:
-    """All loads of all targets, one target after the other, in rounds; the first round doesn't
-    count if there are several. Raises BadOutput."""
+    """All loads of all targets, one target after the other, in rounds. Raises BadOutput."""
     found: dict[str, dict[Load, list[Reading]]] = {
         name: {load: [] for load in LOADS} for name in targets
     }
     for _ in range(rounds):
         for load in LOADS:
             for name, target in targets.items():
-                found[name][load].append(_patiently(load, target, servers[name], span_s))
+                found[name][load].append(_patiently(load, target, span_s))
     return found
 
 
-def _patiently(load: Load, target: Target, servers: Sequence[int], span_s: float) -> Reading:
+def _patiently(load: Load, target: Target, span_s: float) -> Reading:
     """Retries once if the load generator failed: iperf3 serves one client at a time, and may
     still be busy with the previous one. On a busy machine, a short time may end without an
     answer."""
     try:
-        return measure(load, target, servers, span_s)
+        return measure(load, target, span_s)
     except BadOutput:
         time.sleep(0.5)
-        return measure(load, target, servers, max(span_s, PATIENT_S))
+        return measure(load, target, max(span_s, PATIENT_S))
 
 
 def _command(load: Load, target: Target, span_s: float) -> list[str]:
@@ -219,25 +213,20 @@ def _command(load: Load, target: Target, span_s: float) -> list[str]:
     return [*until, "wrk", "-t1", f"-c{CONNECTIONS}", "-d60", *closing, url]
 
 
-def _client(target: Target, command: Sequence[str]) -> tuple[str, float]:
-    """Its output, and its seconds of CPU."""
+def _client(target: Target, command: Sequence[str]) -> str:
+    """Its output."""
 
     def start() -> subprocess.Popen[bytes]:
         words = ["sh", "-c", JOIN, target.cgroup, *command]
         return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
-    process = run_in(target.namespace, start)
-    assert process.stdout is not None
-    timer = threading.Timer(PATIENCE_S, process.kill)
-    timer.start()
-    try:
-        with process.stdout:
-            text = process.stdout.read().decode(errors="replace")
-        _, status, used = os.wait4(process.pid, 0)
-        process.returncode = os.waitstatus_to_exitcode(status)
-    finally:
-        timer.cancel()
-    return text, used.ru_utime + used.ru_stime
+    with run_in(target.namespace, start) as process:
+        try:
+            text, _ = process.communicate(timeout=PATIENCE_S)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            raise BadOutput(f"{' '.join(command)}: no end within {PATIENCE_S:g} s") from None
+    return text.decode(errors="replace")
 
 
 def cpu_s(pids: Sequence[int]) -> float:
@@ -248,13 +237,3 @@ def cpu_s(pids: Sequence[int]) -> float:
             with contextlib.suppress(OSError):
                 spent_ns += int((thread / "schedstat").read_text().split()[0])
     return spent_ns / 1e9
-
-
-def descendants(pid: int) -> list[int]:
-    """The process and its descendants."""
-    found = [pid]
-    for parent in found:
-        for thread in Path(f"/proc/{parent}/task").iterdir():
-            with contextlib.suppress(OSError):
-                found += map(int, (thread / "children").read_text().split())
-    return found

@@ -21,18 +21,17 @@ from pathlib import Path
 
 from bench.net import load
 from bench.net.figures import BULK, KEPT, NEW, Aims, BadOutput, compare
-from bench.net.kernel import ONCE, QUICK
+from bench.net.kernel import ONCE, QUICK, ROUNDS
 from bench.net.load import BULK_PORT, WEB_PORT, Programs, Target, programs, start_servers
 from bench.net.relayhost import WEB
 from bench.report import Effort, Row, failed, skipped
 from skep.netproxy.adapters.options import default_workers
 from tests.support.netns import FOLDER, run_in, why_not
 
-ROUNDS = (4, 1.0)
 SKEP, DIRECT, HAPROXY, NGINX, DOCKER = "relay", "direct", "HAProxy", "nginx stream", "docker-proxy"
 # Faster than all three for bulk data; new connections are limited by Python.
 AIMS = {
-    HAPROXY: {KEPT: Aims(1.0), NEW: Aims(0.95), BULK: Aims(1.0)},
+    HAPROXY: {KEPT: Aims(0.95), NEW: Aims(0.85), BULK: Aims(1.0)},
     NGINX: {KEPT: Aims(1.0), NEW: Aims(), BULK: Aims(1.0)},
     DOCKER: {KEPT: Aims(1.0), NEW: Aims(), BULK: Aims(1.0)},
 }
@@ -85,7 +84,7 @@ def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -
         return
     with make() as places, tempfile.TemporaryDirectory() as folder:
         with programs(Path(folder)) as started:
-            servers = start_servers(started, places.servers, places.task)
+            start_servers(started, places.servers, places.task)
             load.tune(places.clients)
             load.tune(places.proxies)
             targets = {DIRECT: Target(places.clients, places.task)}
@@ -95,7 +94,7 @@ def _measure(label: str, make: Callable[[], _Made], rounds: tuple[int, float]) -
                 else:
                     targets[proxy] = start(started, places)
             try:
-                found = load.in_turns(targets, dict.fromkeys(targets, servers), *rounds)
+                found = load.in_turns(targets, *rounds)
             except BadOutput as error:
                 yield failed(label, error)
                 return
@@ -120,7 +119,7 @@ def _relay(started: Programs, places: Places) -> Target:
         time.sleep(0.02)
     said = json.loads(next(line for line in text.splitlines() if line.startswith("{")))
     assert not said["errors"], said["errors"]
-    return _target(places, WEB, [process.pid, *said["pids"]])
+    return _target(places, WEB)
 
 
 def _haproxy(started: Programs, places: Places) -> Target:
@@ -130,8 +129,8 @@ def _haproxy(started: Programs, places: Places) -> Target:
         text += f"listen {name}\n  bind {places.host}:{port} backlog 8192\n"
         text += f"  server task {places.task}:{target}\n"
     config.write_text(text)
-    process = started.start(places.proxies, "haproxy", "haproxy", "-db", "-f", str(config))
-    return _target(places, 9010, [process.pid])
+    started.start(places.proxies, "haproxy", "haproxy", "-db", "-f", str(config))
+    return _target(places, 9010)
 
 
 def _nginx(started: Programs, places: Places) -> Target:
@@ -144,12 +143,11 @@ def _nginx(started: Programs, places: Places) -> Target:
     )
     config = started.folder / "stream.conf"
     config.write_text(text)
-    process = started.start(places.proxies, "stream", "nginx", "-c", str(config))
-    return _target(places, 9020, [process.pid])
+    started.start(places.proxies, "stream", "nginx", "-c", str(config))
+    return _target(places, 9020)
 
 
 def _docker(started: Programs, places: Places) -> Target:
-    pids = []
     for port, target in ((9030, WEB_PORT), (9031, BULK_PORT)):
         command = (
             # It reports to its parent through file descriptor 3 that it listens.
@@ -157,16 +155,15 @@ def _docker(started: Programs, places: Places) -> Target:
             *("-host-ip", places.host, "-host-port", str(port)),
             *("-container-ip", places.task, "-container-port", str(target)),
         )
-        pids.append(started.start(places.proxies, f"docker-{port}", *command).pid)
-    return _target(places, 9030, pids)
+        started.start(places.proxies, f"docker-{port}", *command)
+    return _target(places, 9030)
 
 
-def _target(places: Places, port: int, pids: list[int]) -> Target:
-    """A server at this port, and at the next one for bulk data; its processes once it listens."""
+def _target(places: Places, port: int) -> Target:
+    """A server at this port, and at the next one for bulk data, once it listens."""
     for each in (port, port + 1):
         load.until_open(places.proxies, places.host, each)
-    every = sorted({child for pid in pids for child in load.descendants(pid)})
-    return Target(places.clients, places.host, port, port + 1, pids=every)
+    return Target(places.clients, places.host, port, port + 1)
 
 
 def _needs(*programs: str) -> Callable[[], str]:

@@ -36,7 +36,7 @@ from tests.support.netns import run_in
 SERVICE, CLIENT = ServiceId("s0"), ServiceId("s1")
 CONNECTIONS = 32
 # Longer than any case takes: wrk is interrupted after the changes.
-LONGEST_S = 300
+LONGEST_S = 900
 STOP_S = 10.0
 BY_VIP, BY_PORT = "virtual address", "published port"
 

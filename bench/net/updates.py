@@ -130,7 +130,7 @@ def said_by_manager(  # noqa: PLR0913 - a rig, and what is to run on it
 
 
 def _start(made: Lab, started: Programs, plan: Plan, mode: str, node: int) -> None:
-    words = (*_words(started, plan, node), "--vip", mode)
+    words = (*_words(started, plan, node), "--vip", mode, "--ports", mode)
     started.start(made.path(NODES[node]), NODES[node], *words)
 
 

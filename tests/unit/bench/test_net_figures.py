@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 
 import pytest
 
@@ -20,7 +19,6 @@ from bench.net.figures import (
     parse_wrk,
     percentile_rows,
 )
-from bench.net.load import descendants
 from bench.net.manager import Plan, Series, addresses
 from bench.net.updates import series_rows
 from bench.report import failed, skipped
@@ -155,11 +153,3 @@ def test_addresses_of_one_cluster_are_all_different() -> None:
     )
     given = addresses(plan)
     assert len(given) == len(set(given)) > 5000
-
-
-def test_descendants_begin_with_the_process_itself() -> None:
-    assert descendants(os.getpid())[0] == os.getpid()
-
-
-def reading(rate: float, cpu_us: float, errors: str = "") -> Reading:
-    return Reading(rate=rate, pieces=1000.0, cpu_s=cpu_us * 1000.0 / 1e6, errors=errors)
