@@ -26,6 +26,7 @@ Element.prototype.animate = function (steps, ...rest) {
 };
 """
 
+SLIDER_STEP_S = 1.0
 GO_BACK = """
 const slider = document.querySelector(".hour input");
 slider.value = 3600 - Date.now() / 1000 + arguments[0];
@@ -40,10 +41,11 @@ def moves(page: Browser) -> list[list[str]]:
 
 
 def drain(shared: LocalCluster, node: str) -> float:
-    """Empty a node, and use it again; returns a time at which it was drained."""
+    """Empty a node, and use it again; returns a time well within those in which it was drained."""
     shared.skep("node", "update", node, "--availability", "drain")
     eventually(lambda: not shared.sdk.tasks.list(node=node), 60)
-    empty_at = time.time()
+    empty_at = time.time() + SLIDER_STEP_S
+    eventually(lambda: time.time() > empty_at + SLIDER_STEP_S, 60)
     shared.skep("node", "update", node, "--availability", "active")
     return empty_at
 

@@ -118,19 +118,21 @@ def test_advice_is_followed_by_a_button(page: Browser, shared: LocalCluster) -> 
     shared.skep("node", "update", "w1", "--label-rm", "gpu")
 
 
-def test_output_is_shown_by_task_and_by_time(page: Browser) -> None:
+def test_output_is_shown_by_task_and_by_time(page: Browser, shared: LocalCluster) -> None:
     choose = """const field = document.querySelector(`select[aria-label="${arguments[0]}"]`);
         field.value = arguments[1];
         field.dispatchEvent(new Event("change"));"""
+    # Earlier tests have scaled it, and may have left any slots.
+    one, other, *_ = (task.name for task in shared.sdk.tasks.list(service="demo_web"))
     page.click("demo_web")
-    page.sees("demo_web.1 on", "demo_web.2 on", within=".lines")
-    page.run(choose, "Task", "demo_web.2")
-    eventually(lambda: "demo_web.1 on" not in page.text(".lines"), 10)
+    page.sees(f"{one} on", f"{other} on", within=".lines")
+    page.run(choose, "Task", other)
+    eventually(lambda: f"{one} on" not in page.text(".lines"), 10)
     page.run(choose, "Since", "3600")
-    page.sees("demo_web.2 on", within=".lines")
-    assert "demo_web.1 on" not in page.text(".lines")
+    page.sees(f"{other} on", within=".lines")
+    assert f"{one} on" not in page.text(".lines")
     page.run(choose, "Task", "")
-    page.sees("demo_web.1 on", "demo_web.2 on", within=".lines")
+    page.sees(f"{one} on", f"{other} on", within=".lines")
 
 
 def test_a_link_leads_to_a_line_of_output(page: Browser, shared: LocalCluster) -> None:
