@@ -25,9 +25,8 @@ async def findings_of(
         return []
     name = view.service.name
     live = [task for task in tasks if not task.is_terminal]
-    places = {task.node_id for task in live}
-    slots = [f"{name}.{task.slot_name}" for task in live]
-    own = [node for node in nodes if node.id in places]
+    by_id = {node.id: node for node in nodes}
+    slots = {f"{name}.{t.slot_name}": by_id[t.node_id] for t in live if t.node_id in by_id}
     with contextlib.suppress(ClientError):
         since_s, step_s = await _span(history, view)
         past = Past(
@@ -35,10 +34,10 @@ async def findings_of(
             hosts=await history.get(HistoryOf.HOSTS, name, since_s=since_s, step_s=step_s),
             tasks=await history.get(HistoryOf.TASKS, *slots, since_s=60, step_s=5),
             nodes=await history.get(
-                HistoryOf.NODES, *(node.name for node in own), since_s=60, step_s=5
+                HistoryOf.NODES, *{node.name for node in slots.values()}, since_s=60, step_s=5
             ),
         )
-        return findings(name, past, own)
+        return findings(name, past, slots)
     return []
 
 

@@ -20,7 +20,7 @@ RELEASES = ("release", "rollback")
 LEAST_POINTS = 3
 # How much more counts as a change, and how much of it people notice.
 TIMES = 2.0
-LEAST: Mapping[str, float] = {"p99": 0.05, "cpu": 0.5}
+LEAST: Mapping[str, float] = {"p99": 0.05, "cpu": 0.25}
 # The part of the time in which a limit keeps a task waiting that is worth a word.
 HELD_BACK = 0.2
 BUSY = 0.9
@@ -36,15 +36,15 @@ class Past(NamedTuple):
     nodes: GetHistoryResponse = NOTHING
 
 
-def findings(name: str, past: Past, nodes: Iterable[Node]) -> list[Finding]:
+def findings(name: str, past: Past, nodes: Mapping[str, Node]) -> list[Finding]:
     """Reasons why a service is slow, or greedy, as far as its history shows them. `nodes` are
-    those where its tasks run."""
+    those of its tasks, by the tasks' names."""
     found = [
         *(_since(name, each, past.service.marks, past.hosts) for each in past.hosts.curves),
         *(_since(name, each, past.service.marks, past.service) for each in past.service.curves),
         _held_back(name, past.tasks),
-        _greedy(past.tasks),
-        *_busy(past.nodes, nodes),
+        _greedy(past.tasks, nodes),
+        *_busy(past.nodes, {node.id: node for node in nodes.values()}.values()),
     ]
     return [each for each in found if each is not None]
 
@@ -98,12 +98,13 @@ def _held_back(name: str, tasks: GetHistoryResponse) -> Finding | None:
     )
 
 
-def _greedy(tasks: GetHistoryResponse) -> Finding | None:
+def _greedy(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> Finding | None:
     """A replica that works much harder than the others."""
     used = {
-        name: value
+        # Of all points, or the finding would come and go.
+        name: statistics.median(known)
         for name, measures in by_name(tasks.curves).items()
-        if (value := present(measures.get("cpu", ()))) is not None
+        if (known := _known(measures.get("cpu", ())))
     }
     if len(used) < LEAST_POINTS:
         return None
@@ -111,7 +112,8 @@ def _greedy(tasks: GetHistoryResponse) -> Finding | None:
     others = statistics.median(value for each, value in used.items() if each != name)
     if most < TIMES * others or most - others < LEAST["cpu"]:
         return None
-    what = f"uses {amount('cpu', most)} processors, and the others {amount('cpu', others)}"
+    where = f" on node {nodes[name].name}" if name in nodes else ""
+    what = f"uses {amount('cpu', most)} processors{where}, and the others {amount('cpu', others)}"
     return Finding(about=name, what=what, advice=f"to replace it: skep service restart {name}")
 
 

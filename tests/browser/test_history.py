@@ -1,4 +1,4 @@
-"""A release that only makes things slow, as users find it on the page."""
+"""A release that only makes things slow, and only on one node, as users find it on the page."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ SERVER = """
 import http.server, os, sys, time
 class Answer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        time.sleep(float(os.environ["DELAY_S"]))
+        end = time.process_time() + float(os.environ["WORK_S"]) * (sys.argv[2] == "w2")
+        while time.process_time() < end:
+            pass
         self.send_response(204)
         self.end_headers()
     def log_message(self, *given):
@@ -56,10 +58,11 @@ def visitors(address: str) -> Iterator[None]:
 def test_a_slow_release_is_found_and_taken_back(page: Browser, shared: LocalCluster) -> None:
     ports = ("--http-port", str(HTTP_PORT), "--https-port", str(HTTPS_PORT))
     shared.skep("ingress", "enable", *ports, within_s=WITHIN_S)
-    route = ("--http", f"host={HOST},port=8080", "--env", "DELAY_S=0")
-    command = ("python3", "-c", SERVER, "{{.Task.Address}}")
+    route = ("--http", f"host={HOST},port=8080", "--env", "WORK_S=0", "--replicas", "3")
+    command = ("python3", "-c", SERVER, "{{.Task.Address}}", "{{.Node.Hostname}}")
     shared.skep("service", "create", "--name", "slow", *route, "--", *command, within_s=WITHIN_S)
     with visitors(str(shared.workers()[0]["address"])):
+        page.sees(HOST, within=".list")
         page.click("slow")
         page.sees("99 % answered within", within_s=WITHIN_S)
 
@@ -68,9 +71,9 @@ def test_a_slow_release_is_found_and_taken_back(page: Browser, shared: LocalClus
             return any(len([p for p in c.points if p == p]) >= 5 for c in answer.curves)
 
         eventually(was_fast, WITHIN_S)
-        shared.skep("service", "update", "slow", "--env-add", "DELAY_S=0.3", within_s=WITHIN_S)
+        shared.skep("service", "update", "slow", "--env-add", "WORK_S=0.4", within_s=WITHIN_S)
         page.sees("99 % of the answers take up to", "since revision 2", within_s=WITHIN_S)
-        page.sees("release: revision 2")
+        page.sees("release: revision 2", "processors on node w2", within_s=WITHIN_S)
         page.click("Roll back", ".finding button")
         page.sees("slow will run the spec of revision 1", within="dialog")
         page.click("Roll back", "dialog button")

@@ -116,6 +116,7 @@ class ShownService(Shown, frozen=True, kw_only=True, tag="service"):
     revision: int = 1
     task_revision: int = 1
     ports: tuple[ShownPort, ...] = ()
+    hosts: tuple[str, ...] = ()
     update: ShownUpdate | None = None
 
 
@@ -269,6 +270,7 @@ def of_service(view: ServiceView, tasks: list[Task], stack: str, colour: int) ->
         revision=service.revision,
         task_revision=service.task_revision,
         ports=ports,
+        hosts=tuple(dict.fromkeys(route.host for route in service.spec.routes)),
         update=_update(view, tasks),
     )
 

@@ -35,10 +35,10 @@ const MEASURES = {
 // They are shown even if nothing happens.
 const ALWAYS = ["cpu", "memory"];
 
-/** The average of the newest points; null if nothing is known about the present. */
+/** The median of the newest points; null if nothing is known about the present. */
 function present(points) {
   const known = points.slice(-PRESENT).filter((each) => each !== null);
-  return known.length ? known.reduce((sum, each) => sum + each, 0) / known.length : null;
+  return known.length ? known.sort((a, b) => a - b)[Math.floor((known.length - 1) / 2)] : null;
 }
 
 /** The curves of one thing. `sources` are lists of a kind and a name; the first one's marks count. */
@@ -88,7 +88,7 @@ export function curves(sources) {
     fill(room, [...figures.values()].map((each) => each.element));
     for (const each of figures.values()) each.paint();
     say(problem, wanted.size ? "" : "Nothing was measured in this time. Figures begin some 10 seconds after the start of a task.");
-    fill(marks, own.marks.slice(-MARKS).reverse().map(markLine));
+    fill(marks, own.marks.slice(-MARKS).map(markLine));
     reading.again(PERIOD_MS);
   }
 
@@ -117,10 +117,11 @@ function markLine(mark) {
 /** One curve: its name and present value, and the line. */
 function figure(measure, of) {
   const [title, shown] = MEASURES[measure] ?? [measure, String];
+  const caption = of ? `${title}, ${of}` : title;
   const value = el("strong");
   const most = el("small");
   const canvas = el("canvas", { "aria-hidden": "true" });
-  const element = el("figure", {}, el("figcaption", {}, el("span", {}, of ? `${title}, ${of}` : title), value, most), canvas);
+  const element = el("figure", {}, el("figcaption", {}, el("span", { title: caption }, caption), value, most), canvas);
   let drawn = [];
   return {
     element,

@@ -131,7 +131,7 @@ function serviceTable(live, focus) {
   /** Puts the rows that the filter lets through below their stacks, those with problems first. */
   function arrange() {
     const text = wanted.value.trim().toLowerCase();
-    const fits = (row) => (!isBad.checked || row.rank < 2) && (row.name.toLowerCase().includes(text) || row.stack.toLowerCase().includes(text));
+    const fits = (row) => (!isBad.checked || row.rank < 2) && [row.name, row.stack, ...row.hosts].some((each) => each.toLowerCase().includes(text));
     const shown = [...rows.values()].filter(fits);
     const isFiltered = Boolean(text) || isBad.checked;
     const isDense = rows.size > FEW;
@@ -220,6 +220,7 @@ function serviceRow(live, id, focus) {
     rank: 0,
     name: "",
     stack: "",
+    hosts: [],
     draw: curve.show,
     /** Whether its place among the others is still right. */
     isAt: (is) => row.rank === (RANKS[is.look] ?? 3) && row.name === is.name && row.stack === (is.stack ?? ""),
@@ -227,6 +228,7 @@ function serviceRow(live, id, focus) {
       row.rank = RANKS[is.look] ?? 3;
       row.name = is.name;
       row.stack = is.stack ?? "";
+      row.hosts = is.hosts ?? [];
       element.dataset.look = is.look;
       element.dataset.colour = is.colour ?? 0;
       say(name, is.name);
@@ -269,12 +271,13 @@ function showProgress(progress, update) {
   progress.title = `${update.done ?? 0} of ${update.total} slots`;
 }
 
-/** Published ports, as links to a node where one answers. */
+/** Published ports, as links to a node where one answers, and host names. */
 function showPorts(live, cell, is) {
-  const text = [doorOf(live), ...(is.ports ?? []).map((port) => port.published ?? 0)].join();
+  const hosts = is.hosts ?? [];
+  const text = [doorOf(live), ...hosts, ...(is.ports ?? []).map((port) => port.published ?? 0)].join();
   if (cell.dataset.shown === text) return;
   cell.dataset.shown = text;
-  fill(cell, portLinks(live, is));
+  fill(cell, portLinks(live, is), hosts.map((each) => el("span", {}, each)));
 }
 
 /** The node by which the page leads to published ports. */

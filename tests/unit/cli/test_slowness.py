@@ -35,7 +35,7 @@ def release(step: int, revision: int, what: str = "release") -> Mark:
 def test_the_release_with_which_answers_became_slow_is_named() -> None:
     slow = ("shop.example.org", "p99", [0.04] * 10 + [0.9] * 10)
     service = answer(marks=[release(0, 6), release(9, 7)])
-    [found] = findings("web", Past(service=service, hosts=answer(slow)), ())
+    [found] = findings("web", Past(service=service, hosts=answer(slow)), {})
     assert found == Finding(
         about="shop.example.org",
         what="99 % of the answers take up to 900 ms since revision 7, and 40 ms before",
@@ -44,18 +44,18 @@ def test_the_release_with_which_answers_became_slow_is_named() -> None:
     # A peak, a change that nobody notices, and one without a release are none.
     for points in ([0.04] * 10 + [0.9] * 3 + [0.04] * 7, [0.01] * 10 + [0.03] * 10):
         quick = answer(("shop.example.org", "p99", points))
-        assert not findings("web", Past(service=service, hosts=quick), ())
-    assert not findings("web", Past(service=answer(), hosts=answer(slow)), ())
+        assert not findings("web", Past(service=service, hosts=quick), {})
+    assert not findings("web", Past(service=answer(), hosts=answer(slow)), {})
 
 
 def test_too_little_is_known_right_after_a_release() -> None:
     curve = ("web", "cpu", [0.1] * 18 + [3.0] * 2)
-    assert not findings("web", Past(service=answer(curve, marks=[release(17, 2)])), ())
+    assert not findings("web", Past(service=answer(curve, marks=[release(17, 2)])), {})
 
 
 def test_a_release_that_needs_more_processors() -> None:
     curve = ("web", "cpu", [0.2] * 10 + [1.9] * 10)
-    [found] = findings("web", Past(service=answer(curve, marks=[release(9, 2)])), ())
+    [found] = findings("web", Past(service=answer(curve, marks=[release(9, 2)])), {})
     assert found.what == "uses 1.90 processors since revision 2, and 0.20 before"
 
 
@@ -70,10 +70,12 @@ def test_limits_greedy_replicas_and_busy_nodes() -> None:
     here = node("n1")
     four = replace(here, description=replace(here.description, cpu_nano=4_000_000_000))
     nodes = answer(("n1", "cpu", [3.9] * 5), ("n2", "cpu", [1.0] * 5))
-    held, greedy, busy = findings("web", Past(tasks=tasks, nodes=nodes), [four, node("n2")])
+    places = {"web.1": four, "web.2": four, "web.3": node("n2")}
+    held, greedy, busy = findings("web", Past(tasks=tasks, nodes=nodes), places)
     assert (held.about, held.what) == (
         "web.3",
         "its limit of processors keeps it waiting, up to 60% of the time",
     )
-    assert (greedy.about, greedy.what) == ("web.3", "uses 2.00 processors, and the others 0.20")
+    assert greedy.about == "web.3"
+    assert greedy.what == "uses 2.00 processors on node n2, and the others 0.20"
     assert (busy.about, busy.what) == ("node n1", "3.90 of its 4 processors are in use")
