@@ -153,3 +153,7 @@ def test_addresses_of_one_cluster_are_all_different() -> None:
     )
     given = addresses(plan)
     assert len(given) == len(set(given)) > 5000
+
+
+def reading(rate: float, cpu_us: float, errors: str = "") -> Reading:
+    return Reading(rate=rate, pieces=1000.0, cpu_s=cpu_us * 1000.0 / 1e6, errors=errors)
