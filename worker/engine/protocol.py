@@ -158,6 +158,9 @@ class NodeOffers(Protocol):
         """Have an image of a registry ready, whose name has a digest. None if the engine should ask
         the registry itself, as when there is no other node."""
 
+    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+        """The digest that a registry has for a tag; "" if the agent can't find that out."""
+
     async def is_public(self, name: ImageName) -> bool:
         """Whether its registry gives such an image to anyone."""
 

@@ -128,6 +128,9 @@ class NodeImages(ReadOnly):
         """See `skep.worker.engine.protocol.NodeOffers`."""
         return None if self._listener is None else await self.pulled.offer(name, login)
 
+    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+        return await self.pulled.digest(name, login)
+
     async def is_public(self, name: ImageName) -> bool:
         return await self.pulled.is_public(name)
 

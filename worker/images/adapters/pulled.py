@@ -131,15 +131,20 @@ class PulledImages(ReadOnly):
         self._offered[repository] = image
         return Offer(given.server, given, repository)
 
+    async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+        """See `skep.worker.engine.protocol.NodeOffers`."""
+        with contextlib.suppress(Retryable):
+            if self.info is not None:
+                return await self._registries.digest(reach_of(await self.info()), name, login)
+        return ""
+
     async def is_public(self, name: ImageName) -> bool:
         """See `skep.worker.engine.protocol.NodeOffers`."""
-        if self.info is None:
+        if not await self.digest(name, None):
             return False
-        path = f"manifests/{name.digest}"
         with contextlib.suppress(Retryable):
-            if await self._registries.has(reach_of(await self.info()), name, None, path):
-                await self._work.in_thread(self._store.mark_given, "", name.digest)
-                return True
+            await self._work.in_thread(self._store.mark_given, "", name.digest)
+            return True
         return False
 
     async def manifest(self, name: str, reference: str) -> bytes | None:

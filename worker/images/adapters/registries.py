@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 CONNECT_DEADLINE_S = 5.0
 SILENCE_S = 20.0
 PIECE_BYTES = 256 * 1024
+_DIGEST = re.compile("sha256:[0-9a-f]{64}")
 _MANIFESTS = ", ".join(
     (
         *INDEX_TYPES,
@@ -67,17 +69,18 @@ class Registries:
                     raise Retryable(why) from error
         raise Rejected(why or f"{name.server} isn't asked")
 
-    async def has(
-        self, reach: Reach, name: ImageName, login: RegistryLogin | None, path: str
-    ) -> bool:
-        """Whether a registry would give that."""
+    async def digest(self, reach: Reach, name: ImageName, login: RegistryLogin | None) -> str:
+        """The digest of an image, by its tag if it has none; "" unless a registry would give the
+        image. Registries don't count such a question as a pull."""
         import aiohttp
 
+        path = f"manifests/{name.digest or name.tag}"
         for address in reach.addresses(name.server):
             with contextlib.suppress(aiohttp.ClientError, TimeoutError, OSError, ValueError):
                 async with self._answer(address, reach, name, login, path, method="HEAD") as answer:
-                    return answer.status == 200
-        return False
+                    found = name.digest or answer.headers.get("Docker-Content-Digest", "")
+                    return found if answer.status == 200 and _DIGEST.fullmatch(found) else ""
+        return ""
 
     async def close(self) -> None:
         """Close all connections."""

@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from skep.domain.base import replace
 from skep.domain.identity import Role
 from skep.domain.messages.images import (
     CheckReaderRequest,
@@ -210,6 +211,18 @@ def test_what_anyone_may_have_is_for_all(tmp_path: Path) -> None:
         assert await cluster.nodes[1].pull(name) > 3_000_000
 
     run(tmp_path, Registry(), 2, test)
+
+
+def test_the_agent_finds_the_digest_of_a_tag_without_a_pull(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        name, images = cluster.put(big()), cluster.nodes[0].images
+        by_tag = replace(name, tag="1", digest="")
+        assert await images.digest(by_tag, cluster.login()) == name.digest
+        assert await images.digest(by_tag, None) == ""
+        assert await images.digest(replace(by_tag, tag="2"), cluster.login()) == ""
+        assert not [each for each in cluster.registry.asked if each.startswith("GET /v2/team")]
+
+    run(tmp_path, Registry(auth="token", users=dict([LOGIN])), 1, test)
 
 
 def test_nodes_that_have_nothing_are_passed_over(tmp_path: Path) -> None:

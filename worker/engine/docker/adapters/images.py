@@ -177,7 +177,9 @@ class Images:
             here = await self.find(name)
             if here is not None and here.reference != name.familiar:
                 raise Rejected(f'image "{name.familiar}" was built on a node')
-            # A pull is cheap if nothing has changed.
+            if self.offers is not None and (digest := await self.offers.digest(name, login)):
+                return digest
+            # The engine may know other ways to the registry. What it pulls so, no other node gets.
             return (await self._shared_pull(name, login, ignore_report)).digest
         path, headers = f"distribution/{name.text}/json", _login_header(login)
         try:
