@@ -9,7 +9,14 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 from skep.client.calls import Part
-from skep.client.errors import ClientError, InvalidArgument, NotFound, OutcomeUnknown, Unavailable
+from skep.client.errors import (
+    ClientError,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    Refused,
+    Unavailable,
+)
 from skep.client.objects import Nodes, Services
 from skep.client.stackwaiting import StackWaiting
 from skep.client.storage import write_files
@@ -28,8 +35,9 @@ from skep.domain.messages.control import (
     ResolveImage,
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.releases import with_release
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.spec.service import DOCKER, StackSpec
+from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
 from skep.explain.stacks import WholeStack
@@ -148,6 +156,21 @@ class Stacks(Part):
             )
         except ClientError as error:
             raise type(error)(placed(error.message, read), error.details) from None
+
+    async def release(
+        self, ref: str, spec: ServiceSpec, resolve_image: ResolveImage = ResolveImage.CHANGED
+    ) -> DeployStackResponse:
+        """Deploy a new spec of one of a stack's services, after the steps of its `pre_start`. The
+        others stay as they are. Raises as `deploy`, and Refused during an update of the stack."""
+        whole = await self.whole(ref)
+        stack = whole.stack
+        if stack.update is not None and stack.update.state.is_active:
+            advice = f"wait for that: skep stack wait {stack.name}"
+            raise Refused(f"stack {stack.name!r} is being updated; {advice}")
+        present = (view.service.spec for view in whole.services if not view.service.is_removing)
+        return await self.deploy(
+            with_release(stack.spec, present, spec), resolve_image=resolve_image
+        )
 
     async def plan(
         self,

@@ -167,6 +167,7 @@ class Stacks(Blocking[stacks.Stacks]):
     list = blocking(stacks.Stacks.list)
     snapshot = blocking(stacks.Stacks.snapshot)
     deploy = blocking(stacks.Stacks.deploy)
+    release = blocking(stacks.Stacks.release)
     plan = blocking(stacks.Stacks.plan)
     deploy_file = blocking(stacks.Stacks.deploy_file)
     history = blocking(stacks.Stacks.history)

@@ -121,6 +121,20 @@ def without_steps(stack: StackSpec) -> StackSpec:
     )
 
 
+def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether a change of a service is a release before which steps run. A restart is none."""
+    return bool(step_jobs(new)) and identity(with_kept(old, new)) != identity(new)
+
+
+def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
+    """The stack with a `new` release of one service and its steps. All others stay as they are at
+    `present`, also where they were changed or removed since the stack was deployed."""
+    specs = {each.name: each for each in (*present, new, *step_jobs(new))}
+    order = (each for each in stack.dependencies if {each.service, each.on} <= specs.keys())
+    services = (specs[each.name] for each in stack.services if each.name in specs)
+    return replace(stack, services=tuple(services), dependencies=tuple(order))
+
+
 def step_run(own: RunSpec, step: Hook) -> RunSpec:
     """The program of a step before the start of a service, which has the service's `own` settings.
     As with `docker run`, the image's entrypoint counts."""

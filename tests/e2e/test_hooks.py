@@ -79,6 +79,17 @@ def test_the_order_of_hooks(cluster: LocalCluster, log: Path, deploy: Deploy) ->
     assert ended["state"] == "shutdown"
 
 
+def test_an_update_of_one_service_runs_its_migration_first(
+    cluster: LocalCluster, log: Path, deploy: Deploy
+) -> None:
+    assert deploy(1) == 0
+    log.write_text("")
+    cluster.skep("service", "update", "hooked_web", "--env-add", "RELEASE=2", within_s=240.0)
+    lines = log.read_text().splitlines()
+    assert (lines[0], lines.count("migrate 2"), lines.count("ready 2")) == ("migrate 2", 1, 1)
+    assert cluster.sdk.stacks.get("hooked").revision == 2
+
+
 def test_a_failed_hook_is_a_failed_update(cluster: LocalCluster, log: Path, deploy: Deploy) -> None:
     assert deploy(1) == 0
     assert deploy(2, after="echo no route to db; exit 5") == ROLLED_BACK

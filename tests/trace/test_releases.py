@@ -8,6 +8,7 @@ import pytest
 
 from skep.cli.errors import Exit
 from skep.domain.base import replace
+from skep.domain.releases import needs_steps, with_release
 from skep.domain.rows.objects import Service
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Dependency
@@ -270,3 +271,21 @@ def test_a_stack_is_checked_without_its_file() -> None:
         on.stage.deploy(replace(spec, dependencies=circle))
     with pytest.raises(Rejected, match="'s_c' is not a service of this stack"):
         on.stage.deploy(replace(spec, dependencies=(Dependency(service="s_a", on="s_c"),)))
+
+
+def test_a_release_of_one_service_has_its_steps_and_leaves_the_others_as_they_are() -> None:
+    steps = "{image: box, pre_start: [{command: 'true'}]}"
+    on = deployed(f"services: {{web: {steps}, api: {steps}, old: {{image: box}}}}")
+    stack = on.stack.spec
+    present = {each.name: each for each in stack.services if each.name != "s_old"}
+    present["s_api"] = replace(present["s_api"], replicas=5)
+    web = present["s_web"]
+    assert not needs_steps(web, replace(web, replicas=2, task=replace(web.task, force_update=1)))
+    new = replace(web, task=replace(web.task, run=replace(web.task.run, image="box:2")))
+    assert needs_steps(web, new)
+    after = {each.name: each for each in with_release(stack, present.values(), new).services}
+    assert after.keys() == present.keys()
+    assert {name for name in after if after[name] != present[name]} == {
+        "s_web",
+        "s_web-pre-start-1",
+    }

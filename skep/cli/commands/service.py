@@ -27,7 +27,7 @@ from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.control import ResolveImage, ServiceView
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.modes import scaling_error
-from skep.domain.spec.service import PROCESS, UpdatePolicy
+from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
 
 
 @session.on_cluster
@@ -232,6 +232,8 @@ def update(options: argparse.Namespace) -> None:
         before = (await cluster.services.get(options.ref)).service
         for line in flags.missing(options, before.spec):
             output.note(line)
+        if await _released_with_steps(cluster, before, edit(before.spec), options):
+            return
         how = _resolving(options)
         with _by_option(is_new=False):
             service = await cluster.services.change(before.id, edit, resolve_image=how)
@@ -249,11 +251,29 @@ def update(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def _warn_of_steps(before: Service, after: Service) -> None:
-    """Name a change that is a new release, but runs no steps for one."""
-    from skep.domain.releases import identity, step_jobs
+async def _released_with_steps(
+    cluster: Cluster, before: Service, spec: ServiceSpec, options: argparse.Namespace
+) -> bool:
+    """Deploy a change through the service's stack if it needs steps first, such as a migration.
+    Returns whether it does."""
+    from skep.domain.releases import needs_steps
 
-    if step_jobs(after.spec) and identity(before.spec) != identity(after.spec):
+    if before.stack_id is None or not needs_steps(before.spec, spec):
+        return False
+    from skep.cli.commands.stack import report_and_wait
+
+    how = ResolveImage.NEVER if options.no_resolve_image else ResolveImage.CHANGED
+    answer = await cluster.stacks.release(before.stack_id, spec, how)
+    print(before.name, flush=True)
+    await report_and_wait(cluster, answer, options)
+    return True
+
+
+def _warn_of_steps(before: Service, after: Service) -> None:
+    """Name a release without its steps: one that only the registry knew of, by the same tag."""
+    from skep.domain.releases import needs_steps
+
+    if needs_steps(before.spec, after.spec):
         output.note(
             f"{after.name}: the steps of its pre_start don't run now, but when its stack is "
             "deployed: skep deploy"
