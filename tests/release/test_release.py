@@ -84,6 +84,7 @@ def cluster(release_of: Release) -> Iterator[None]:
     """Five machines with the release before: three managers, two workers."""
     [package] = release_of(BEFORE).glob("*.deb")
     with machines(package):
+        assert inside("m1", "skep", "version") == f"skep {BEFORE}\n", "other machines are kept"
         clean(*NODES)
         inside("m1", "skep", "init")
         for name in NODES[1:]:

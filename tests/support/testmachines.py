@@ -14,6 +14,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -113,6 +114,7 @@ def _use(name: str, hub: Registry) -> None:
 
 
 if __name__ == "__main__":
-    with machines(Path(sys.argv[1])):
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with contextlib.suppress(KeyboardInterrupt), machines(Path(sys.argv[1])):
         print("ready", flush=True)
-        signal.sigwait({signal.SIGINT, signal.SIGTERM})
+        threading.Event().wait()
