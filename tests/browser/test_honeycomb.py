@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 
 from tests.browser.webdriver import Browser
 from tests.support.local_cluster import LocalCluster, eventually
@@ -55,8 +56,22 @@ def test_cells_travel_when_a_node_is_drained(page: Browser, shared: LocalCluster
     node = shared.running("demo_web")[0]["node"]
     drain(shared, node)
     eventually(lambda: any(a == node != b for a, b in moves(page)), 30, "a cell that travels")
-    eventually(lambda: any(a == b for a, b in moves(page)), 30, "a cell that fills")
     shared.sdk.wait_converged(["demo_web"], timeout_s=60)
+
+
+def test_a_cell_fills_when_its_task_runs(
+    page: Browser, shared: LocalCluster, tmp_path: Path
+) -> None:
+    health = ("--health-cmd", f"test -e {tmp_path}/ready", "--health-interval", "200ms")
+    slow = ("--health-start-period", "5m", "--detach", "--", "sleep", "1000")
+    shared.skep("service", "create", "--name", "filling", *health, *slow)
+    page.sees("filling", "0/1", within=".list")
+    eventually(lambda: shared.tasks("filling")[0]["state"] == "starting", 60)
+    page.sees("Converging", within=".list")
+    page.run(WATCH)
+    (tmp_path / "ready").touch()
+    eventually(lambda: any(a == b for a, b in moves(page)), 30, "a cell that fills")
+    shared.skep("service", "rm", "filling")
 
 
 def test_nothing_moves_for_those_who_want_that(page: Browser, shared: LocalCluster) -> None:

@@ -71,6 +71,7 @@ def test_a_person_with_a_keyboard_gets_everywhere(page: Browser, shared: LocalCl
     assert "App version" in line
 
     person.find("demo_timecheck")
+    page.sees("Image and environment")
     person.go_to("Restart")
     person.press(ENTER)
     page.sees("skep service restart demo_timecheck", within="dialog")
