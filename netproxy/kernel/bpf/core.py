@@ -7,9 +7,13 @@ and maps have names; `assemble` replaces both. The kernel's verifier checks the 
 from __future__ import annotations
 
 import enum
+import hashlib
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from typing import TypeVar
+
+K = TypeVar("K")
 
 
 class MapType(enum.IntEnum):
@@ -213,3 +217,13 @@ class Assembler:
     def _point(self, register: Register, stack_at: int) -> None:
         self.compute(register, "=", Register.FP)
         self.compute(register, "+=", stack_at)
+
+
+def format_of(
+    maps: Mapping[str, MapSpec], kinds: Iterable[K], build: Callable[[K, Mapping[str, int]], bytes]
+) -> str:
+    """Seven characters that depend on these maps, and on the programs of all kinds."""
+    digest = hashlib.sha256(repr(sorted(maps.items())).encode())
+    for kind in kinds:
+        digest.update(build(kind, dict.fromkeys(maps, 0)))
+    return digest.hexdigest()[:7]

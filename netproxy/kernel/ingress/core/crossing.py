@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import enum
 import functools
-import hashlib
 from collections.abc import Mapping
 
-from skep.netproxy.kernel.bpf.core import Assembler, Helper, MapSpec, MapType, Register
+from skep.netproxy.kernel.bpf.core import Assembler, Helper, MapSpec, MapType, Register, format_of
 from skep.netproxy.kernel.ingress.core import packets
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
@@ -51,10 +50,7 @@ def name(port: Port) -> str:
 @functools.cache
 def program_format() -> str:
     """Seven characters that depend on all programs and maps, as for virtual addresses."""
-    digest = hashlib.sha256(repr(sorted(MAPS.items())).encode())
-    for port in Port:
-        digest.update(build(port, dict.fromkeys(MAPS, 0)))
-    return digest.hexdigest()[:7]
+    return format_of(MAPS, Port, build)
 
 
 def _written(port: Port) -> Assembler:

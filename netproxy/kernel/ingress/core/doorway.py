@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import enum
 import functools
-import hashlib
 import struct
 from collections.abc import Iterable, Mapping
 
@@ -25,6 +24,7 @@ from skep.netproxy.kernel.bpf.core import (
     MapSpec,
     MapType,
     Register,
+    format_of,
 )
 from skep.netproxy.kernel.ingress.core import packets
 from skep.netproxy.kernel.ingress.core.sources import NODE_NUMBER_LIMIT, SourceRoute
@@ -74,10 +74,7 @@ def name(way: Way) -> str:
 @functools.cache
 def program_format() -> str:
     """Seven characters that depend on all programs and maps, as for virtual addresses."""
-    digest = hashlib.sha256(repr(sorted(MAPS.items())).encode())
-    for way in Way:
-        digest.update(build(way, dict.fromkeys(MAPS, 0)))
-    return digest.hexdigest()[:7]
+    return format_of(MAPS, Way, build)
 
 
 def node_entries(nodes: Iterable[SourceRoute]) -> dict[bytes, bytes]:

@@ -27,12 +27,19 @@ from __future__ import annotations
 
 import enum
 import functools
-import hashlib
 import struct
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from skep.netproxy.kernel.bpf.core import MMAPABLE, Assembler, Helper, MapSpec, MapType, Register
+from skep.netproxy.kernel.bpf.core import (
+    MMAPABLE,
+    Assembler,
+    Helper,
+    MapSpec,
+    MapType,
+    Register,
+    format_of,
+)
 from skep.netproxy.kernel.ingress.core import packets
 
 if TYPE_CHECKING:
@@ -96,10 +103,7 @@ def name(place: Place) -> str:
 @functools.cache
 def program_format() -> str:
     """Seven characters that depend on all programs and maps, as for virtual addresses."""
-    digest = hashlib.sha256(repr(sorted(MAPS.items())).encode())
-    for place in Place:
-        digest.update(build(place, dict.fromkeys(MAPS, 0)))
-    return digest.hexdigest()[:7]
+    return format_of(MAPS, Place, build)
 
 
 def read_traffic(memory: ReadableBuffer, published: int) -> tuple[int, int]:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import enum
 import functools
-import hashlib
 from collections.abc import Mapping
 
 from skep.netproxy.kernel.bpf.core import (
@@ -27,6 +26,7 @@ from skep.netproxy.kernel.bpf.core import (
     MapSpec,
     MapType,
     Register,
+    format_of,
 )
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
@@ -132,10 +132,7 @@ def program_format() -> str:
     They are part of every program's name, which shows a netproxy whether it can use what an earlier
     one has left.
     """
-    digest = hashlib.sha256(repr(sorted(MAPS.items())).encode())
-    for kind in Kind:
-        digest.update(build(kind, dict.fromkeys(MAPS, 0)))
-    return digest.hexdigest()[:7]
+    return format_of(MAPS, Kind, build)
 
 
 def _written(kind: Kind) -> Assembler:
