@@ -21,9 +21,9 @@ from skep.domain.messages.history import (
 
 # Managers that were away for longer miss the time between.
 KEPT_S = 600.0
-# Ten minutes of 3,000 tasks, and twenty seconds of 100,000.
+# A reading takes some 50 bytes: these are ten minutes of 2,500 tasks, or 15 s of 100,000.
 KEPT_BYTES = 16 * 1024 * 1024
-# To apply an answer takes a manager some 20 ms, in which it does nothing else.
+# Some thousand readings. A manager does nothing else while it applies an answer.
 ANSWER_BYTES = 128 * 1024
 # Each start of a leader makes one. Far more than can have reports that are still kept.
 SOURCES_LIMIT = 100
