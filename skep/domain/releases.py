@@ -129,10 +129,19 @@ def needs_steps(old: ServiceSpec, new: ServiceSpec) -> bool:
 def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceSpec) -> StackSpec:
     """The stack with a `new` release of one service and its steps. All others stay as they are at
     `present`, also where they were changed or removed since the stack was deployed."""
-    specs = {each.name: each for each in (*present, new, *step_jobs(new))}
+    specs = {each.name: each for each in present}
+    is_scaled = new.name in specs and specs[new.name].replicas != new.replicas
+    specs |= {each.name: each for each in (new, *step_jobs(new))}
+    kept = (
+        name
+        for name in stack.replicas_kept
+        if name in specs and (name != new.name or not is_scaled)
+    )
     order = (each for each in stack.dependencies if {each.service, each.on} <= specs.keys())
     services = (specs[each.name] for each in stack.services if each.name in specs)
-    return replace(stack, services=tuple(services), dependencies=tuple(order))
+    return replace(
+        stack, services=tuple(services), dependencies=tuple(order), replicas_kept=tuple(kept)
+    )
 
 
 def step_run(own: RunSpec, step: Hook) -> RunSpec:

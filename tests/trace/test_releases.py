@@ -285,6 +285,8 @@ def test_a_release_of_one_service_has_its_steps_and_leaves_the_others_as_they_ar
     assert needs_steps(web, new)
     after = {each.name: each for each in with_release(stack, present.values(), new).services}
     assert after.keys() == present.keys()
+    scaled = with_release(stack, present.values(), replace(new, replicas=3))
+    assert "s_web" in set(stack.replicas_kept) - set(scaled.replicas_kept)
     assert {name for name in after if after[name] != present[name]} == {
         "s_web",
         "s_web-pre-start-1",
