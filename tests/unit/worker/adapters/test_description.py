@@ -119,7 +119,7 @@ def test_a_full_disk_is_reported_until_it_has_clearly_more_room(
 ) -> None:
     least = description.DISK_LEAST_BYTES
     free = iter([least, least - 1, 0, least, least * 2])
-    monkeypatch.setattr(description, "DISK_PERIOD_S", 0)
+    monkeypatch.setattr(description, "DISK_PERIOD_S", 0.001)
 
     async def free_bytes(_: RealDisk) -> int:
         try:
