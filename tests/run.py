@@ -33,8 +33,8 @@ REPORTS = Path("build/tests")
 # They wait for processes most of the time, but processors must be there for what they wait for.
 AT_ONCE = 3
 SLOWEST = 15
-# Low, but not the lowest: with that, a connection in a test took longer than gRPC waits for one.
-LOW = 15
+# A sixth of the usual share. With a thirtieth, they got next to nothing beside other programs.
+LOW = 8
 DOTS = re.compile(r"[.sxX]+ +\[ *\d+%\]")
 
 
@@ -79,6 +79,10 @@ class Run:
             if pid == 0:
                 become(group)
             self._running[pid] = group, time.monotonic()
+        if not self._waiting and all(group.is_patient for group, _ in self._running.values()):
+            # There is no group left to which they should give way.
+            for pid in self._running:
+                set_session_nice(pid, 0)
         return bool(now)
 
     def stop(self) -> None:
@@ -89,14 +93,18 @@ class Run:
             os.waitpid(pid, 0)
 
 
+def set_session_nice(pid: int, nice: int) -> None:
+    """Where Linux shares out the processor by sessions, a process's own nice counts within one."""
+    with contextlib.suppress(OSError):
+        Path(f"/proc/{pid}/autogroup").write_text(str(nice))
+
+
 def become(group: Group) -> NoReturn:
     """Run a group's pytest in this process."""
     os.setsid()
     if group.is_patient:
         os.nice(LOW)
-        # Where Linux shares out the processor by sessions, nice counts within one alone.
-        with contextlib.suppress(OSError):
-            Path("/proc/self/autogroup").write_text(str(LOW))
+        set_session_nice(os.getpid(), LOW)
     with output_of(group).open("w") as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
