@@ -34,6 +34,8 @@ PLATFORMS = (
 )
 # The sources of Skep's own wheel.
 OWN = ("skep", "manager", "worker", "netproxy", "pyproject.toml", "README.md", "MANIFEST.in")
+# If this file exists, it goes into everything that is built.
+LICENSE = ROOT / "LICENSE"
 
 _PIN = re.compile(r"([a-z0-9][a-z0-9._-]*)==")
 _NEEDED_BY = re.compile(r" +# +(?:via )?([a-z0-9][a-z0-9._-]*)")
@@ -88,6 +90,12 @@ def download(folder: Path, arch: str, python: str) -> None:
     pip("download", "--no-deps", "--require-hashes", *target, f"--dest={folder}", text=text)
 
 
+def add_license(target: Path) -> None:
+    """Copy the licence to this file, if Skep has one."""
+    if LICENSE.exists():
+        shutil.copyfile(LICENSE, target)
+
+
 def build(folder: Path) -> None:
     """Build pure-Python wheels of packages that are available only as source, and of Skep."""
     built = ("wheel", "--no-deps", "--no-build-isolation", f"--wheel-dir={folder}")
@@ -101,6 +109,7 @@ def build(folder: Path) -> None:
                 shutil.copytree(ROOT / name, Path(copy, name), symlinks=True, ignore=leave)
             else:
                 shutil.copy2(ROOT / name, copy)
+        add_license(Path(copy, LICENSE.name))
         # Data files keep their modes, which depend on the umask of the clone.
         subprocess.run(("chmod", "-R", "u=rwX,go=rX", copy), check=True)
         pip(*built, copy)

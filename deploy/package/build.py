@@ -30,7 +30,7 @@ import wheels  # noqa: E402
 from skep import __version__  # noqa: E402
 from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
 from skep.cli.grammar import command_line  # noqa: E402
-from tests.support.suite import Unavailable, suite_root  # noqa: E402
+from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
 PYTHONS = ("3.11", "3.13")
 # The Debian packages in the archive, with their dependencies.
@@ -154,6 +154,7 @@ def fill(tree: Path, folder: Path, arch: str) -> None:
     (tree / "usr/bin/skep").symlink_to("/opt/skep/bin/skep")
     shutil.copytree(ROOT / "deploy/systemd", tree / "usr/lib/systemd/system")
     shutil.copytree(ROOT / "docs", share / "doc/skep")
+    wheels.add_license(share / "doc/skep/copyright")
     write(share / "bash-completion/completions/skep", SCRIPTS["bash"])
     write(share / "zsh/vendor-completions/_skep", SCRIPTS["zsh"])
     write(share / "fish/vendor_completions.d/skep.fish", SCRIPTS["fish"])
@@ -202,6 +203,11 @@ def make_archive(tree: Path, arch: str, target: Path) -> None:
     next((runtime / "lib").glob("ld-linux-*")).rename(runtime / "lib/ld.so")
     (runtime / "bin").mkdir()
     shutil.copy2(debian / f"bin/python{SUITE_PYTHON}", runtime / "bin/python3")
+    # Debian's versions change, so only this list says what the archive was made of.
+    taken = sorted(versions(debian.parent).items())
+    listed = "".join(f"{name} {version}\n" for name, version in taken)
+    write(runtime / "debian-packages.txt", listed)
+    write(target.with_name(target.name.replace(".tar.gz", ".debian-packages.txt")), listed)
     write(skep / "pyvenv.cfg", "home = /opt/skep/runtime/bin\n")
     (skep / "bin/python3").unlink()
     shutil.copy2(own / "python3", skep / "bin")

@@ -34,6 +34,7 @@ SUMS = "SHA256SUMS"
 KEY = "skep.asc"
 # Names of Skep's files with a version, which would be another place to change.
 _NAMED = re.compile(r"\bskep[_-]v?\d+\.\d+\.\d+")
+_NO_LICENSE = "The licence file is still missing"
 _COMMIT = re.compile(r"^Commit `([0-9a-f]{40})`", re.MULTILINE)
 
 
@@ -76,6 +77,8 @@ def problems(version: str) -> Iterator[str]:
     for earlier, commit in earlier_commits().items():
         if not commit:
             yield f"CHANGELOG.md: section {earlier} lacks the line 'Commit `ID`.' of that release"
+    if wheels.LICENSE.exists() and _NO_LICENSE in (ROOT / "README.md").read_text():
+        yield f"README.md says '{_NO_LICENSE}', but there is one; name it there"
     for path in (ROOT / "README.md", *(ROOT / "docs").glob("*.md"), ROOT / "deploy/site/index.md"):
         for found in _NAMED.finditer(path.read_text()):
             yield f"{path.relative_to(ROOT)}: {found[0]}: write skep_*, which is right for all"
@@ -93,6 +96,8 @@ def build(folder: Path, archs: list[str]) -> None:
     git("archive", f"--prefix={name}/", f"--output={folder / f'{name}.tar.gz'}", "HEAD")
     make("site")
     shutil.copytree(ROOT / "build/site", folder / "site")
+    for place in (folder, folder / "site"):
+        wheels.add_license(place / wheels.LICENSE.name)
 
 
 def digest(path: Path) -> str:
@@ -167,6 +172,8 @@ def main() -> None:
     if chosen.key:
         sign(folder, chosen.key)
     print(f"{folder}: {sum(1 for path in folder.iterdir())} files and folders")
+    if not wheels.LICENSE.exists():
+        print("the licence is missing, so others may not copy this release; add the file LICENSE")
     commit = git("rev-parse", "HEAD").strip()
     print(f"when it is published, add to its section of CHANGELOG.md: Commit `{commit}`.")
 

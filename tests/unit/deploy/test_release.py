@@ -49,6 +49,17 @@ def test_this_version_can_be_released_and_no_other(release: ModuleType) -> None:
     ]
 
 
+def test_a_licence_is_copied_once_there_is_one(
+    release: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release.wheels, "LICENSE", tmp_path / "LICENSE")
+    release.wheels.add_license(tmp_path / "copy")
+    assert not (tmp_path / "copy").exists()
+    (tmp_path / "LICENSE").write_text("terms")
+    release.wheels.add_license(tmp_path / "copy")
+    assert (tmp_path / "copy").read_text() == "terms"
+
+
 def test_earlier_releases_must_name_their_commits(
     release: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
