@@ -64,12 +64,12 @@ class Remains:
         eventually(lambda: not any(map(is_alive, pids)), GONE_S, f"nothing runs on {node}")
         for path in self._container_links(node):
             path.unlink()
+        # While its namespace is there: with that, its veth would disappear at any moment.
+        self._net.change_port(node, "delete")
         for target in mounts(self._places(node)):
             subprocess.run(("umount", "--lazy", target), check=True)
         shutil.rmtree(RUN_FOLDER / self._ids[node], ignore_errors=True)
         self._net.namespace(node).unlink()
-        # Its veth would disappear with its namespace, but only some moments later.
-        self._net.change_port(node, "delete")
         for folder in reversed(list(self._cgroups(node))):
             folder.rmdir()
         self._docker.start()
