@@ -225,3 +225,5 @@ def test_a_machine_begins_a_cluster_with_a_backup(tmp_path: Path) -> None:
         eventually(lambda: "1/1" in new.skep("service", "ls"), SOON_S, "the service")
         # Other nodes can join, so it has a certificate authority.
         assert new.skep("join-token", "worker", "-q") != old.skep("join-token", "worker", "-q")
+        for machine in (old, new):
+            machine.skep("service", "rm", "nap")
