@@ -22,7 +22,7 @@ def test_only_notable_differences_are_named_and_ratios_come_first() -> None:
         Row("read | list", "1/s", 700.0),
         Row("new", "s", 1.0),
     )
-    assert [*differences(KEPT, now)] == ["read | list: it was 1000 on 2026-12-01, and is 700"]
+    assert [*differences(KEPT, now)] == ["read | list: it was 1,000 on 2026-12-01, and is 700"]
     slower = (Row("write", "ms", 5.0, "etcd", 1.0),)
     assert [*differences(KEPT, slower)] == ["write: the ratio was 2 on 2026-12-01, and is 5"]
 
@@ -34,7 +34,7 @@ def test_a_page_has_the_newest_table_and_keeps_the_rest() -> None:
 | figure | Skep | beside | ratio | aim |
 | --- | --- | --- | --- | --- |
 | write | 5 ms | etcd: 2.5 ms | 2.00 | ≤ 1.5 times: missed |
-| read \\| list | 1000 1/s | | | ≥ 900 |
+| read \\| list | 1,000 1/s | | | ≥ 900 |
 | gone | 1 s | | | |
 
 Measured on 2026-12-01: 2 cores."""
