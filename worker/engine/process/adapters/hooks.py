@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,6 +35,8 @@ PREFIX = "hook."
 FIRST_LOOK_S, LONGEST_LOOK_S = 0.02, 0.2
 # A process that the hook has left behind may keep its output open.
 LAST_OUTPUT_S = 1.0
+# How long a hook's shell may take to record its process.
+RECORD_S = 30.0
 OVER = "the task's program has ended"
 KILLED = "it was killed before it had ended"
 
@@ -63,9 +66,7 @@ class Hooks:
             # That has killed the hook, and says more.
             await task.ended.wait()
             raise Retryable(OVER)
-        until = self.env.now() + LAST_OUTPUT_S
-        while await self.work.in_thread(_is_running, path) and self.env.now() < until:
-            await self.env.clock.sleep(FIRST_LOOK_S)
+        await self._wait_while(_is_running, path, LAST_OUTPUT_S)
         words = await self.work.in_thread(files.last_line, _file(path, "out"))
         return f"{why}: {words}" if words else why
 
@@ -74,8 +75,16 @@ class Hooks:
             if task.exit is not None or (task.started is None) is not hook.is_before:
                 raise Retryable(OVER)
             running = await self.work.in_thread(self._start, task, hook)
-        if running is not None:
-            running.reap_later(asyncio.get_running_loop())
+            if running is not None:
+                running.reap_later(asyncio.get_running_loop())
+            # A stop finds a hook by its record, and so must not come before that.
+            path = task.folder / f"{PREFIX}{hook.name}"
+            await self._wait_while(_is_unrecorded, path, RECORD_S)
+
+    async def _wait_while(self, holds: Callable[[Path], bool], path: Path, limit_s: float) -> None:
+        until = self.env.now() + limit_s
+        while await self.work.in_thread(holds, path) and self.env.now() < until:
+            await self.env.clock.sleep(FIRST_LOOK_S)
 
     def _start(self, task: KnownTask, hook: HookRun) -> programs.Running | None:
         """Start a hook, unless it was started before. Raises Retryable."""
@@ -140,6 +149,10 @@ def _file(path: Path, kind: str) -> Path:
 
 def _is_running(path: Path) -> bool:
     return shim.is_locked(path.parent, _file(path, "lock").name)
+
+
+def _is_unrecorded(path: Path) -> bool:
+    return _main_in(_file(path, "main")) is None and _is_running(path)
 
 
 def _main_in(path: Path) -> MainProcess | None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,6 +15,8 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Retryable
+from skep.worker.engine.process.adapters import hooks
+from skep.worker.engine.process.core.launch import hook_command
 from skep.worker.engine.protocol import HookRun
 from tests.unit.worker.engine.process.adapters.workbench import (
     NODE,
@@ -146,6 +149,25 @@ def test_before_the_program(tmp_path: Path, uid: int) -> None:
         waiting = hook("sleep 1000", name="pre_start.2", is_before=True)
         running = asyncio.ensure_future(bench.engine.run_hook(T1, waiting))
         await eventually(lambda: (bench.root / "t1" / "hook.pre_start.2.main").exists())
+        await bench.engine.stop(T1)
+        assert await running == "killed by signal 9 (SIGKILL)"
+
+    on_bench(tmp_path, body)
+
+
+def test_a_stop_ends_a_hook_that_is_slow_to_begin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def slowly(*arguments: Any) -> tuple[str, ...]:
+        return ("/bin/sh", "-c", 'sleep 0.3; exec "$@"', "sh", *hook_command(*arguments))
+
+    monkeypatch.setattr(hooks, "hook_command", slowly)
+
+    async def body(bench: Bench) -> None:
+        await bench.engine.prepare(assignment("t1", "sleep", "1000"), NODE)
+        waiting = hook("sleep 1000", name="pre_start.0", is_before=True)
+        running = asyncio.ensure_future(bench.engine.run_hook(T1, waiting))
+        await eventually(lambda: (bench.root / "t1" / "hook.pre_start.0.lock").exists())
         await bench.engine.stop(T1)
         assert await running == "killed by signal 9 (SIGKILL)"
 
