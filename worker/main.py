@@ -60,6 +60,7 @@ from skep.worker.adapters.taskjobs import TaskJobs, Usages
 from skep.worker.adapters.volumes import VolumeWork
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
+from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.process.adapters.proc import read_boot_id
@@ -252,14 +253,14 @@ def _recorder(
 ) -> Recorder:
     """Takes readings for the history."""
     folder, traffic = Path(config.tasks_dir), engines.network.traffic
-    meter = Meter(env, lambda: agent.tasks, _usages(engines), folder, traffic)
+    meter = Meter(env, lambda: agent.tasks, partial(_usages, engines), folder, traffic)
     return Recorder(env, managers, meter.read)
 
 
-def _usages(engines: Engines) -> Usages:
+def _usages(engines: Engines, read: kernelfiles.Read = kernelfiles.read) -> Usages:
     usages = {PROCESS: Sessions().usage}
     if engines.docker is not None:
-        usages[engines.docker.name] = UsageReader().read
+        usages[engines.docker.name] = UsageReader(read).read
     return usages
 
 

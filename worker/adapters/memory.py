@@ -14,7 +14,7 @@ from skep.runtime.env import Env
 from skep.worker.agent.agent import Agent
 from skep.worker.engine.adapters import kernelfiles
 from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.core.stats import Mounts, kills_file, kills_in, read_mounts
+from skep.worker.engine.docker.core.stats import kills_file, kills_in, read_mounts
 
 PERIOD_S = 10.0
 
@@ -26,7 +26,7 @@ class MemoryWatch:
         self._env = env
         self._agent = agent
         self._work = Work(env, "memory", 1)
-        self._mounts = read_mounts(Path("/proc/self/mountinfo").read_text())
+        self._counter = KillCounter()
 
     async def run(self) -> None:
         """Look while the agent runs."""
@@ -36,15 +36,26 @@ class MemoryWatch:
             tasks = core.tasks if core is not None else ()
             pids = {task.assignment.task.id: task.status.pid for task in tasks if task.status.pid}
             if pids:
-                self._agent.note_kills(await self._work.in_thread(count_kills, pids, self._mounts))
+                self._agent.note_kills(await self._work.in_thread(self._counter.count, pids))
 
 
-def count_kills(pids: Mapping[TaskId, int], mounts: Mounts) -> dict[TaskId, int]:
-    """The number of killed processes of tasks that have any. `pids` are their first processes."""
-    found = {}
-    for task_id, pid in pids.items():
+class KillCounter:
+    """Reads the kernel's counts. Calls block."""
+
+    def __init__(self) -> None:
+        self._mounts = read_mounts(Path("/proc/self/mountinfo").read_text())
+        self._paths: dict[TaskId, str] = {}
+
+    def count(self, pids: Mapping[TaskId, int]) -> dict[TaskId, int]:
+        """The number of killed processes of tasks that have any. `pids` are their first
+        processes."""
+        self._paths = {id_: self._paths.get(id_) or self._path(id_, pids[id_]) for id_ in pids}
         # A file is missing if the task has ended, or this kernel doesn't count.
-        path = kills_file(kernelfiles.read(f"/proc/{pid}/cgroup") or "", mounts, task_id)
-        if path and (count := kills_in(kernelfiles.read(path) or "")):
-            found[task_id] = count
-    return found
+        return {
+            task_id: count
+            for task_id, path in self._paths.items()
+            if path and (count := kills_in(kernelfiles.read(path) or ""))
+        }
+
+    def _path(self, task_id: TaskId, pid: int) -> str:
+        return kills_file(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts, task_id)

@@ -20,21 +20,22 @@ from skep.worker.engine.adapters.work import Work
 
 
 class Meter:
-    """`tasks` are those of this node, whose usage `usages` read for each engine by the pid of a
-    task's first process; `folder` is on the disk with their data. `traffic` counts connections and
-    requests to services."""
+    """`tasks` are those of this node, and `folder` is on the disk with their data. `usages` makes
+    what reads their usage for each engine, by the pid of a task's first process. `traffic` counts
+    connections and requests to services."""
 
     def __init__(
         self,
         env: Env,
         tasks: Callable[[], Iterable[TaskMachine]],
-        usages: Mapping[str, Callable[[int], TaskUsage | None]],
+        usages: Callable[[kernelfiles.Read], Mapping[str, Callable[[int], TaskUsage | None]]],
         folder: Path,
         traffic: Callable[[], Awaitable[Iterable[TrafficCount]]],
     ) -> None:
         self._env = env
         self._tasks = tasks
-        self._usages = usages
+        self._files = kernelfiles.OpenFiles()
+        self._usages = usages(self._files.read)
         self._folder = folder
         self._traffic = traffic
         self._work = Work(env, "history", 1)
@@ -64,6 +65,7 @@ class Meter:
             usage = self._usages[engine](pid) if engine in self._usages else None
             if usage is not None:
                 tasks[id_] = TaskCounts(service, slot, usage)
+        self._files.close_unread()
         counts = machine_counts(
             _text("/proc/stat"),
             _text("/proc/net/dev"),

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from functools import lru_cache, partial
+from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from skep.domain.messages.execution import TaskUsage
 from skep.worker.engine.adapters import kernelfiles
@@ -16,7 +17,7 @@ ROOT = Path("/sys/fs/cgroup")
 PROCESSES = Path("/proc")
 # Podman's processes for containers are in this group, below the containers' own folder.
 HOLDERS = "conmon"
-# The paths of so many containers' files are remembered: more than a node runs.
+# So many containers are remembered: more than a node runs.
 CONTAINERS_KEPT = 1024
 
 
@@ -62,29 +63,47 @@ def prune(parent: str) -> bool:
     return is_held
 
 
-class UsageReader:
-    """Reads what containers use from the machine's control groups. The engine would be asked over
-    HTTP, and read the same files. Calls block."""
+class _Paths(NamedTuple):
+    """Of the files of a container's control groups, by their names, and of its network's counters
+    unless it has the node's network."""
 
-    def __init__(self) -> None:
-        mounts = read_mounts(kernelfiles.read("/proc/self/mountinfo") or "")
-        self._files_of = lru_cache(CONTAINERS_KEPT)(partial(files_of, mounts=mounts))
+    files: Mapping[str, str]
+    devices: str | None
+
+
+class UsageReader:
+    """Reads what containers use from the machine's control groups, each file of them by `read`. The
+    engine would be asked over HTTP, and read the same files. Calls block."""
+
+    def __init__(self, read: kernelfiles.Read = kernelfiles.read) -> None:
+        self._read = read
+        self._mounts = read_mounts(kernelfiles.read("/proc/self/mountinfo") or "")
         self._machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
         self._own_network = _network_of("self")
+        self._known: dict[int, _Paths] = {}
 
     def read(self, pid: int) -> TaskUsage | None:
         """The usage of the container of this process; None if there is no such process, or no
         container."""
-        files = self._files_of(kernelfiles.read(f"/proc/{pid}/cgroup") or "")
-        if not files:
-            return None
-        texts = {
-            name: text
-            for name, path in files.items()
-            if (text := kernelfiles.read(path)) is not None
-        }
+        known = self._known.get(pid)
+        if known is not None and (usage := self._usage(known)) is not None:
+            return usage
+        # It is new, or its control groups are gone and the pid may be another container's.
+        files = files_of(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts)
         has_network = _network_of(pid) not in (self._own_network, "")
-        devices = kernelfiles.read(f"/proc/{pid}/net/dev") if has_network else None
+        if len(self._known) >= CONTAINERS_KEPT:
+            self._known.clear()
+        found = self._known[pid] = _Paths(files, f"/proc/{pid}/net/dev" if has_network else None)
+        return self._usage(found)
+
+    def _usage(self, of: _Paths) -> TaskUsage | None:
+        texts = {
+            name: text for name, path in of.files.items() if (text := self._read(path)) is not None
+        }
+        if not texts:
+            return None
+        # Never kept open, since that would keep the namespace with its addresses.
+        devices = of.devices and kernelfiles.read(of.devices)
         return usage_of(texts, self._machine_bytes, devices)
 
 

@@ -22,13 +22,14 @@ V1_FILES = (
     ("pids", "pids.current"),
     ("blkio", "blkio.throttle.io_service_bytes_recursive"),
 )
+# With the controller of version 1 that takes each file's place in a mixed tree.
 V2_FILES = (
-    "cpu.stat",
-    "memory.current",
-    "memory.stat",
-    "memory.max",
-    "pids.current",
-    "io.stat",
+    ("", "cpu.stat"),
+    ("memory", "memory.current"),
+    ("memory", "memory.stat"),
+    ("memory", "memory.max"),
+    ("pids", "pids.current"),
+    ("blkio", "io.stat"),
 )
 
 
@@ -99,7 +100,7 @@ def files_of(cgroup: str, mounts: Mounts) -> dict[str, str]:
     found = {}
     if mounts.two is not None and _CONTAINER.search(two):
         folder = _folder(mounts.two, two)
-        found = {name: f"{folder}/{name}" for name in V2_FILES}
+        found = {name: f"{folder}/{name}" for other, name in V2_FILES if other not in mounts.one}
     for controller, name in V1_FILES:
         path = one.get(controller, "")
         if controller in mounts.one and _CONTAINER.search(path):

@@ -6,14 +6,12 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from skep.domain.base import TaskId
-from skep.worker.adapters.memory import count_kills
+from skep.worker.adapters.memory import KillCounter
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
-from skep.worker.engine.docker.core.stats import read_mounts
 from tests.support.dockerd import BUSYBOX, Dockerd
 from tests.support.local_cluster import eventually
 
@@ -53,7 +51,7 @@ def test_a_killed_process_of_a_container_that_goes_on_is_counted(engine: Dockerd
     logs = f"/containers/{container}/logs?stdout=1"
     eventually(lambda: "went on" in engine.get(logs), DEADLINE_S)
     pids = {TaskId("t1"): pid_of(engine, container)}
-    assert count_kills(pids, read_mounts(Path("/proc/self/mountinfo").read_text())) == {"t1": 1}
+    assert KillCounter().count(pids) == {"t1": 1}
 
 
 def test_the_usage_of_a_container_with_known_behaviour(engine: Dockerd) -> None:
@@ -84,10 +82,11 @@ def test_the_nodes_own_network_is_not_a_tasks(engine: Dockerd) -> None:
 def test_a_process_outside_of_containers(engine: Dockerd) -> None:
     container = run(engine, "sleep", "600")
     pid = pid_of(engine, container)
+    reader = UsageReader()
+    assert reader.read(pid) is not None
     engine.call("POST", f"/containers/{container}/kill?signal=KILL")
     engine.call("POST", f"/containers/{container}/wait")
-    reader = UsageReader()
-    assert reader.read(pid) is None
+    eventually(lambda: reader.read(pid) is None, DEADLINE_S)
     assert reader.read(os.getpid()) is None
 
 

@@ -92,7 +92,7 @@ def test_the_files_of_version_1() -> None:
     ],
 )
 def test_the_files_of_version_2(path: str, folder: str) -> None:
-    assert files_of(f"0::{path}\n", V2) == {name: f"{folder}/{name}" for name in V2_FILES}
+    assert files_of(f"0::{path}\n", V2) == {name: f"{folder}/{name}" for _, name in V2_FILES}
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,7 @@ import pytest
 
 from skep.domain.base import TaskId
 from skep.domain.spec.service import Resources
-from skep.worker.adapters.memory import count_kills
-from skep.worker.engine.docker.core.stats import read_mounts
+from skep.worker.adapters.memory import KillCounter
 from skep.worker.engine.process.adapters import cgroup
 from skep.worker.engine.process.adapters.cgroup import Cgroups, detect
 from skep.worker.engine.protocol import ExistingState
@@ -121,8 +120,7 @@ def test_a_killed_process_of_a_task_that_goes_on_is_counted(tmp_path: Path) -> N
         await bench.run("t3", "sleep", "1000")
         await eventually(lambda: "went on" in bench.output("t1"))
         pids = {TaskId(each): bench.main(each).pid for each in ("t1", "t2", "t3")}
-        mounts = read_mounts(Path("/proc/self/mountinfo").read_text())
-        assert count_kills(pids, mounts) == {T1: 1}
+        assert KillCounter().count(pids) == {T1: 1}
 
     on_bench(tmp_path, body)
 

@@ -1,0 +1,54 @@
+"""Files that stay open between reads."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+from pathlib import Path
+
+import pytest
+
+from skep.worker.engine.adapters.kernelfiles import OpenFiles
+
+
+def open_in(folder: Path) -> list[str]:
+    found = []
+    for each in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            found.append(Path(os.readlink(each)))
+    return sorted(path.name for path in found if path.parent == folder)
+
+
+def test_a_file_is_open_while_it_is_read_in_each_round(tmp_path: Path) -> None:
+    files = OpenFiles()
+    for name in "ab":
+        (tmp_path / name).write_text("1")
+        assert files.read(str(tmp_path / name)) == "1"
+    files.close_unread()
+    (tmp_path / "a").write_text("22")
+    assert [files.read(str(tmp_path / name)) for name in "aac"] == ["22", "22", None]
+    assert open_in(tmp_path) == ["a", "b"]
+    files.close_unread()
+    assert open_in(tmp_path) == ["a"]
+    files.close_unread()
+    assert open_in(tmp_path) == []
+
+
+def test_a_file_that_can_not_be_read_is_closed(tmp_path: Path) -> None:
+    (tmp_path / "folder").mkdir()
+    assert OpenFiles().read(str(tmp_path / "folder")) is None
+    assert open_in(tmp_path) == []
+
+
+def test_most_descriptors_are_left_to_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (8, 8))
+    files = OpenFiles()
+    for name in "abc":
+        (tmp_path / name).write_text(name * 20_000)
+        assert files.read(str(tmp_path / name)) == name * 20_000
+    assert open_in(tmp_path) == ["a", "b"]
+    files.close_unread()
+    files.close_unread()
