@@ -278,11 +278,17 @@ async def follow_docker(
 ) -> None:
     """Call `on_change` when the Docker engine's notes differ from those `sent` last."""
     silent_since: float | None = None
+    asked_at = env.now()
     while True:
         await env.clock.sleep(env.until_tick(DOCKER_PERIOD_S))
-        now = DockerNotes(notes=away(engine.watch.why, sent.notes))
-        if engine.watch.gone_since is None:
+        if engine.watch.gone_since is not None:
+            now = DockerNotes(notes=away(engine.watch.why, sent.notes))
+        elif sent.engines and silent_since is None and env.now() < asked_at + AWAY_S:
+            # A question costs as much as all else that an idle agent does in a second.
+            continue
+        else:
             # An engine that hangs keeps its connections open, so ask it.
+            asked_at = env.now()
             now = await docker_notes(engine, sent.notes)
         if now.engines:
             silent_since = None

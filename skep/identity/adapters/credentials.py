@@ -107,7 +107,7 @@ class Credentials:
         """Refresh for as long as the process runs. `root_dropped` is called when a root is no
         longer trusted: connections to others that only it has signed for are still open."""
         while True:
-            await env.clock.sleep(LOOK_PERIOD_S)
+            await env.clock.sleep(env.until_tick(LOOK_PERIOD_S))
             roots = self.present.roots
             try:
                 self.refresh()

@@ -53,7 +53,7 @@ async def keep_renewed(
                 is_expired = note.expires_ns <= env.wall()
                 limit_s = LONGEST_PAUSE_EXPIRED_S if is_expired else LONGEST_PAUSE_S
                 pause_s = min(2 * pause_s, limit_s)
-        await env.clock.sleep(pause_s)
+        await env.clock.sleep(env.until_tick(pause_s) if pause_s == LOOK_PERIOD_S else pause_s)
 
 
 def is_due(begins_ns: int, expires_ns: int, share: float, wall_ns: int) -> bool:

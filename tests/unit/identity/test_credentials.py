@@ -62,7 +62,7 @@ def test_a_process_learns_that_a_root_is_no_longer_trusted(tmp_path: Path) -> No
             raise asyncio.CancelledError
         (credentials.folder / "ca.pem").write_bytes(coming.pop(0))
 
-    env: Any = SimpleNamespace(clock=SimpleNamespace(sleep=sleep))
+    env: Any = SimpleNamespace(until_tick=float, clock=SimpleNamespace(sleep=sleep))
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(credentials.follow(env, lambda: seen.append(credentials.present.roots)))
     assert seen == [b"newer"]
