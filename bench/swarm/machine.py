@@ -40,7 +40,7 @@ class MemoryFile:
     async def sync(self) -> None:
         """Memory is as durable as this machine gets."""
 
-    async def write(self, parts: Iterable[bytes]) -> None:
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
         """Append the parts."""
         self._data += b"".join(parts)
 

@@ -183,12 +183,17 @@ class RaftNode:
 
     # -------------------------------------------------------------------------------- requests
 
-    async def propose(self, command: bytes, *, term: int, deadline_s: float) -> object:
+    async def propose(
+        self, command: bytes, *, term: int, deadline_s: float, is_shared: bool = False
+    ) -> object:
         """Commit a command in exactly `term`, apply it here, and return what applying returns.
+        `is_shared` says that it is of several writers, so that more may come while it is synced.
 
         Raises NotLeader, DiskNearlyFull and ProposalsFull (nothing was done), ProposalUnknown,
         Rejected.
         """
+        if is_shared:
+            self._journal.expect_more()
         return await self._running.leader.propose(command, term, deadline_s)
 
     async def read_index(self, *, deadline_s: float) -> int:

@@ -379,7 +379,9 @@ class Store:
         assert self._raft is not None
         try:
             if command is not None:
-                await self._raft.propose(command, term=term, deadline_s=COMMIT_DEADLINE_S)
+                await self._raft.propose(
+                    command, term=term, deadline_s=COMMIT_DEADLINE_S, is_shared=len(batch) > 1
+                )
             else:
                 await self._raft.read_index(deadline_s=COMMIT_DEADLINE_S)
         except Exception as error:

@@ -7,9 +7,10 @@ import concurrent.futures
 import errno
 import fcntl
 import os
+import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 from skep.errors import Rejected
 from skep.runtime import diskwork, unreadable
@@ -17,13 +18,37 @@ from skep.runtime import diskwork, unreadable
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# The event loop itself waits for a sync only after so many in a row took less than this.
+QUICK_SYNCS, QUICK_SYNC_S = 8, 0.002
+
+
+class _DiskThread(concurrent.futures.ThreadPoolExecutor):
+    """A single thread, which keeps syncs in order."""
+
+    def __init__(self) -> None:
+        super().__init__(1, thread_name_prefix="disk")
+        self._last: concurrent.futures.Future[Any] | None = None
+
+    def submit(
+        self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> concurrent.futures.Future[T]:
+        self._last = super().submit(fn, *args, **kwargs)
+        return self._last
+
+    @property
+    def is_idle(self) -> bool:
+        # Work that was cancelled is done at once, also if other work is still ahead of it.
+        return self._last is None or (self._last.done() and not self._last.cancelled())
+
 
 class _File:
-    """A file of `RealDisk`. Syncing happens in the disk's own thread."""
+    """A file of `RealDisk`. Syncing happens in the disk's own thread, except for lone writes to a
+    quick disk: to wake the thread, and then the loop, takes about as long as these."""
 
-    def __init__(self, path: Path, executor: concurrent.futures.Executor) -> None:
+    def __init__(self, path: Path, executor: _DiskThread) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
         self._executor = executor
+        self._quick_syncs = 0
 
     def append(self, data: bytes) -> None:
         diskwork.write_all(self._fd, data)
@@ -31,11 +56,20 @@ class _File:
     async def sync(self) -> None:
         await self.write(())
 
-    async def write(self, parts: Iterable[bytes]) -> None:
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
         if self._fd < 0:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
-        loop = asyncio.get_running_loop()
-        await loop.run_in_executor(self._executor, diskwork.append, self._fd, parts)
+        if is_alone and self._quick_syncs >= QUICK_SYNCS and self._executor.is_idle:
+            self._write(self._fd, parts)
+        else:
+            loop = asyncio.get_running_loop()
+            await loop.run_in_executor(self._executor, self._write, self._fd, parts)
+
+    def _write(self, fd: int, parts: Iterable[bytes]) -> None:
+        began = time.monotonic()
+        diskwork.append(fd, parts)
+        is_quick = time.monotonic() - began < QUICK_SYNC_S
+        self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
@@ -76,8 +110,7 @@ class RealDisk:
     def __init__(self, root: Path) -> None:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._root = root
-        # A single thread keeps syncs in order.
-        self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="disk")
+        self._executor = _DiskThread()
         self._lock_fd = os.open(root / ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -229,9 +229,13 @@ class File(Protocol):
     async def sync(self) -> None:
         """Make everything appended so far durable. After an OSError the file must not be used."""
 
-    async def write(self, parts: Iterable[bytes]) -> None:
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
         """Append and sync in the disk's thread, which also runs the iterator. After an OSError the
-        file must not be used."""
+        file must not be used.
+
+        `is_alone` says that the parts are small, and that the process likely has nothing else to do
+        meanwhile. A quick disk is then waited for in the caller's thread.
+        """
 
     def truncate(self, size: int) -> None:
         """Cut the file down to `size` bytes; durable after the next `sync`."""

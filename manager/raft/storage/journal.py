@@ -35,6 +35,9 @@ SEAL_AFTER_S = 0.5
 # Promises that may wait for the disk, which has stalled for minutes by then. More are dropped; the
 # leader repeats its requests.
 PROMISES_LIMIT = 10_000
+# After so many batches in a row of one record, each below this size, nothing else seems to wait.
+# Under load single ones occur too, but not in a row.
+LONE_BATCHES, LONE_BYTES = 8, 16 * 1024
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +80,7 @@ class Journal:
         self._segments: deque[Segment] = deque()
         self._file: File | None = None
         self._pending: list[bytes] = []
+        self._lone_batches = 0
         self._covered_index = 0
         self._writing_index = 1
         self._is_sealed = True
@@ -228,6 +232,10 @@ class Journal:
 
     # --------------------------------------------------------------------------------- writing
 
+    def expect_more(self) -> None:
+        """Others have work for the event loop: the next batches are not alone."""
+        self._lone_batches = 0
+
     def kick(self) -> None:
         """Write what has gathered."""
         if self.sequence > self.durable:
@@ -281,7 +289,10 @@ class Journal:
         bodies, self._pending = self._pending, []
         sequence, self._writing_index = self.sequence, self.log.last_index
         hard_state, base = self._hard_state(), self.log.base_at(self.log.last_index)
-        await self._file.write(records.batch(bodies, self._file.size(), self._cipher))
+        is_lone = len(bodies) == 1 and len(bodies[0]) < LONE_BYTES
+        self._lone_batches = self._lone_batches + 1 if is_lone else 0
+        parts = records.batch(bodies, self._file.size(), self._cipher)
+        await self._file.write(parts, is_alone=self._lone_batches > LONE_BATCHES)
         self._is_sealed = False
         await self._env.turn()
         self._stats.on_fsync_s(self._env.now() - started)

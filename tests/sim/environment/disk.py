@@ -380,7 +380,7 @@ class SimFile:
         self._must_be_open()
         await self._disk.sync(self._path, self._content)
 
-    async def write(self, parts: Iterable[bytes]) -> None:
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
         self.append(b"".join(parts))
         await self.sync()
 

@@ -24,7 +24,9 @@ class FakeRaft:
         self._store = store
         store.attach(cast(Any, self))
 
-    async def propose(self, command: bytes, *, term: int, deadline_s: float) -> object:
+    async def propose(
+        self, command: bytes, *, term: int, deadline_s: float, is_shared: bool = False
+    ) -> object:
         self.proposed += 1
         await asyncio.sleep(self.pause_s)
         if not self.is_leader or term != self.term:

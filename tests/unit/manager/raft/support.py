@@ -25,7 +25,8 @@ class SlowFile:
         if self._disk.error is not None:
             raise self._disk.error
 
-    async def write(self, parts: Iterable[bytes]) -> None:
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+        self._disk.were_alone.append(is_alone)
         self.append(b"".join(parts))
         await self.sync()
 
@@ -62,6 +63,7 @@ class SlowDisk:
         self.files = dict(files or {})
         self.gate = asyncio.Semaphore(0)
         self.syncs = 0
+        self.were_alone: list[bool] = []
         self.error: OSError | None = None
 
     def open(self, path: str) -> File:

@@ -363,3 +363,26 @@ def test_a_full_disk_ends_the_journal_and_says_what_to_do() -> None:
             await desk.writer
 
     with_desk(test)
+
+
+@pytest.mark.parametrize("by", ["several records", "a large one", "several writers"])
+def test_small_single_records_in_a_row_are_alone_until_more_comes(by: str) -> None:
+    async def test(desk: Desk) -> None:
+        count = journal_module.LONE_BATCHES
+        await desk.write(*range(2, count + 3))
+        assert desk.disk.were_alone == [False] * count + [True]
+        index = count + 3
+        if by == "several writers":
+            desk.journal.expect_more()
+        size = journal_module.LONE_BYTES if by == "a large one" else 1
+        desk.journal.add(LogEntry(bytes(size), index, 1))
+        if by == "several records":
+            index += 1
+            desk.journal.add(LogEntry(b"", index, 1))
+        desk.journal.kick()
+        desk.disk.gate.release()
+        await settle()
+        await desk.write(index + 1)
+        assert desk.disk.were_alone[count + 1 :] == [False, False]
+
+    with_desk(test)
