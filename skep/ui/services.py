@@ -7,6 +7,7 @@ import shlex
 from skep.client import Cluster
 from skep.client.convergence import is_paused
 from skep.domain.base import pairs, replace
+from skep.domain.releases import needs_steps
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
 from skep.explain.text import counted
@@ -113,9 +114,19 @@ async def edit(cluster: Cluster, given: Given) -> Plan:
         words += ["--env-add", f"{key}={env[key]}"]
     for key in before.keys() - env.keys():
         words += ["--env-rm", key]
+    command = shlex.join(("skep", "service", "update", service.name, *words))
+    replaced = "its tasks are replaced, as its update policy says"
+    stack_id, new = service.stack_id, change(service.spec)
+    if stack_id is not None and needs_steps(service.spec, new):
+        steps = "the steps of its pre_start run first; if one fails, the present release stays"
+        return Plan(
+            effects=(*differ.lines(found), steps, replaced),
+            command=command,
+            act=lambda: cluster.stacks.release(stack_id, new),
+        )
     return Plan(
-        effects=(*differ.lines(found), "its tasks are replaced, as its update policy says"),
-        command=shlex.join(("skep", "service", "update", service.name, *words)),
+        effects=(*differ.lines(found), replaced),
+        command=command,
         act=lambda: cluster.services.change(service.id, change),
     )
 

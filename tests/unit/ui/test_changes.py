@@ -63,6 +63,18 @@ def test_image_and_environment() -> None:
     run(script)
 
 
+def test_a_new_release_has_its_steps() -> None:
+    async def script(cluster: Cluster) -> None:
+        file = "name: bank\nservices: {web: {command: sleep 9, pre_start: [{command: migrate}]}}"
+        await both(cluster, "deploy", file=file)
+        plan = await both(cluster, "edit", ref="bank_web", image="", env="RELEASE=2")
+        assert "pre_start run first" in plan["effects"][-2]
+        specs = {each.name: each for each in (await cluster.stacks.get("bank")).spec.services}
+        assert dict(specs["bank_web-pre-start-1"].task.run.env)["RELEASE"] == "2"
+
+    run(script)
+
+
 def test_a_node_is_drained_and_labelled() -> None:
     async def script(cluster: Cluster) -> None:
         plan = await both(cluster, "availability", ref="w1", availability="drain")
