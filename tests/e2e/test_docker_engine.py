@@ -670,6 +670,22 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
     on_bench(tmp_path, docker, body)
 
 
+def test_what_undoes_a_failed_attempt_leaves_the_next_alone(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        secrets = (FileReference(name="pw", id="pw"),)
+        wanted = assignment("t1", "sleep", "1000", secrets=secrets, on_network=True)
+        with pytest.raises(Retryable, match="has not arrived yet"):
+            await bench.engine.prepare(wanted, NODE)
+        bench.give("pw", b"two", FileKind.SECRET)
+        await bench.engine.prepare(wanted, NODE)
+        assert bench.network.attached == {"t1"}
+        await bench.engine.start(T1)
+
+    on_bench(tmp_path, docker, body)
+
+
 @pytest.mark.usefixtures("docker")
 def test_the_first_tasks_of_a_node_share_one_tmpfs(tmp_path: Path) -> None:
     for turn in range(20):

@@ -35,6 +35,11 @@ class Work:
         started.add_done_callback(self._tasks.discard)
         return started
 
+    async def ended(self, name: str) -> None:
+        """Wait until nothing of this name runs in the background."""
+        if found := [task for task in self._tasks if task.get_name() == name]:
+            await asyncio.wait(found)
+
     async def whole(self, name: str, work: Coroutine[Any, Any, T]) -> T:
         """Run it to its end, even if the caller is cancelled."""
         return await asyncio.shield(self.keep(name, work))

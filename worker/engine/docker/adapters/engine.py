@@ -155,13 +155,15 @@ class DockerEngine:
         known = self._tasks.find(task_id)
         if known is not None and (known.record.started or known.record.exit):
             return
+        undo = f"docker-undo-{task_id}"
+        await self._work.ended(undo)  # It would take away what this attempt makes.
         self._tasks.preparing.add(task_id)
         try:
             attached = await self._preparer.attach(assignment)
             record = await self._preparer.make(assignment, node, attached, report)
         except BaseException:
             # An unknown task would never be detached. The next attempt attaches it again.
-            self._work.keep(f"docker-undo-{task_id}", self._tasks.leave(task_id))
+            self._work.keep(undo, self._tasks.leave(task_id))
             raise
         finally:
             self._tasks.preparing.discard(task_id)

@@ -117,7 +117,8 @@ class ProcessEngine:
         known = await self._find(task_id)
         if known is not None and known.started is not None:
             return
-        folder = self._folder(task_id)
+        folder, undo = self._folder(task_id), f"engine-undo-{task_id}"
+        await self._work.ended(undo)  # It would take away what this attempt makes.
         try:
             attached = await self._network.attach(assignment)
             record = await self._preparing.in_thread(
@@ -125,7 +126,7 @@ class ProcessEngine:
             )
         except BaseException:
             # An unknown task would never be detached. The next attempt attaches it again.
-            self._work.keep(f"engine-undo-{task_id}", self._network.detach(task_id))
+            self._work.keep(undo, self._network.detach(task_id))
             raise
         self._tasks.setdefault(task_id, KnownTask(record, folder)).record = record
 
