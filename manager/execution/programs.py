@@ -6,6 +6,7 @@ Frames are passed on, each side at the pace of the other, and both streams end t
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -198,7 +199,9 @@ class Execs:
                 await self.env.turn()
                 message = codec.decode(ExecMessage, frame)
                 if message.input is not None:
-                    await send(frame)
+                    # The program may have ended, with output that is still on its way out.
+                    with contextlib.suppress(CallError, StreamBroken):
+                        await send(frame)
 
         both = [self.env.spawn("exec/out", outward()), self.env.spawn("exec/in", inward())]
         try:

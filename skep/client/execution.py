@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+from collections.abc import AsyncIterable, AsyncIterator, Iterable
 
 from skep.api import codec
 from skep.client.calls import DELAY_LIMIT_S, FIRST_DELAY_S, Caller
@@ -81,6 +83,23 @@ class Execution:
             raise OutcomeUnknown(f"{_GONE}: {error}") from None
 
 
+async def send_all(to: Execution, parts: AsyncIterable[bytes] | Iterable[bytes]) -> None:
+    """Send this input and close it, as far as the program takes it. If that ends earlier, its
+    output tells how."""
+    async for data in parts if isinstance(parts, AsyncIterable) else _each_of(parts):
+        try:
+            await to.send(data)
+        except OutcomeUnknown:
+            return
+    with contextlib.suppress(OutcomeUnknown):
+        await to.end_input()
+
+
+async def _each_of(parts: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for data in parts:
+        yield data
+
+
 async def execute(caller: Caller, task: str, spec: ExecSpec) -> Execution:
     """See `Tasks.start_exec`."""
     return await _open(caller, "Exec", ExecMessage(request=ExecRequest(task=task, spec=spec)))
@@ -106,9 +125,8 @@ async def upgrade(caller: Caller, node: str, release: str, data: bytes) -> None:
     try:
         # The node is ready. A refusal that met the package on its way could be lost.
         await _received(execution.stream)
-        for start in range(0, len(data), CHUNK_BYTES):
-            await execution.send(data[start : start + CHUNK_BYTES])
-        await execution.end_input()
+        starts = range(0, len(data), CHUNK_BYTES)
+        await send_all(execution, (data[start : start + CHUNK_BYTES] for start in starts))
         while await execution.receive() is not None:
             pass
     finally:

@@ -217,13 +217,7 @@ class Volumes(Part):
         that wait for them. Raises Refused, also while tasks use the volume, NotFound,
         OutcomeUnknown."""
         async with self._work(ref, VolumeAction.RESTORE, node) as work:
-            if isinstance(archive, AsyncIterable):
-                async for data in archive:
-                    await work.send(data)
-            else:
-                for data in archive:
-                    await work.send(data)
-            await work.end_input()
+            await execution.send_all(work, archive)
             await _ended(work)
 
     async def measure(self, ref: str, *, node: str = "") -> int:

@@ -190,14 +190,23 @@ class _ClientStream:
     def __init__(self, peer: str, rpc: Any) -> None:
         self.peer = peer
         self._rpc = rpc
+        self._takes_frames = True
 
     async def send(self, frame: bytes) -> None:
+        if self._rpc.done():
+            raise await self._ended()
+        if not self._takes_frames:
+            raise StreamBroken(f"{self.peer}: it has ended the stream")
         try:
-            await self._rpc.write(frame)
-        except grpc.aio.AioRpcError as error:
-            raise self._why(error) from None
-        except asyncio.InvalidStateError:
-            raise await self._ended() from None
+            # When `write` meets the stream's end, it puts an error of its own in place of the last
+            # frames and the status: findings/grpcio-aio-late-write.sh.
+            await self._rpc._cython_call.send_serialized_message(frame)
+        except grpc.aio.InternalError:
+            # This frame is lost like any that was on its way. `receive` tells the rest.
+            self._takes_frames = False
+        except asyncio.CancelledError:
+            self._rpc.cancel()
+            raise
 
     async def receive(self) -> bytes | None:
         try:

@@ -114,7 +114,8 @@ class Stream(Protocol):
         """The other side's certificate (PEM), or b"" if it wasn't requested."""
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame, waiting while the other side is slow. Raises as `receive`."""
+        """Send one frame, waiting while the other side is slow. Raises as `receive`, which may
+        still have frames, and a better reason."""
 
     async def receive(self) -> bytes | None:
         """The next frame, or None once the other side has closed.

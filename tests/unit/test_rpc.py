@@ -149,6 +149,25 @@ def test_a_server_that_ends_a_stream_says_why() -> None:
     run(test())
 
 
+def test_frames_that_meet_the_end_of_a_stream_hide_neither_its_last_frames_nor_its_reason() -> None:
+    async def keep_sending(stream: Stream) -> None:
+        while True:
+            await stream.send(b"late")
+
+    async def test() -> None:
+        async with served() as (_, channel):
+            stream = await channel.open("test.Test/Double", deadline_s=DEADLINE_S)
+            await stream.send(b"x")
+            await stream.send(b"leave")
+            with pytest.raises(StreamBroken):
+                await keep_sending(stream)
+            assert await stream.receive() == b"xx"
+            with pytest.raises(CallError, match="not here"):
+                await stream.receive()
+
+    run(test())
+
+
 def test_nobody_there_is_unavailable_and_a_missed_deadline_is_not() -> None:
     async def test() -> None:
         missing = GrpcTransport().channel("127.0.0.1:1")
