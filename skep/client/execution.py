@@ -85,7 +85,7 @@ class Execution:
 
 async def send_all(to: Execution, parts: AsyncIterable[bytes] | Iterable[bytes]) -> None:
     """Send this input and close it, as far as the program takes it. If that ends earlier, its
-    output tells how."""
+    output has the reason."""
     async for data in parts if isinstance(parts, AsyncIterable) else _each_of(parts):
         try:
             await to.send(data)

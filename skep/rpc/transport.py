@@ -202,7 +202,7 @@ class _ClientStream:
             # frames and the status: findings/grpcio-aio-late-write.sh.
             await self._rpc._cython_call.send_serialized_message(frame)
         except grpc.aio.InternalError:
-            # This frame is lost like any that was on its way. `receive` tells the rest.
+            # This frame is lost like any that was on its way. `receive` returns the rest.
             self._takes_frames = False
         except asyncio.CancelledError:
             self._rpc.cancel()
