@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.session import Assignment
@@ -170,9 +171,9 @@ class SimCluster:
             checker.applied(name, index, seen, store.tables)
             return result
 
-        def noted(command: bytes, *, term: int, deadline_s: float) -> Awaitable[object]:
+        def noted(command: bytes, *, term: int, **more: Any) -> Awaitable[object]:
             checker.proposing(command, term)
-            return propose(command, term=term, deadline_s=deadline_s)
+            return propose(command, term=term, **more)
 
         propose = node.raft.propose
         # Replaces the methods of these instances only.
