@@ -214,7 +214,6 @@ def test_a_process_with_the_pid_of_a_shim_keeps_its_exit_code(tmp_path: Path) ->
 def test_a_task_of_an_earlier_release_can_be_probed(tmp_path: Path) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)), ("A", "1")))
-        await eventually(lambda: len(bench.alive()) == 2)
         for name in ("environment", "fstab"):
             (tmp_path / "t1" / name).unlink()
         await bench.restart()

@@ -20,6 +20,7 @@ from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
 from skep.worker.engine.process.adapters import files, proc
 from skep.worker.engine.process.adapters.engine import NO_DEFAULTS, ProcessEngine
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
+from skep.worker.engine.process.core.environment import SOURCE
 from skep.worker.engine.process.core.records import ENVIRONMENT_FILE, SCRIPT_FILE, MainProcess
 from skep.worker.engine.protocol import NodeFacts
 
@@ -84,9 +85,11 @@ class Bench:
     defaults: TaskDefaults = NO_DEFAULTS
 
     async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:
-        """Prepare and start a task."""
+        """Prepare and start a task, and wait until its process has become the command."""
         await self.engine.prepare(assignment(task_id, *command, **more), NODE)
         await self.engine.start(TaskId(task_id))
+        if (found := files.read_main(self.root / task_id)) is not None:
+            await eventually(lambda: _is_past_set_up(found[0]))
         return TaskId(task_id)
 
     async def restart(self) -> None:
@@ -118,6 +121,13 @@ class Bench:
                 if stat.is_alive and (is_shim or f"BENCH={self.root}".encode() in environ):
                     found.append(words)
         return found
+
+
+def _is_past_set_up(main: MainProcess) -> bool:
+    """A start is reported before that, and the task's files are still needed meanwhile."""
+    words = proc.arguments(main.pid)
+    is_shell = any(word.endswith((SCRIPT_FILE, SOURCE)) for word in words)
+    return proc.has_ended(main) or (bool(words) and not is_shell)
 
 
 @contextlib.asynccontextmanager
