@@ -137,8 +137,9 @@ def watch_records(count: Callable[[], int]) -> None:
     gauge.set_function(count)
 
 
-def watch_loop(env: Env) -> asyncio.Task[None]:
-    """Count the event loop's stalls and their duration, until cancelled."""
+def watch_loop(env: Env, period_s: float = LOOK_PERIOD_S) -> asyncio.Task[None]:
+    """Count the event loop's stalls and their duration, until cancelled. Those shorter than
+    `period_s` are seen only by chance."""
     stalls = Counter("skep_loop_stalls", "Times that the event loop was late.")
     seconds = Counter("skep_loop_stall_seconds", "How late it was, in all.")
     longest = Gauge("skep_loop_stall_longest_seconds", "How late it was, at most.")
@@ -147,7 +148,7 @@ def watch_loop(env: Env) -> asyncio.Task[None]:
     async def watch() -> None:
         nonlocal longest_s
         while True:
-            wait_s = env.until_tick(LOOK_PERIOD_S)
+            wait_s = env.until_tick(period_s)
             due = env.now() + wait_s
             await env.clock.sleep(wait_s)
             late_s = env.now() - due

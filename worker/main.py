@@ -74,6 +74,9 @@ from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 log = logging.getLogger("skep.worker")
 
+# No request waits for an agent, and four looks a second were an eighth of an idle one's work.
+STALLS_PERIOD_S = 1.0
+
 
 class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """agent.json. `managers` are control addresses, `metrics` is the address of metrics or "".
@@ -200,7 +203,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     agent = Agent(env, agent_config, equipment, escalated)
     _serve_metrics(config, credentials, agent, usages)
     telemetry.watch_records(lambda: unreadable.count(describer.records))
-    stalls = telemetry.watch_loop(env)
+    stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     agent.start()
