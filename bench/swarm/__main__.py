@@ -154,11 +154,18 @@ async def _changed(
     ]
     await asyncio.sleep(size.lost / 2)
     term = (await cluster.info()).term
+    leader = await leader_of(cluster)
+    others = [swarm.managers.pid(name) for name in swarm.managers.names if name != leader]
+    sides = {"managers": others, "workers": [swarm.pid]}
+    used_s = {side: cpu_s(pids) for side, pids in sides.items()}
     change.began = time.monotonic()
-    swarm.managers.send(await leader_of(cluster), signal.SIGKILL)
+    swarm.managers.send(leader, signal.SIGKILL)
     back = await swarm.all_sessions(term + 1)
     change.ended = time.monotonic()
     yield Row("killed leader: until the next one has all sessions", "s", back)
+    for side, pids in sides.items():
+        each_ms = 1000 * (cpu_s(pids) - used_s[side]) / size.workers
+        yield Row(f"meanwhile: processor time of the {side}, per session", "ms", each_ms)
     losses = await asyncio.gather(*lost)
     for row in _losses(losses, change.began - began - LOSS_AIM_S, change.ended - began):
         yield row

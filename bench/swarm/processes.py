@@ -49,6 +49,11 @@ class Swarm:
         arguments = ("bench.swarm.workers", str(identities.folder), *managers.addresses)
         self._workers = start(*arguments, prefix=("nice", "-n", "5"))
 
+    @property
+    def pid(self) -> int:
+        """The workers' process."""
+        return self._workers.pid
+
     def ask(self, command: str) -> str:
         """Have the workers' process carry out a command."""
         assert self._workers.stdin is not None
