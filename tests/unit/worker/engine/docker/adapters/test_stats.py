@@ -86,6 +86,8 @@ def test_a_process_outside_of_containers(engine: Dockerd) -> None:
     assert reader.read(pid) is not None
     engine.call("POST", f"/containers/{container}/kill?signal=KILL")
     engine.call("POST", f"/containers/{container}/wait")
+    assert UsageReader().read(pid) is None
+    # One that has known it finds its control groups until the engine has removed them.
     eventually(lambda: reader.read(pid) is None, DEADLINE_S)
     assert reader.read(os.getpid()) is None
 

@@ -56,8 +56,8 @@ def test_a_test_that_exceeds_its_timeout_is_killed_with_its_children(tmp_path: P
         await running(bench)
         before = len(bench.alive())
         line = "echo wait; trap '' TERM; sleep 1000 & sleep 1000"
-        said = await bench.engine.probe(T1, check("CMD-SHELL", line, timeout_s=2.0))
-        assert said == "no answer within 2 s: wait"
+        said = await bench.engine.probe(T1, check("CMD-SHELL", line, timeout_s=0.3))
+        assert said == "no answer within 0.3 s: wait"
         await eventually(lambda: len(bench.alive()) == before)
 
     on_bench(tmp_path, body)
