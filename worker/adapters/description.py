@@ -284,7 +284,7 @@ async def follow_docker(
         if engine.watch.gone_since is not None:
             now = DockerNotes(notes=away(engine.watch.why, sent.notes))
         elif sent.engines and silent_since is None and env.now() < asked_at + AWAY_S:
-            # A question costs as much as all else that an idle agent does in a second.
+            # Asking at each tick would be a tenth of an idle agent's work.
             continue
         else:
             # An engine that hangs keeps its connections open, so ask it.

@@ -64,8 +64,8 @@ def prune(parent: str) -> bool:
 
 
 class _Paths(NamedTuple):
-    """Of the files of a container's control groups, by their names, and of its network's counters
-    unless it has the node's network."""
+    """Where a container's counters are: its control groups' `files` by name, and its network
+    `devices`, which is None on the node's own network."""
 
     files: Mapping[str, str]
     devices: str | None
