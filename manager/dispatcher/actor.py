@@ -15,7 +15,7 @@ from functools import partial
 from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
 from skep.domain.identity import current_caller
-from skep.domain.messages.heartbeats import Sender
+from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender
 from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
 from skep.domain.messages.session import (
     SESSION_FORMAT,
@@ -111,7 +111,7 @@ class Dispatcher(Actor[Tick]):
         self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
         self._takes_datagrams = takes_datagrams
         self._heartbeats: Heartbeats | None = None
-        self._invitations = Invitations()
+        self._invitations = Invitations[tuple[HeartbeatDatagram, Answer]]()
         self._draining = Draining(env.now, store, feed)
         self._netproxies, self._workers = NetproxyDuplicates(), WorkerDuplicates()
         self._sessions: dict[NodeId, Session] = {}
@@ -252,6 +252,7 @@ class Dispatcher(Actor[Tick]):
 
         await self._store.update(write, term=self._term)
         self._invitations.registered(node_id)
+        self._invite_next()
         hooks = SessionHooks(
             active=lambda: self._active(node_id, is_session=True),
             store=lambda batch: self._reports.take(node_id, session_id, batch),
@@ -347,10 +348,17 @@ class Dispatcher(Actor[Tick]):
             self._nodes.liveness.seeking(now, node_id, has_to_wait=has_to_wait)
             if is_invited:
                 answer(self._heartbeats.answer(heartbeat))
-            elif has_to_wait and self._heartbeats.is_answer_due(heartbeat):
-                answer(self._heartbeats.answer(heartbeat, Sender.BUSY_LEADER))
+            elif has_to_wait:
+                self._invitations.enqueue(now, node_id, (heartbeat, answer))
+                if self._heartbeats.is_answer_due(heartbeat):
+                    answer(self._heartbeats.answer(heartbeat, Sender.BUSY_LEADER))
         elif self.session_of(heartbeat.node_id) == heartbeat.session_id:
             self._active(heartbeat.node_id, is_session=True)
+            answer(self._heartbeats.answer(heartbeat))
+
+    def _invite_next(self) -> None:
+        if self._heartbeats is not None and (way := self._invitations.invite_next(self.env.now())):
+            heartbeat, answer = way
             answer(self._heartbeats.answer(heartbeat))
 
     def _active(self, node_id: NodeId, *, is_session: bool = False) -> None:

@@ -97,7 +97,8 @@ class _Connected:
         self._socket = connected
         self._receive = receive
         self._loop = asyncio.get_running_loop()
-        self._loop.add_reader(connected, self._read)
+        # By its number: asyncio would describe a socket, in an error that it then ignores.
+        self._loop.add_reader(connected.fileno(), self._read)
 
     def send(self, data: bytes) -> None:
         # Refused, or unreachable: then there is no answer.

@@ -7,7 +7,7 @@ worker has registered again before the leader's successor decides which nodes ar
 are counted, not timed: a worker that was suspended for a while doesn't blame the leader for it.
 
 Heartbeats are datagrams where the leader takes them. Each one after an unanswered one is sent on
-the stream as well.
+the stream as well, and so is the first, unless the leader's invitation has shown that they arrive.
 """
 
 from __future__ import annotations
@@ -220,6 +220,13 @@ class SaveManagers:
 
 
 @dataclass(frozen=True, slots=True)
+class KeepStandby:
+    """Keep connections to these managers, one of which may be the next leader."""
+
+    addresses: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RecordAnswer:
     """Record that the leader has answered this heartbeat."""
 
@@ -234,6 +241,7 @@ SessionEffect = (
     | Disconnect
     | SetTimer
     | SaveManagers
+    | KeepStandby
     | RecordAnswer
     | SessionOpened
     | SessionClosed
@@ -265,6 +273,7 @@ class SessionCore:
         self._missed = 0
         self._has_datagrams = False
         self._answered_datagram = 0
+        self._is_invited = False  # to this connection, on which no heartbeat was due yet
 
     @property
     def managers(self) -> tuple[str, ...]:
@@ -302,8 +311,9 @@ class SessionCore:
                 if self.phase is not Phase.RESTING and not is_elsewhere:
                     return []
                 self._leader = address
-                why = f"{address} leads"
-                return [*self._disconnect(why), *self._connect(now, LONGEST_CONNECT_DEADLINE_S)]
+                closed = self._disconnect(f"{address} leads")
+                self._is_invited = True
+                return [*closed, *self._connect(now, LONGEST_CONNECT_DEADLINE_S)]
             case Queued() if self.phase is Phase.RESTING:
                 return self._set_timer(now + INVITED_WITHIN_S * self._rng.uniform(0.5, 1.0))
             case Queued():
@@ -389,7 +399,7 @@ class SessionCore:
             effects.append(Disconnect(why, is_lost))
         if self.session_id is not None:
             effects.append(SessionClosed())
-        self.session_id = None
+        self.session_id, self._is_invited = None, False
         self.connection += 1  # Ignore further events of this connection.
         return effects
 
@@ -411,7 +421,7 @@ class SessionCore:
             if not addresses or addresses == self._managers.reported:
                 return []
             self._managers.reported = addresses
-            return [SaveManagers(addresses)]
+            return [SaveManagers(addresses), *self._standby()]
         return [MessageReceived(self.session_id, message)]
 
     def _registered(self, now: float, answer: RegisterResponse) -> list[SessionEffect]:
@@ -439,8 +449,15 @@ class SessionCore:
         if self.phase is not Phase.IN_SESSION or number <= self._answered_datagram:
             return []
         self._missed = 0
-        self._answered_datagram = number
-        return [RecordAnswer(number)]
+        is_first, self._answered_datagram = not self._answered_datagram, number
+        return [RecordAnswer(number), *(self._standby() if is_first else ())]
+
+    def _standby(self) -> list[SessionEffect]:
+        """Only large clusters need it. Such a connection may have died unnoticed, which costs a
+        deadline; meanwhile only datagrams show the leader that this node isn't lost."""
+        if not (self._return_within_s and self._answered_datagram):
+            return []
+        return [KeepStandby(tuple(each for each in self.managers if each != self.address))]
 
     def _timer_fired(self, now: float) -> list[SessionEffect]:
         match self.phase:
@@ -461,13 +478,14 @@ class SessionCore:
                 return []
 
     def _send_heartbeat(self) -> list[SessionEffect]:
-        was_answered = self._has_datagrams and self._answered_datagram == self._beat > 0
+        was_answered = self._is_invited or self._answered_datagram == self._beat > 0
+        self._is_invited = False
         self._missed += 1
         self._beat += 1
         effects: list[SessionEffect] = []
         if self._has_datagrams:
             effects.append(SendDatagram(self._beat))
-        if not was_answered:
+        if not (self._has_datagrams and was_answered):
             effects.append(Send(WorkerMessage(heartbeat=Heartbeat(number=self._beat))))
         return effects
 

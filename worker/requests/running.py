@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeVar
 
 from skep.errors import CallError, Rejected, StreamBroken
-from skep.runtime.env import Env, Stream
+from skep.runtime.env import Channel, Env, Stream
 from skep.worker.engine.protocol import Engine
 
 log = logging.getLogger(__name__)
@@ -59,12 +59,14 @@ class RunningRequests:
             task.cancel()
 
 
-@asynccontextmanager
-async def open_stream(
-    env: Env, address: str, method: str, deadline_s: float = CONNECT_DEADLINE_S
-) -> AsyncIterator[Stream]:
+def open_stream(env: Env, address: str, method: str) -> AbstractAsyncContextManager[Stream]:
     """A stream to a manager, for as long as the context. Raises CallError."""
-    channel = env.transport.channel(address)
+    return stream_of(env.transport.channel(address), method, CONNECT_DEADLINE_S)
+
+
+@asynccontextmanager
+async def stream_of(channel: Channel, method: str, deadline_s: float) -> AsyncIterator[Stream]:
+    """The same on this channel, which is closed with the stream."""
     try:
         stream = await channel.open(method, deadline_s=deadline_s)
         try:

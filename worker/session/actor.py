@@ -35,6 +35,7 @@ from skep.worker.core.session import (
     Disconnected,
     FrameReceived,
     Invited,
+    KeepStandby,
     Queued,
     RecordAnswer,
     SaveManagers,
@@ -48,9 +49,10 @@ from skep.worker.core.session import (
     UseDatagrams,
 )
 from skep.worker.requests.leader_requests import LeaderRequests
-from skep.worker.requests.running import open_stream
+from skep.worker.requests.running import stream_of
 from skep.worker.session.heartbeats import DatagramHeartbeats
 from skep.worker.session.leader_contact import REGISTRATION, LeaderContact
+from skep.worker.session.standby import StandbyConnections
 
 log = logging.getLogger(__name__)
 
@@ -114,6 +116,7 @@ class SessionActor(Actor[SessionMessage]):
             invited=lambda address: self._datagram(Invited(address)),
             queued=lambda: self._datagram(Queued()),
         )
+        self._standby = StandbyConnections(env, METHOD)
         self._logged: set[str] = set()
 
     async def started(self) -> None:
@@ -125,6 +128,7 @@ class SessionActor(Actor[SessionMessage]):
         self._heartbeats.close()
         if self._timer is not None:
             self._timer.cancel()
+        await self._standby.close()
 
     async def handle(self, message: SessionMessage) -> None:
         if not isinstance(message, _FromReader):
@@ -154,6 +158,8 @@ class SessionActor(Actor[SessionMessage]):
             case SendDatagram(number):
                 parts.contact.sent(number)
                 self._heartbeats.send(number)
+            case KeepStandby(addresses):
+                self._standby.keep(addresses)
             case RecordAnswer(number):
                 parts.contact.answered(number)
             case Disconnect(why, is_lost):
@@ -180,6 +186,7 @@ class SessionActor(Actor[SessionMessage]):
                     await parts.agent(effect)
             case SessionClosed():
                 parts.requests.end_session()
+                self._standby.pause()
                 self._heartbeats.seek(self._core.managers, self._core.period_s)
                 await parts.agent(effect)
             case SaveManagers(addresses):
@@ -225,7 +232,7 @@ class SessionActor(Actor[SessionMessage]):
     ) -> None:
         leader = ""
         try:
-            async with open_stream(self.env, address, METHOD, deadline_s) as stream:
+            async with stream_of(self._standby.take(address), METHOD, deadline_s) as stream:
                 why = await self._read(connection, address, stream, outbox)
         except CallError as error:
             why, leader = error.message, error.details.get("leader", "")

@@ -47,14 +47,18 @@ class DatagramHeartbeats:
         self._key = b""
         self._number = 0
         self._sender = Sender.WORKER
-        self._sockets: list[DatagramSocket] = []
+        self._is_queued = False
+        self._sockets: dict[str, DatagramSocket] = {}
         self._task: asyncio.Task[None] | None = None
 
     def open(self, session_id: SessionId, key: bytes, address: str) -> None:
         """Use datagrams in this session, if the leader takes them."""
+        sought = self._sockets.pop(address, None) if key else None
         self.close()
         self._session_id, self._key, self._sender = session_id, key, Sender.WORKER
-        if key and self._env.datagrams is not None:
+        if sought is not None:
+            self._sockets[address] = sought
+        elif key and self._env.datagrams is not None:
             self._task = self._env.spawn("heartbeats/open", self._connect((address,)))
 
     def send(self, number: int) -> None:
@@ -66,13 +70,14 @@ class DatagramHeartbeats:
             node_id=self._node_id,
             number=number,
         )
-        for each in self._sockets:
-            each.send(write_datagram(self._key, heartbeat))
+        data = write_datagram(self._key, heartbeat) if self._sockets else b""
+        for each in self._sockets.values():
+            each.send(data)
 
     def seek(self, addresses: Iterable[str], period_s: float) -> None:
         """The session has ended: send heartbeats to all managers until the next one."""
         self.close()
-        self._sender = Sender.SEEKER
+        self._sender, self._is_queued = Sender.SEEKER, False
         if self._key and self._env.datagrams is not None:
             self._task = self._env.spawn("heartbeats/seek", self._seek(tuple(addresses), period_s))
 
@@ -81,23 +86,23 @@ class DatagramHeartbeats:
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        for each in self._sockets:
+        for each in self._sockets.values():
             each.close()
-        self._sockets = []
+        self._sockets = {}
 
     async def _seek(self, addresses: tuple[str, ...], period_s: float) -> None:
         await self._connect(addresses)
         while True:
             self.send(self._number + 1)
-            # More often than in a session, since it may have to wait for its turn.
-            await self._env.clock.sleep(period_s / 2.0)
+            # More often than in a session, until the next leader has given it a place in its queue.
+            await self._env.clock.sleep(period_s if self._is_queued else period_s / 2.0)
 
     async def _connect(self, addresses: tuple[str, ...]) -> None:
         assert self._env.datagrams is not None
         for address in addresses:
             try:
                 receive = partial(self._received, address)
-                self._sockets.append(await self._env.datagrams.connect(address, receive))
+                self._sockets[address] = await self._env.datagrams.connect(address, receive)
             except OSError as error:
                 log.info("heartbeats to=%s not by datagram why=%s", address, error)
 
@@ -113,6 +118,7 @@ class DatagramHeartbeats:
             case Sender.SEEKER, Sender.LEADER:
                 self._invited(address)
             case Sender.SEEKER, Sender.BUSY_LEADER:
+                self._is_queued = True
                 self._queued()
             case Sender.WORKER, Sender.LEADER:
                 self._answered(answer.number)

@@ -4,7 +4,9 @@ workers may register now."""
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from dataclasses import dataclass
+from typing import Generic, TypeVar
 
 from skep.domain.base import NodeId, SessionId, replace
 from skep.domain.messages.heartbeats import (
@@ -16,7 +18,10 @@ from skep.domain.messages.heartbeats import (
     write_datagram,
 )
 from skep.domain.rows.authority import Authority
+from skep.manager.dispatcher.core.liveness import SUSPICIOUS_S
 from skep.manager.store.core.tables import View
+
+T = TypeVar("T")
 
 # A registration takes 5 to 10 ms of the leader's time. If all workers came at once, connections
 # would take longer than workers wait for them, and none would ever register.
@@ -24,7 +29,7 @@ INVITED_AT_ONCE = 32
 # A worker that was invited, and hasn't registered by then, may not have received the invitation.
 INVITED_FOR_S = 5.0
 # The first heartbeat of a worker that has to wait is answered, and then one in so many.
-HEARTBEATS_PER_ANSWER = 4
+HEARTBEATS_PER_ANSWER = 2
 
 
 def heartbeat_secret(view: View) -> bytes | None:
@@ -100,18 +105,22 @@ class Heartbeats:
 
     def answer(self, heartbeat: HeartbeatDatagram, sender: Sender = Sender.LEADER) -> bytes:
         """The answer to a heartbeat that was read."""
-        key = self._sessions[heartbeat.session_id].key
+        session = self._sessions.get(heartbeat.session_id)
+        key = self.key(heartbeat.session_id, heartbeat.node_id) if session is None else session.key
         return write_datagram(key, replace(heartbeat, sender=sender))
 
 
-class Invitations:
-    """The workers without a session that were invited to register, a few at a time."""
+class Invitations(Generic[T]):
+    """The workers without a session that were invited to register, a few at a time, and those that
+    wait for it. A `T` is the way to reach one."""
 
     def __init__(self) -> None:
         # In the order of the invitations.
         self._at: dict[NodeId, float] = {}
         # Also those who didn't come. They must not keep others waiting.
         self._invited: set[NodeId] = set()
+        # In the order of their first heartbeats, with the time of the last.
+        self._waiting: OrderedDict[NodeId, tuple[float, T]] = OrderedDict()
 
     def invite(self, now: float, node_id: NodeId) -> bool:
         """Whether to invite this worker now."""
@@ -122,7 +131,22 @@ class Invitations:
             return False
         self._at[node_id] = now
         self._invited.add(node_id)
+        self._waiting.pop(node_id, None)
         return True
+
+    def enqueue(self, now: float, node_id: NodeId, way: T) -> None:
+        """This worker has to wait. It keeps the place that it has."""
+        self._waiting[node_id] = now, way
+
+    def invite_next(self, now: float) -> T | None:
+        """The way to the worker that has waited longest, if it is invited now. Its next heartbeat
+        would be late: workers lose their leader together, and so they send in step."""
+        while self._waiting:
+            node_id, (heard_at, way) = next(iter(self._waiting.items()))
+            if now - heard_at < SUSPICIOUS_S:
+                return way if self.invite(now, node_id) else None
+            del self._waiting[node_id]
+        return None
 
     def has_to_wait(self, node_id: NodeId) -> bool:
         """Whether a worker has to wait for its first invitation."""
@@ -132,3 +156,4 @@ class Invitations:
         """This worker has registered."""
         self._at.pop(node_id, None)
         self._invited.discard(node_id)
+        self._waiting.pop(node_id, None)

@@ -165,7 +165,7 @@ def test_the_next_leader_reads_the_heartbeats_of_earlier_sessions() -> None:
 
 
 def test_a_few_workers_at_a_time_are_invited() -> None:
-    invitations = Invitations()
+    invitations = Invitations[str]()
     nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE + 2)]
     invited = [node for node in nodes if invitations.invite(0.0, node)]
     assert invited == nodes[:INVITED_AT_ONCE]
@@ -178,7 +178,7 @@ def test_a_few_workers_at_a_time_are_invited() -> None:
 
 
 def test_workers_that_did_not_come_keep_no_others_waiting() -> None:
-    invitations = Invitations()
+    invitations = Invitations[str]()
     nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE)]
     assert all([invitations.invite(0.0, node) for node in nodes])
     later = INVITED_FOR_S
@@ -186,6 +186,20 @@ def test_workers_that_did_not_come_keep_no_others_waiting() -> None:
     assert 0 < len(again) < INVITED_AT_ONCE
     assert not invitations.has_to_wait(nodes[-1]), "it had its turn"
     assert invitations.invite(later, NodeId("new"))
+
+
+def test_who_has_waited_longest_and_still_lives_is_invited_when_another_has_registered() -> None:
+    invitations = Invitations[str]()
+    nodes = [NodeId(f"w{number}") for number in range(INVITED_AT_ONCE)]
+    assert all([invitations.invite(0.0, node) for node in nodes])
+    for name in ("dead", "first", "second", "by itself"):
+        invitations.enqueue(0.0, NodeId(name), "an old way")
+    for name in ("by itself", "second", "first"):
+        invitations.enqueue(2.0, NodeId(name), name)
+    assert invitations.invite_next(4.0) is None
+    for node in (*nodes[:3], NodeId("by itself")):
+        invitations.registered(node)
+    assert [invitations.invite_next(4.0) for _ in range(3)] == ["first", "second", None]
 
 
 # ------------------------------------------------------------------------------------ drain

@@ -38,7 +38,7 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.duplicates import GONE_S
-from skep.manager.dispatcher.core.heartbeats import Heartbeats
+from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE, Heartbeats
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.dispatcher.core.nodes import ManagerRow
 from skep.manager.endpoints.core.feed import EndpointFeed
@@ -484,6 +484,22 @@ def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
             setup.dispatcher.receive_datagram(seeking(SessionId("old"), number), lambda _: None)
             await asyncio.sleep(1.0)
         assert setup.node("w1").state is NodeState.DOWN
+
+    with_setup(body)
+
+
+def test_a_worker_that_waits_is_invited_without_another_heartbeat() -> None:
+    async def body(setup: Setup) -> None:
+        setup.dispatcher._heartbeats = Heartbeats(b"secret")
+        for number in range(INVITED_AT_ONCE):
+            assert setup.dispatcher._invitations.invite(
+                setup.dispatcher.env.now(), NodeId(f"w{2 + number}")
+            )
+        answers: list[bytes] = []
+        setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)
+        setup.open(hello("w2"))
+        await asyncio.sleep(0.1)
+        assert [answer[:1] for answer in answers] == [Sender.BUSY_LEADER.value, Sender.LEADER.value]
 
     with_setup(body)
 

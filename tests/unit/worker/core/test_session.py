@@ -38,6 +38,7 @@ from skep.worker.core.session import (
     Disconnected,
     FrameReceived,
     Invited,
+    KeepStandby,
     Phase,
     Queued,
     RecordAnswer,
@@ -397,6 +398,28 @@ def test_workers_of_a_large_cluster_are_invited_by_the_leader() -> None:
     assert core.step(1.0, Invited("m2")) == [], "it has a session"
     core.step(10.0, Disconnected(core.connection, "gone"))
     assert addresses(core.step(13.0, Invited("m2"))) == ["m2"]
+
+
+def test_workers_of_a_large_cluster_stand_by_once_datagrams_are_answered() -> None:
+    core = with_datagrams(return_within_s=4.0)
+    others = tuple(each for each in core.managers if each != core.address)
+    assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1), KeepStandby(others)]
+    assert core.step(2.1, DatagramAnswered(2)) == [RecordAnswer(2)]
+    managers = LeaderMessage(managers=ManagerAddresses(addresses=(core.address, "m9")))
+    assert core.step(3.0, FrameReceived(core.connection, managers))[-1] == KeepStandby(("m9",))
+
+
+def test_after_an_invitation_the_first_heartbeat_is_only_a_datagram() -> None:
+    core = with_datagrams()
+    core.step(10.0, Disconnected(core.connection, "gone"))
+    core.step(11.0, Invited("m2"))
+    core.step(11.0, Connected(core.connection))
+    registered = welcome().registered
+    assert registered is not None
+    answer = LeaderMessage(registered=replace(registered, heartbeat_key=b"k"))
+    core.step(11.0, FrameReceived(core.connection, answer))
+    assert core.step(11.0, TimerFired(11.0)) == [SendDatagram(1), SetTimer(13.0)]
+    assert core.step(13.0, TimerFired(13.0)) == [SendDatagram(2), beat(2), SetTimer(15.0)]
 
 
 def test_workers_that_no_leader_answers_return_before_they_are_considered_lost() -> None:

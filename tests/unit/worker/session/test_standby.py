@@ -1,0 +1,95 @@
+"""Connections to the managers that don't lead."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+
+from skep.errors import CallError, Code
+from skep.runtime.env import Channel, Env, Listener, Service, Stream
+from skep.worker.session.standby import DEADLINE_S, FIRST_AFTER_S, REFRESH_S, StandbyConnections
+from tests.support.simulated import in_simulation
+
+READY_S = FIRST_AFTER_S[1] + 3 * DEADLINE_S
+
+
+class Connection:
+    """To a manager that follows, hangs or is down, as its address says; also its own stream."""
+
+    certificate = b""
+
+    def __init__(self, peer: str) -> None:
+        self.peer = peer
+        self.asked = 0
+        self.is_closed = False
+
+    async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
+        raise NotImplementedError
+
+    async def open(self, method: str, *, deadline_s: float) -> Stream:
+        self.asked += 1
+        if self.peer == "down":
+            raise CallError(Code.UNAVAILABLE, "refused")
+        return Connection(self.peer)
+
+    async def send(self, frame: bytes) -> None:
+        raise NotImplementedError
+
+    async def receive(self) -> bytes | None:
+        if self.peer == "hangs":
+            await asyncio.Event().wait()
+        raise CallError(Code.FAILED_PRECONDITION, "this manager does not lead")
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Connections(list[Connection]):
+    """A transport that keeps all that it has made."""
+
+    async def listen(self, address: str, service: Service) -> Listener:
+        raise NotImplementedError
+
+    def channel(self, address: str) -> Channel:
+        self.append(Connection(address))
+        return self[-1]
+
+    def open_ones(self) -> list[str]:
+        return [each.peer for each in self if not each.is_closed]
+
+
+def standing_by(env: Env) -> tuple[StandbyConnections, Connections]:
+    made = Connections()
+    return StandbyConnections(dataclasses.replace(env, transport=made), "Session"), made
+
+
+def test_only_connections_that_were_answered_are_kept_and_used_now_and_then() -> None:
+    async def body(env: Env) -> None:
+        standby, made = standing_by(env)
+        standby.keep(("follows", "down", "hangs"))
+        await asyncio.sleep(FIRST_AFTER_S[0] - 1.0)
+        assert not made, "the leader registers others"
+        await asyncio.sleep(READY_S + REFRESH_S)
+        standby.pause()
+        await asyncio.sleep(1.0)
+        assert made.open_ones() == ["follows"]
+        assert made[0].asked > 1
+        assert standby.take("follows") is made[0]
+        assert standby.take("follows") is not made[0]
+
+    in_simulation(body)
+
+
+def test_connections_end_when_they_are_no_longer_wanted() -> None:
+    async def body(env: Env) -> None:
+        standby, made = standing_by(env)
+        standby.keep(("m1", "m2"))
+        await asyncio.sleep(READY_S)
+        standby.keep(("m2", "m3"))
+        await asyncio.sleep(READY_S)
+        assert made.open_ones() == ["m2", "m3"]
+        await standby.close()
+        await asyncio.sleep(REFRESH_S)
+        assert made.open_ones() == []
+
+    in_simulation(body)
