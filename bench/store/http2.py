@@ -12,7 +12,7 @@ import ssl
 import struct
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from skep.rpc.server import MSGPACK
 
@@ -30,10 +30,11 @@ Answered = Callable[[bytes | None], None]
 
 
 class Line(asyncio.Protocol):
-    """One connection to a server."""
+    """One connection to a server. `trailers` are those of the call that ended last, undecoded."""
 
     def __init__(self, host: str) -> None:
         self.is_lost = False
+        self.trailers = b""
         self._host = host.encode()
         self._heads: dict[str, bytes] = {}
         self._next_stream = 1
@@ -48,9 +49,8 @@ class Line(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Announce unlimited flow control windows."""
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
-        transport.write(
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's are no subclasses
+        self._transport.write(
             PREFACE
             + _frame(SETTINGS, 0, 0, struct.pack(">HI", INITIAL_WINDOW_SETTING, WINDOW_MOST_BYTES))
             + _frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", WINDOW_MOST_BYTES - WINDOW_BYTES))
@@ -65,6 +65,7 @@ class Line(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection."""
+        self.is_lost = True
         self._transport.close()
 
     # ------------------------------------------------------------------------------- sending
@@ -134,6 +135,7 @@ class Line(asyncio.Protocol):
         if kind == DATA:
             self._take_data(stream, payload)
         if kind in (DATA, HEADERS) and flags & END_STREAM:
+            self.trailers = payload
             self._end(stream)
         elif kind == RESET:
             self._partial.pop(stream, None)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import dataclasses
+import gc
 import json
 import os
 import signal
@@ -156,7 +157,7 @@ async def _changed(
     term = (await cluster.info()).term
     leader = await leader_of(cluster)
     others = [swarm.managers.pid(name) for name in swarm.managers.names if name != leader]
-    sides = {"managers": others, "workers": [swarm.pid]}
+    sides = {"managers": others, "workers": swarm.pids}
     used_s = {side: cpu_s(pids) for side, pids in sides.items()}
     change.began = time.monotonic()
     swarm.managers.send(leader, signal.SIGKILL)
@@ -248,6 +249,8 @@ def main() -> None:
 
     def rows(effort: Effort) -> Iterator[Row]:
         os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
+        # To look through all tasks again and again would take the workers' core from them.
+        gc.disable()
         size = dataclasses.replace(effort.of(FULL, QUICK, ONCE), **wanted)
         with tempfile.TemporaryDirectory() as folder:
             yield from in_loop(measure(size, Path(folder), effort.of(IDLE_S, IDLE_S, 0.1)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 
@@ -36,6 +37,8 @@ class Board:
     delays_s: list[float] = field(default_factory=list)
     statuses: int = 0
     resyncs: int = 0
+    # How many serve, by service and revision.
+    _counts: Counter[tuple[ServiceId, int]] = field(default_factory=Counter)
     _follower: asyncio.Task[None] | None = None
 
     @contextlib.asynccontextmanager
@@ -54,6 +57,7 @@ class Board:
                 self.resyncs += 1
                 self.tasks.clear()
                 self.serving.clear()
+                self._counts.clear()
                 self.stopping.clear()
                 for task in await self.cluster.tasks.list():
                     self._keep(task)
@@ -64,7 +68,7 @@ class Board:
         old = self.tasks.get(task.id)
         if is_removed:
             self.tasks.pop(task.id, None)
-            self.serving.get(slot_of(task), {}).pop(task.id, None)
+            self._stop_counting(task)
             self.stopping.discard(task.id)
             return
         self._keep(task)
@@ -77,29 +81,31 @@ class Board:
 
     def _keep(self, task: Task) -> None:
         self.tasks[task.id] = task
-        of_slot = self.serving.setdefault(slot_of(task), {})
+        self._stop_counting(task)
         if is_serving(task):
-            of_slot[task.id] = task
-        else:
-            of_slot.pop(task.id, None)
+            self.serving.setdefault(slot_of(task), {})[task.id] = task
+            self._counts[task.service_id, task.revision] += 1
         if task.is_wanted or task.is_terminal:
             self.stopping.discard(task.id)
         else:
             self.stopping.add(task.id)
 
+    def _stop_counting(self, task: Task) -> None:
+        if (old := self.serving.get(slot_of(task), {}).pop(task.id, None)) is not None:
+            self._counts[old.service_id, old.revision] -= 1
+
     def running(self) -> int:
         """How many wanted tasks run."""
         self._check()
-        return sum(map(len, self.serving.values()))
+        return self._counts.total()
 
     def updated(self, revisions: Mapping[ServiceId, int]) -> int:
         """How many tasks of these services run with at least this revision."""
         self._check()
         return sum(
-            task.revision >= revisions[slot[0]]
-            for slot, tasks in self.serving.items()
-            if slot[0] in revisions
-            for task in tasks.values()
+            count
+            for (service_id, revision), count in self._counts.items()
+            if service_id in revisions and revision >= revisions[service_id]
         )
 
     def _check(self) -> None:

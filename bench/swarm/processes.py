@@ -18,6 +18,8 @@ from tests.support.managers import Managers
 
 POLL_S = 0.1
 PHASE_LIMIT_S = 1800.0
+# A worker has up to six sockets, and some machines allow a process no more than 20,000.
+WORKERS_PER_PROCESS = 2500
 
 
 @dataclass(frozen=True)
@@ -40,41 +42,44 @@ class Swarm:
         self.size = size
         self.managers = managers
         identities = managers.identities
-        identities.folder = folder / "workers"
         self.names = [f"w{number}" for number in range(size.workers)]
-        for name in self.names:
-            identities.make(Role.WORKER, name)
-        # What measures goes first, or it would measure how busy the workers are. But with 10, so
-        # many clients make workers miss their heartbeats.
-        arguments = ("bench.swarm.workers", str(identities.folder), *managers.addresses)
-        self._workers = start(*arguments, prefix=("nice", "-n", "5"))
+        self._workers: list[subprocess.Popen[str]] = []
+        for first in range(0, size.workers, WORKERS_PER_PROCESS):
+            identities.folder = folder / f"workers-{first}"
+            for name in self.names[first : first + WORKERS_PER_PROCESS]:
+                identities.make(Role.WORKER, name)
+            # What measures goes first, or it would measure how busy the workers are. But with 10,
+            # so many clients make workers miss their heartbeats.
+            arguments = ("bench.swarm.workers", str(identities.folder), *managers.addresses)
+            self._workers.append(start(*arguments, prefix=("nice", "-n", "5")))
 
     @property
-    def pid(self) -> int:
-        """The workers' process."""
-        return self._workers.pid
+    def pids(self) -> list[int]:
+        """The workers' processes."""
+        return [process.pid for process in self._workers]
 
-    def ask(self, command: str) -> str:
-        """Have the workers' process carry out a command."""
-        assert self._workers.stdin is not None
-        assert self._workers.stdout is not None
-        self._workers.stdin.write(f"{command}\n")
-        self._workers.stdin.flush()
-        return self._workers.stdout.readline().strip()
+    def ask(self, command: str) -> list[str]:
+        """Have the workers' processes carry out a command. Returns their answers."""
+        for process in self._workers:
+            print(command, file=process.stdin, flush=True)
+        return self._answers()
+
+    def _answers(self) -> list[str]:
+        return [each.stdout.readline().strip() for each in self._workers if each.stdout is not None]
 
     async def all_sessions(self, term: int) -> float:
         """Wait until all workers have a session of this term. Returns the seconds that it took."""
-        return await until(lambda: int(self.ask(f"sessions {term}")) >= len(self.names))
+        return await until(lambda: {*self.ask(f"lacking {term}")} == {"0"})
 
     def started(self) -> None:
         """Wait until all workers were started."""
-        assert self._workers.stdout is not None
-        assert self._workers.stdout.readline().strip() == "started"
+        assert {*self._answers()} == {"started"}
 
     def close(self) -> None:
         """End the workers."""
-        self._workers.kill()
-        self._workers.wait()
+        for process in self._workers:
+            process.kill()
+            process.wait()
 
 
 async def until(is_true: Callable[[], bool]) -> float:

@@ -1,9 +1,10 @@
-"""The simulated workers: real agents in one process, each with its own certificate and connection.
+"""The simulated workers: real agents, many in a process, each with its own certificate.
 
-Only the engine and the disk are replaced. A task "runs" without a process, so one core carries a
-thousand workers. Commands come as lines on standard input, and each is answered by a line:
+The engine, the disk and gRPC's client are replaced. A task "runs" without a process, so one core
+carries thousands of workers. Commands come as lines on standard input, and each is answered by a
+line:
 
-    sessions TERM  how many workers have a session with a leader of this term or a later one
+    lacking TERM   how many workers have no session with a leader of this term or a later one
     lose NAME      end a worker as if its machine had lost power
 """
 
@@ -19,18 +20,19 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import uvloop
+
 from bench.swarm.machine import MemoryDisk, SimulatedEngine
+from bench.swarm.transport import LightTransport
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import NodeDescription
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.datagrams import UdpSockets
-from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import real_env
 from skep.worker.agent.actor import AgentConfig, Equipment
 from skep.worker.agent.agent import Agent
 
-# Workers that start at a time. A connection takes 10 ms or more of a worker's processor time, and
-# here all have one core.
+# Workers that start at a time: here all have one core.
 STARTING_AT_ONCE = 32
 START_PERIOD_S = 0.005
 
@@ -40,30 +42,39 @@ class Swarm:
     """All workers of this process, by name."""
 
     agents: dict[str, Agent] = field(default_factory=dict)
+    # By term: who had no session at the last look. To look at all would take a tenth of their core.
+    _lacking: dict[int, list[str]] = field(default_factory=dict)
 
     async def start(self, identities: Iterable[Path], managers: tuple[str, ...]) -> None:
         """Start a worker for each identity, which is its name as well."""
         for folder in identities:
             agent = _agent(folder, managers)
             agent.start()
-            self.agents[folder.name.partition("-")[2]] = agent
-            await self._sessions_opened()
+            name = folder.name.partition("-")[2]
+            self.agents[name] = agent
+            self._lacking.setdefault(0, []).append(name)
+            while self._look(0) >= STARTING_AT_ONCE:  # noqa: ASYNC110 - agents give no sign
+                await asyncio.sleep(START_PERIOD_S)
 
-    async def _sessions_opened(self) -> None:
-        """Wait until few workers are without a session."""
-        while True:
-            await asyncio.sleep(START_PERIOD_S)
-            waiting = sum(not _has_session(agent, 0) for agent in self.agents.values())
-            if waiting < STARTING_AT_ONCE:
-                return
+    def _look(self, term: int) -> int:
+        """How many of those that had no session of this term still have none."""
+        names = self._lacking.get(term) or self.agents
+        self._lacking[term] = [
+            name
+            for name in names
+            if name in self.agents and not _has_session(self.agents[name], term)
+        ]
+        return len(self._lacking[term])
 
     async def answer(self, command: str) -> str:
         """Carry out one command."""
         match command.split():
-            case ["sessions", term]:
-                return str(sum(_has_session(agent, int(term)) for agent in self.agents.values()))
+            case ["lacking", term]:
+                # The second look is at all: one may have lost its session again.
+                return str(self._look(int(term)) or self._look(int(term)))
             case ["lose", name]:
-                await self.agents.pop(name).stop()
+                if name in self.agents:
+                    await self.agents.pop(name).stop()
                 return name
         raise ValueError(command)
 
@@ -76,7 +87,7 @@ def _has_session(agent: Agent, term: int) -> bool:
 def _agent(identity: Path, managers: tuple[str, ...]) -> Agent:
     credentials = Credentials(identity)
     name = credentials.identity.name
-    env = real_env(name, GrpcTransport((), credentials), MemoryDisk(), UdpSockets())
+    env = real_env(name, LightTransport(credentials), MemoryDisk(), UdpSockets())
     config = AgentConfig(
         name=name,
         node_id=NodeId(name),
@@ -104,11 +115,10 @@ async def _run(identities: list[Path], managers: tuple[str, ...]) -> None:
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
-    await swarm.start(identities, managers)
-    gc.collect()
     # All tasks of a thousand workers are in one heap. Looking through it would hold up every worker
     # for a second at a time.
     gc.disable()
+    await swarm.start(identities, managers)
     print("started", flush=True)
     while line := await reader.readline():
         print(await swarm.answer(line.decode()), flush=True)
@@ -120,13 +130,13 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="the folder of the workers' identities")
     parser.add_argument("managers", nargs="+", help="control addresses")
     arguments = parser.parse_args()
-    # Each worker has a connection, with a few files of gRPC's.
+    # Each worker has a few sockets.
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     # A thousand lost sessions are part of the measurement.
     logging.disable(logging.WARNING)
     identities = sorted(arguments.folder.glob("worker-*"))
-    asyncio.run(_run(identities, tuple(arguments.managers)))
+    uvloop.run(_run(identities, tuple(arguments.managers)))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,91 @@
+"""The connections of simulated workers: gRPC with mutual TLS, by the client of `bench.store.http2`.
+
+Managers have the same work with them as with those of real workers. But with grpcio, 5,000 workers
+kept their one core busy for longer than a new leader waits for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+
+from bench.store.http2 import Line, Tls, connect
+from skep.domain.identity import manager_host
+from skep.errors import CallError, Code, StreamBroken
+from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.tls import client_context
+from skep.runtime.env import Channel, Listener, Service, Stream
+
+# gRPC's server writes these parts of the trailers as they are, without Huffman codes.
+_REFUSED = b"does not lead"
+_LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
+
+
+class LightTransport:
+    """See `skep.runtime.env.Transport`; as much of it as a session needs."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        context = client_context(credentials.present)
+        context.set_alpn_protocols(["h2"])
+        # To check managers' certificates would take half of the workers' time, and none of theirs.
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        self._tls = Tls(context, manager_host(credentials.identity.cluster_id))
+
+    async def listen(self, address: str, service: Service) -> Listener:
+        """Simulated workers serve nothing."""
+        raise NotImplementedError
+
+    def channel(self, address: str) -> Channel:
+        """A channel of its own to `address`."""
+        return _Channel(address, self._tls)
+
+
+class _Channel:
+    def __init__(self, address: str, tls: Tls) -> None:
+        self._address = address
+        self._tls = tls
+        self._line: Line | None = None
+
+    async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
+        raise NotImplementedError
+
+    async def open(self, method: str, *, deadline_s: float) -> Stream:
+        if self._line is None or self._line.is_lost:
+            try:
+                async with asyncio.timeout(deadline_s):
+                    self._line = await connect(self._address, self._tls)
+            except OSError as error:
+                raise CallError(Code.UNAVAILABLE, f"{self._address}: {error!r}") from None
+        return _Stream(self._address, self._line, method)
+
+    async def close(self) -> None:
+        if self._line is not None:
+            self._line.close()
+
+
+class _Stream:
+    certificate = b""
+
+    def __init__(self, peer: str, line: Line, method: str) -> None:
+        self.peer = peer
+        self._line = line
+        self._frames: asyncio.Queue[bytes | None] = asyncio.Queue()
+        self._send = line.open(method, self._frames.put_nowait)
+
+    async def send(self, frame: bytes) -> None:
+        if self._line.is_lost:
+            raise StreamBroken(f"{self.peer}: the connection is lost")
+        self._send(frame)
+
+    async def receive(self) -> bytes | None:
+        if (frame := await self._frames.get()) is not None:
+            return frame
+        if self._line.is_lost or _REFUSED not in self._line.trailers:
+            raise StreamBroken(f"{self.peer}: ended")
+        leader = _LEADER.search(self._line.trailers)
+        details = {"leader": leader[1].decode()} if leader else {}
+        raise CallError(Code.FAILED_PRECONDITION, "this manager does not lead", details)
+
+    async def close(self) -> None:
+        """It has ended, or its channel is closed next."""
