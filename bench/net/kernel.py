@@ -10,6 +10,7 @@ translates both addresses by conntrack, which is what Kubernetes and Docker Swar
 from __future__ import annotations
 
 import tempfile
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -23,6 +24,7 @@ from skep.netproxy.kernel.ingress.adapters import means
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
 from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
+from skep.netproxy.kernel.ingress.core.untracked import LOOK_PERIOD_S
 from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import Peer, TaskLink
@@ -254,8 +256,29 @@ def _by_port(stack: ExitStack, made: Lab, folder: Path, started: load.Programs, 
         problems = ingress.apply(wanted)
         assert problems == (), problems
         stack.callback(ingress.clean)
+        if mode == BPF:
+            stack.enter_context(_looking(ingress))
     start_servers(started, pair.namespace, "0.0.0.0", "port")
     return pair.nodes[0].address
+
+
+@contextmanager
+def _looking(ingress: Ingress) -> Iterator[None]:
+    """Do meanwhile what a netproxy does regularly."""
+    is_over = threading.Event()
+
+    def look() -> None:
+        while not is_over.wait(LOOK_PERIOD_S):
+            ingress.look()
+
+    ingress.look()
+    thread = threading.Thread(target=look)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
 
 
 def _by_route(stack: ExitStack, made: Lab, folder: Path, started: load.Programs) -> str:

@@ -38,6 +38,7 @@ from skep.netproxy.kernel.ingress.adapters import means
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted, differences
 from skep.netproxy.kernel.ingress.core.sources import IngressLink
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
+from skep.netproxy.kernel.ingress.core.untracked import LOOK_PERIOD_S
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -113,6 +114,7 @@ class KernelPlane:
         self._rules = concurrent.futures.ThreadPoolExecutor(1, "kernel-rules")
         self._change = asyncio.Lock()
         self._opened: _Parts | None = None
+        self._looking: asyncio.Task[None] | None = None
         self.means: tuple[str, ...] = ()  # how virtual addresses and published ports work, in words
         # Until the first `apply`, nothing in the kernel may be taken for a leftover.
         self._is_applied = False
@@ -142,6 +144,8 @@ class KernelPlane:
             counters=Counters(ingress, vips),
         )
         self.means = (modes.described(vips), ports_means)
+        if has_shortcut:
+            self._looking = self._env.spawn("untracked", self._look_regularly(ingress))
         log.info("plane=kernel node=%s means=%r", node, self.means)
 
     @property
@@ -241,9 +245,10 @@ class KernelPlane:
             return found
 
     def facts(self) -> tuple[str, ...]:
-        plan = self._plan
+        plan, why = self._plan, self._parts.ingress.why_tracked
         return (
             *self.means,
+            *([f"nft chooses the task of each connection: {why}"] if why else ()),
             f"{len(plan.networks)} networks with {sum(map(len, plan.peers.values()))} peers here",
             f"{len(plan.vips)} virtual addresses, {len(plan.ports)} published ports",
             f"encryption: {self._encryption.note}",
@@ -260,11 +265,13 @@ class KernelPlane:
         async with self._change:
             self._is_applied = False  # so that no task is completed any more
         await self._relay.close(drain_s)
+        if self._looking is not None:
+            self._looking.cancel()
         if self._opened is not None:
             await asyncio.get_running_loop().run_in_executor(None, self._opened.counters.close)
             await self._opened.links.close()
             self._opened.vips.close()
-            self._opened.ingress.close()
+            await self._blocking(self._opened.ingress.close)
             os.close(self._opened.lock)
         self._rules.shutdown(wait=False)
 
@@ -272,6 +279,17 @@ class KernelPlane:
     def _parts(self) -> _Parts:
         assert self._opened is not None, "it is not open"
         return self._opened
+
+    async def _look_regularly(self, ingress: Ingress) -> None:
+        """After a failure, BPF's permit runs out, and the rules choose all tasks."""
+        logged = ""
+        while True:
+            await self._env.clock.sleep(self._env.until_tick(LOOK_PERIOD_S))
+            try:
+                await self._blocking(ingress.look)
+            except OSError as error:
+                if logged != (logged := str(error)):
+                    log.warning("connections=untracked why=%r", logged)
 
     async def _widen(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
         """Lead the tasks here to the subnets that their networks have got since. Returns what

@@ -30,6 +30,8 @@ class MapType(enum.IntEnum):
 # be overwritten while programs read them.
 NO_PREALLOC = 1
 MMAPABLE = 1 << 10
+# For `Assembler.update`: fail if the key is there (BPF_NOEXIST).
+IF_NEW = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +91,10 @@ Operand = Register | int
 _LD_MAP, _LDX, _ST, _STX, _ATOMIC = 0x18, 0x61, 0x62, 0x63, 0xC3
 _ALU64, _JUMP, _JUMP32, _FROM_REGISTER = 0x07, 0x05, 0x06, 0x08
 _SIZES = {1: 0x10, 2: 0x08, 4: 0x00, 8: 0x18}
-_OPERATIONS = {"=": 0xB0, "+=": 0, "&=": 0x50, "|=": 0x40, "<<=": 0x60, ">>=": 0x70, "%=": 0x90}
+_OPERATIONS = {"=": 0xB0, "+=": 0, "-=": 0x10, "%=": 0x90}
+_OPERATIONS |= {"&=": 0x50, "|=": 0x40, "<<=": 0x60, ">>=": 0x70}
 _COMPARES = {"==": 0x10, "!=": 0x50, ">": 0x20, ">=": 0x30, "<": 0xA0, "<=": 0xB0, "&": 0x40}
-_CALL, _EXIT, _ALWAYS = 0x85, 0x95, 0x05
+_CALL, _EXIT, _ALWAYS, _TO_BIG_ENDIAN = 0x85, 0x95, 0x05, 0xDC
 _PSEUDO_MAP_FD = 1
 _ADD_AND_FETCH = 0x01
 
@@ -121,12 +124,16 @@ class Assembler:
         self._labels[name] = len(self._code)
 
     def compute(self, destination: Register, operation: str, source: Operand) -> None:
-        """`destination operation source`, in 64 bits, unsigned: =, +=, &=, |=, <<=, >>= or %="""
+        """`destination operation source`, in 64 bits, unsigned: =, +=, -=, %=, &=, |=, <<=, >>="""
         opcode = _ALU64 | _OPERATIONS[operation]
         if isinstance(source, Register):
             self._code.append(_Instruction(opcode | _FROM_REGISTER, destination, source))
         else:
             self._code.append(_Instruction(opcode, destination, constant=source))
+
+    def swap_bytes(self, register: Register, size: int) -> None:
+        """Reverse its lowest `size` (2, 4 or 8) bytes, and clear the others."""
+        self._code.append(_Instruction(_TO_BIG_ENDIAN, register, constant=8 * size))
 
     def load(self, destination: Register, base: Register, offset: int, size: int) -> None:
         """destination = the `size` (1, 2, 4 or 8) bytes at base + offset, zero-extended"""
@@ -184,7 +191,7 @@ class Assembler:
         self.call(Helper.MAP_LOOKUP)
 
     def update(self, map_name: str, key_at: int, value_at: int, flags: int = 0) -> None:
-        """Set an entry of a map, whose key and value are on the stack."""
+        """Set an entry of a map, whose key and value are on the stack; r0 = 0, or an error."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self._point(Register.R3, value_at)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +13,7 @@ from skep.domain.messages.endpoints import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import crossing, routes, shortcut
 from skep.netproxy.kernel.ingress.adapters.doorway import Doorway
+from skep.netproxy.kernel.ingress.adapters.untracked import Untracked
 from skep.netproxy.kernel.ingress.core import reader, sources, table
 from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import (
@@ -28,6 +30,8 @@ from skep.netproxy.kernel.nft.adapters.map_type import map_type
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core.writer import TCP, UDP
 from skep.netproxy.linux.netns import reuse_ports, run_each, run_inside, sysctl
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -65,7 +69,8 @@ class IngressObserved:
 class Ingress:
     """Applies the ingress of one node. `namespace` is the file of the node's own namespace (None:
     this process's), and `interface` its link to the ingress network. With `has_shortcut`, open
-    connections take the shortcut of `core.shortcut`, also in the node's `sandbox`.
+    connections take the shortcut of `core.shortcut`, also in the node's `sandbox`, and BPF chooses
+    the tasks of busy clients while `look` is called.
 
     The last state is cached; after a start or a failure it is read again, and only differences are
     written. The methods block, some for 16 ms and more, and must not run at the same time. Raises
@@ -97,10 +102,26 @@ class Ingress:
         self._in_the_way: tuple[str, ...] = ()
         self._tasks: NamespaceCache[_TaskWanted] = NamespaceCache()
         self._doorway = Doorway()
+        self._untracked = Untracked(self._nft, interface)
 
     def close(self) -> None:
         """Close descriptors; what the kernel does goes on. Idempotent."""
         self._doorway.close()
+        if self._has_shortcut:
+            try:
+                # The next process may be of a release that can't read these maps.
+                run_inside(self._namespace, self._untracked.stop)
+            except OSError as error:
+                log.warning("connections=untracked why=%r", str(error))
+
+    def look(self) -> None:
+        """See `Untracked.look`. Raises OSError."""
+        run_inside(self._namespace, self._untracked.look)
+
+    @property
+    def why_tracked(self) -> str:
+        """The rules of other programs for which BPF leaves all choices to nftables, or ""."""
+        return self._untracked.hindrance
 
     def apply(self, wanted: IngressWanted) -> tuple[str, ...]:
         """Apply this; returns, for a person, what has failed and what is in the way. Raises
@@ -228,6 +249,8 @@ class Ingress:
         self._now = change.after
         if is_new:
             self._place_shortcut()
+        if self._has_shortcut:
+            self._untracked.choose_among(wanted.ports)
         targets = [
             (
                 key[0],
@@ -253,6 +276,7 @@ class Ingress:
         if self._has_shortcut:
             shortcut.ensure(self._interface)
         else:
+            self._untracked.stop()
             shortcut.remove()
 
     def _open_doorway(self, tasks: Mapping[str, IngressLink]) -> None:

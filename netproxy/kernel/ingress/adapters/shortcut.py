@@ -13,10 +13,11 @@ from collections.abc import Iterable, Mapping
 
 from skep.netproxy.kernel.bpf.adapters import classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.bpf.adapters.kit import Kit
+from skep.netproxy.kernel.bpf.adapters.kit import Kit, Maps
 from skep.netproxy.kernel.ingress.core.shortcut import (
     MAPS,
     Place,
+    Traffic,
     build,
     name,
     read_traffic,
@@ -79,16 +80,22 @@ def interfaces() -> tuple[str, ...]:
         return tuple(link.name for link in links if classifier.found(netlink, link.index))
 
 
-def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, tuple[int, int]]:
-    """Packets and bytes that have taken the shortcut, of these published ports. Raises OSError."""
-    with Netlink() as netlink, contextlib.ExitStack() as stack:
-        index = messages.index_named(netlink, interface)
-        found = classifier.found(netlink, index) if index else ()
-        maps = KIT.take_over(found, stack)
+def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
+    """What has taken the shortcut, of these published ports. Raises OSError."""
+    with contextlib.ExitStack() as stack:
+        maps = maps_at(interface, stack)
         if maps is None:
             return {}
         memory = stack.enter_context(maps.by_name["skep_passed"].memory())
         return {port: read_traffic(memory, port) for port in ports}
+
+
+def maps_at(interface: str, stack: contextlib.ExitStack) -> Maps[Place] | None:
+    """The maps of the programs on the node's link to the ingress network, if it has those of this
+    release; `stack` closes them. Raises OSError."""
+    with Netlink() as netlink:
+        index = messages.index_named(netlink, interface)
+        return KIT.take_over(classifier.found(netlink, index) if index else (), stack)
 
 
 def _wanted(netlink: Netlink, interface: str) -> dict[LinkRecord, Mapping[Way, Place]]:

@@ -15,7 +15,6 @@ from skep.netproxy.kernel.ingress.core import packets
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
-LEASE_NS = 333_000_000
 MAPS: Mapping[str, MapSpec] = {
     # MAC and two zeros -> interface, whether it is a link, and until when
     "skep_places": MapSpec(MapType.LRU_HASH, 8, 16, 16 * 1024),
@@ -72,7 +71,7 @@ def _written(port: Port) -> Assembler:
         a.store(FP, _VALUE + _TO, R1, 4)
         a.store(FP, _VALUE + _IS_LINK, int(port is Port.OUT_BY_LINK), 4)
         a.call(Helper.GET_COARSE_TIME)
-        a.compute(R0, "+=", LEASE_NS)
+        a.compute(R0, "+=", packets.LEASE_NS)
         a.store(FP, _VALUE + _UNTIL, R0, 8)
         a.update("skep_places", _KEY, _VALUE)
     packets.end(a)

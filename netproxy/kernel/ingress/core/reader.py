@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from skep.domain.messages.endpoints import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
+from skep.netproxy.kernel.ingress.core.shortcut import Traffic
 from skep.netproxy.kernel.ingress.core.table import (
     BASE_RULE_COUNT,
     IngressTable,
@@ -96,13 +97,18 @@ def tcp_ports(ports: Iterable[PortStats]) -> tuple[int, ...]:
 
 
 def with_shortcut(
-    ports: Iterable[PortStats], passed: Mapping[int, tuple[int, int]]
+    ports: Iterable[PortStats], passed: Mapping[int, Traffic]
 ) -> tuple[PortStats, ...]:
-    """The counters, with packets and bytes that no rule has seen, by published TCP port."""
+    """The counters, with what no rule has seen, by published TCP port."""
     return tuple(
-        replace(port, packets=port.packets + packets, bytes=port.bytes + size)
+        replace(
+            port,
+            connections=port.connections + more.connections,
+            packets=port.packets + more.packets,
+            bytes=port.bytes + more.bytes,
+        )
         for port in ports
-        for packets, size in [passed.get(next(iter(tcp_ports([port])), 0), (0, 0))]
+        for more in [passed.get(next(iter(tcp_ports([port])), 0), Traffic())]
     )
 
 

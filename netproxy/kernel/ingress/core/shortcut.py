@@ -11,6 +11,8 @@ rules, the connection tracking and the routing. Then one goes the long way again
   map, for fragments or on an interface that has just appeared, packets go the long way.
 - Packets that open or end a connection go the long way, which keeps its state in the kernel true.
 
+For clients that open many connections, the same programs choose the task as well: see `untracked`.
+
 Only the kernel's record of sequence numbers falls behind, so it has to be liberal about them
 (`nf_conntrack_tcp_be_liberal`).
 
@@ -29,7 +31,7 @@ import enum
 import functools
 import struct
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from skep.netproxy.kernel.bpf.core import (
     MMAPABLE,
@@ -40,7 +42,7 @@ from skep.netproxy.kernel.bpf.core import (
     Register,
     format_of,
 )
-from skep.netproxy.kernel.ingress.core import packets
+from skep.netproxy.kernel.ingress.core import packets, untracked, untracked_code
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -50,19 +52,26 @@ R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 # Connections that are in use at the same time, each both ways. The kernel drops the least recently
 # used ones, whose packets then go the long way. They take 8 MiB.
 FLOW_COUNT = 64 * 1024
-LEASE_NS = 333_000_000
 # A connection is noted with one of so many packets.
 NOTED_OF = 16
-TRAFFIC_BYTES = 16
 
 MAPS: Mapping[str, MapSpec] = {
     # (source, destination, ports) of a packet that enters -> how to translate and where to send it
     "skep_passing": MapSpec(MapType.LRU_HASH, 12, 40, FLOW_COUNT),
     # the latest packet that has gone the long way on each processor
     "skep_entered": MapSpec(MapType.PERCPU_ARRAY, 4, 32, 1),
-    # published port, in the order of the network -> packets and bytes that took the shortcut
-    "skep_passed": MapSpec(MapType.ARRAY, 4, TRAFFIC_BYTES, 65536, MMAPABLE),
+    # published port, in the order of the network -> its `Traffic`
+    "skep_passed": MapSpec(MapType.ARRAY, 4, packets.COUNTERS_BYTES, 65536, MMAPABLE),
+    **untracked.MAPS,
 }
+
+
+class Traffic(NamedTuple):
+    """What of a port no rule has seen."""
+
+    packets: int = 0
+    bytes: int = 0
+    connections: int = 0
 
 
 class Place(enum.Enum):
@@ -83,9 +92,8 @@ _KEY = -16  # source, destination, ports
 _NUMBER = -20
 _BACK = -40  # the key of the other direction
 _VALUE = -80
-# Offsets in a flow: what to set, the MACs and the interface to send it by, the published port, the
-# greatest packet, and when this ends.
-_TO_ADDRESS, _TO_PORTS, _MACS, _SEND_BY, _PORT, _SIZE, _UNTIL = 0, 4, 8, 20, 24, 28, 32
+# Offsets in a flow, after how to send it on (see `packets`): the greatest packet, and its end.
+_SIZE, _UNTIL = 28, 32
 # Offsets in the packet that has entered: its key, sequence numbers and interface.
 _SEEN_SEQUENCES, _SEEN_BY = 16, 24
 
@@ -106,15 +114,18 @@ def program_format() -> str:
     return format_of(MAPS, Place, build)
 
 
-def read_traffic(memory: ReadableBuffer, published: int) -> tuple[int, int]:
-    """Packets and bytes of a port, from the map `skep_passed`."""
+def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
+    """That of a port, from the map `skep_passed`."""
     place = int.from_bytes(published.to_bytes(2, "big"), "little")
-    packets, size = struct.unpack_from("<QQ", memory, place * TRAFFIC_BYTES)
-    return packets, size
+    return Traffic(*struct.unpack_from("<3Q", memory, place * packets.COUNTERS_BYTES))
 
 
 def _written(place: Place) -> Assembler:
     a = Assembler()
+    if place is Place.TASK_IN:
+        # The next process finds all maps by this program, of which a node has one.
+        for each in untracked.MAPS:
+            a.load_map(R0, each)
     packets.begin(a)
     if place in (Place.CLIENT_IN, Place.TASK_IN):
         _enter(a, place)
@@ -125,11 +136,12 @@ def _written(place: Place) -> Assembler:
 
 
 def _enter(a: Assembler, place: Place) -> None:
-    changed = packets.DESTINATION if place is Place.CLIENT_IN else packets.SOURCE
+    from_client = place is Place.CLIENT_IN
     a.load(R1, R6, packets.PACKET_TYPE, 4)
     a.jump_if(R1, "!=", packets.TO_US, "next")
-    packets.find_tcp(a)
+    packets.find_tcp(a, "fragment" if from_client else "next")
     packets.store_key(a, _KEY)
+    untracked_code.follow(a, untracked_code.CLIENT if from_client else untracked_code.TASK, "send")
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.jump_if(R1, "&", _OPENS_OR_ENDS, "ends")
     a.lookup("skep_passing", _KEY)
@@ -141,13 +153,28 @@ def _enter(a: Assembler, place: Place) -> None:
     _measure(a, R1)
     a.load(R2, R8, _SIZE, 4)
     a.jump_if(R1, ">", R2, "long way")
+    a.label("send")
     _count(a)
-    _translate(a, changed)
-    a.load(R1, R8, _SEND_BY, 4)
+    _translate(a, packets.DESTINATION if from_client else packets.SOURCE)
+    a.load(R1, R8, packets.SEND_BY, 4)
     a.compute(R2, "=", 0)
     # Packets for tasks go on at the other end of the node's link to them.
-    a.call(Helper.REDIRECT_PEER if place is Place.CLIENT_IN else Helper.REDIRECT)
+    a.call(Helper.REDIRECT_PEER if from_client else Helper.REDIRECT)
     a.exit()
+
+    if from_client:
+        a.label("fragment")
+        untracked_code.refuse_fragment(a)
+
+    a.label("ends")
+    a.lookup("skep_passing", _KEY)
+    a.jump_if(R0, "==", 0, "ended")  # to remove nothing takes longer
+    a.remove("skep_passing", _KEY)
+    a.label("ended")
+    if from_client:
+        a.load(R1, R7, packets.TCP_FLAGS, 1)
+        a.jump_if(R1, "&", packets.SYN, "long way")
+    a.jump("next")
 
     a.label("unknown")
     # Most connections have few packets, and aren't worth to be noted.
@@ -164,12 +191,6 @@ def _enter(a: Assembler, place: Place) -> None:
     a.store(R0, _SEEN_SEQUENCES, R1, 8)
     a.load(R1, R6, packets.INTERFACE, 4)
     a.store(R0, _SEEN_BY, R1, 4)
-    a.jump("next")
-
-    a.label("ends")
-    a.lookup("skep_passing", _KEY)
-    a.jump_if(R0, "==", 0, "next")  # to remove nothing takes longer
-    a.remove("skep_passing", _KEY)
 
 
 def _measure(a: Assembler, size: Register) -> None:
@@ -184,30 +205,29 @@ def _measure(a: Assembler, size: Register) -> None:
 
 
 def _count(a: Assembler) -> None:
-    a.load(R1, R8, _PORT, 4)
+    a.load(R1, R8, packets.PUBLISHED, 4)
     a.store(FP, _NUMBER, R1, 4)
-    a.lookup("skep_passed", _NUMBER)
-    a.jump_if(R0, "==", 0, "long way")
+    packets.find_counters(a, _NUMBER)
     a.compute(R1, "=", 1)
-    a.fetch_add(R0, 0, R1)
+    a.fetch_add(R0, packets.PACKETS, R1)
     a.load(R1, R6, packets.LENGTH, 4)
     a.compute(R1, "+=", -packets.ETHERNET_BYTES)  # as the rules count: without Ethernet
-    a.fetch_add(R0, 8, R1)
+    a.fetch_add(R0, packets.BYTES, R1)
 
 
 def _translate(a: Assembler, changed: int) -> None:
     """Sets MACs, one address and the ports, and corrects the checksums."""
     for at in (0, 4, 8):
-        a.load(R1, R8, _MACS + at, 4)
+        a.load(R1, R8, packets.MACS + at, 4)
         a.store(R7, at, R1, 4)
-    a.load(R9, R8, _TO_ADDRESS, 4)
+    a.load(R9, R8, packets.TO_ADDRESS, 4)
     a.store(R7, changed, R9, 4)
-    a.load(R1, R8, _TO_PORTS, 4)
+    a.load(R1, R8, packets.TO_PORTS, 4)
     a.store(R7, packets.PORTS, R1, 4)
     before = _KEY + (4 if changed == packets.DESTINATION else 0)
     packets.correct(a, Helper.REPLACE_IP_CHECKSUM, packets.IP_CHECKSUM, before, 0)
     packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, before, packets.IS_ADDRESS)
-    a.load(R9, R8, _TO_PORTS, 4)
+    a.load(R9, R8, packets.TO_PORTS, 4)
     packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + 8, 0)
 
 
@@ -215,15 +235,17 @@ def _leave(a: Assembler, place: Place) -> None:
     to_task = place is Place.TASK_OUT
     a.load(R9, R6, packets.CAME_BY, 4)
     a.jump_if(R9, "==", 0, "next")  # the node's own
+    packets.find_tcp(a)
+    a.load(R1, R7, packets.TCP_FLAGS, 1)
+    a.jump_if(R1, "&", packets.FIN | packets.RST, "next")
+    if not to_task:
+        a.jump_if(R1, "&", packets.SYN, "opens")
     a.store(FP, _NUMBER, 0, 4)
     a.lookup("skep_entered", _NUMBER)
     a.jump_if(R0, "==", 0, "next")
     a.compute(R8, "=", R0)
     a.load(R1, R8, _SEEN_BY, 4)
     a.jump_if(R1, "!=", R9, "next")
-    packets.find_tcp(a)
-    a.load(R1, R7, packets.TCP_FLAGS, 1)
-    a.jump_if(R1, "&", _OPENS_OR_ENDS, "next")
     a.load(R1, R8, _SEEN_SEQUENCES, 8)
     a.load(R2, R7, packets.SEQUENCES, 8)
     a.jump_if(R1, "!=", R2, "next")
@@ -235,8 +257,16 @@ def _leave(a: Assembler, place: Place) -> None:
         a.load(R1, R8, at, 4)
         a.store(FP, _KEY + at, R1, 4)
     if to_task:
+        a.load(R1, R7, packets.TCP_FLAGS, 1)
+        a.jump_if(R1, "&", packets.SYN, "opens")
         _require_way_back(a)
     _note(a, place)
+    a.jump("next")
+    a.label("opens")
+    if to_task:
+        untracked_code.count_attempt(a, _KEY)
+    else:
+        untracked_code.note_answer(a)
 
 
 def _require_way_back(a: Assembler) -> None:
@@ -257,23 +287,23 @@ def _require_way_back(a: Assembler) -> None:
 def _note(a: Assembler, place: Place) -> None:
     to_task = place is Place.TASK_OUT
     a.load(R1, R7, packets.DESTINATION if to_task else packets.SOURCE, 4)
-    a.store(FP, _VALUE + _TO_ADDRESS, R1, 4)
+    a.store(FP, _VALUE + packets.TO_ADDRESS, R1, 4)
     a.load(R1, R7, packets.PORTS, 4)
-    a.store(FP, _VALUE + _TO_PORTS, R1, 4)
+    a.store(FP, _VALUE + packets.TO_PORTS, R1, 4)
     for at in (0, 4, 8):
         a.load(R1, R7, at, 4)
-        a.store(FP, _VALUE + _MACS + at, R1, 4)
+        a.store(FP, _VALUE + packets.MACS + at, R1, 4)
     a.load(R1, R6, packets.INTERFACE, 4)
-    a.store(FP, _VALUE + _SEND_BY, R1, 4)
+    a.store(FP, _VALUE + packets.SEND_BY, R1, 4)
     # The client's packets have the published port before they are translated, the answers after.
     if to_task:
         a.load(R1, FP, _KEY + 10, 2)
     else:
         a.load(R1, R7, packets.PORTS, 2)
-    a.store(FP, _VALUE + _PORT, R1, 4)
+    a.store(FP, _VALUE + packets.PUBLISHED, R1, 4)
     _measure(a, R1)
     a.store(FP, _VALUE + _SIZE, R1, 4)
     a.call(Helper.GET_COARSE_TIME)
-    a.compute(R0, "+=", LEASE_NS)
+    a.compute(R0, "+=", packets.LEASE_NS)
     a.store(FP, _VALUE + _UNTIL, R0, 8)
     a.update("skep_passing", _KEY, _VALUE)

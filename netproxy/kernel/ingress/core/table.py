@@ -44,6 +44,9 @@ from skep.netproxy.kernel.nft.core.writer import (
 
 PortKey = tuple[int, int]
 """Protocol number and published port."""
+# The priority of a packet for a task that the rules have let through as a new connection. BPF reads
+# it (see `untracked`), and the link to the ingress network clears it. No traffic class has it.
+NEW_PRIORITY = 0x7FFF_7FFF
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +184,7 @@ def body_of(interface: str, map_type: str) -> str:
   }}
   chain masquerading {{
     type nat hook postrouting priority 100
+    oifname "{interface}" meta priority set {NEW_PRIORITY >> 16:x}:{NEW_PRIORITY & 0xFFFF:x}
     ip saddr @gateways ct status dnat masquerade
     ip saddr @gateways ip daddr != @overlays ip daddr != @gateways masquerade
   }}
@@ -188,7 +192,7 @@ def body_of(interface: str, map_type: str) -> str:
 
 
 # Rules in the base chains of `body_of`. If there are fewer, another program has changed the table.
-BASE_RULE_COUNT = 14
+BASE_RULE_COUNT = 15
 
 
 def chain_of(key: PortKey) -> str:

@@ -28,6 +28,8 @@ HOST_INGRESS, HOST_GATEWAY = "skep-ing", "skep-gw"
 # The one network that is not the cluster's but the node's: the tasks' way out.
 GATEWAY_BRIDGE = "skg-gateway"
 TASK_GATEWAY = "gw0"
+# A MAC on an overlay network is this, and the address.
+MAC_PREFIX = b"\x02\x42"
 
 
 def check_id(text: str, what: str) -> str:
@@ -56,12 +58,12 @@ def mac_of(address: str) -> str:
         packed = ipaddress.IPv4Address(address).packed
     except ValueError:
         raise Rejected(f"{address!r} is no IPv4 address, which overlay networks need") from None
-    return "02:42:" + packed.hex(":")
+    return (MAC_PREFIX + packed).hex(":")
 
 
 def address_of(mac: str) -> str:
     """The IPv4 address that a MAC was made from; "" for any other MAC."""
-    if not mac.startswith("02:42:"):
+    if not mac.startswith(f"{MAC_PREFIX.hex(':')}:"):
         return ""
     return str(ipaddress.IPv4Address(bytes.fromhex(mac[6:].replace(":", ""))))
 

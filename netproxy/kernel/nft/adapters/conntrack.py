@@ -8,6 +8,8 @@ alone: they end by themselves.
 
 Virtual addresses by BPF need none of this. There, a socket gets its backend when it connects, and
 the kernel remembers nothing by the client's port.
+
+Connections that BPF has led to a backend are made known to the kernel here, too.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ ANSWER_S = 0.1
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h
 _NETFILTER = 12  # NETLINK_NETFILTER
-_GET, _DELETE = 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
+_NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _FAMILY = struct.pack("=BBH", socket.AF_INET, 0, 0)
 _ORIGINAL, _REPLY, _STATUS, _STATE, _ID, _FILTER, _STATUS_MASK = 1, 2, 3, 4, 12, 25, 26  # CTA_*
 _ADDRESSES, _PORTS = 1, 2  # CTA_TUPLE_*
@@ -48,7 +50,16 @@ _PROTOCOL, _FROM_PORT, _TO_PORT = 1, 2, 3  # CTA_PROTO_*
 _TCP, _TCP_STATE, _SYN_SENT = 1, 1, b"\1"  # CTA_PROTOINFO_TCP*, TCP_CONNTRACK_SYN_SENT
 _IS_ANSWERED = 1 << 1  # IPS_SEEN_REPLY
 _BY_ADDRESS, _BY_PROTOCOL, _BY_PORT = 1 << 1, 1 << 3, 1 << 5  # CTA_FILTER_F_CTA_*
-_NESTED = 1 << 15
+_NESTED, _CREATE = 1 << 15, 0x600  # NLA_F_NESTED, NLM_F_CREATE | NLM_F_EXCL
+_TIMEOUT, _TRANSLATED, _TO_PORTS = 7, 13, 3  # CTA_TIMEOUT, CTA_NAT_DST, CTA_NAT_PROTO
+_LOWEST, _HIGHEST = 1, 2  # CTA_NAT_V4_*IP, CTA_PROTONAT_PORT_*
+_IS_OPEN = _IS_ANSWERED | 1 << 2 | 1 << 3  # IPS_ASSURED, IPS_CONFIRMED
+_FLAGS_OF_SIDES, _LIBERAL = (
+    (4, 5),
+    b"\x08\x08",
+)  # CTA_PROTOINFO_TCP_FLAGS_*, BE_LIBERAL and its mask
+# TCP_CONNTRACK_*, by the number of sides that have sent a FIN, and the names of their timeouts.
+_STATES = ((3, "established"), (5, "close_wait"), (6, "last_ack"))
 # linux/if_addr.h: struct ifaddrmsg, RTM_GETADDR and IFA_LOCAL
 _ADDRESS_FAMILY, _GET_ADDRESS, _LOCAL = struct.pack("=B7x", socket.AF_INET), 22, 2
 # An answer begins with a flow's ends as its client sees them, and as its backend does. Of the first
@@ -128,6 +139,55 @@ def forget(flows: Iterable[Flow]) -> None:
     drops = [message(_DELETE, 0, _FAMILY, flow.key) for flow in flows]
     with Netlink(_NETFILTER) as netlink:
         netlink.ask(drops, but_for=(errno.ENOENT,))
+
+
+def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
+    """Track and translate an established TCP connection from now on, in place of any earlier one
+    between the same ends. `ended_sides` have sent a FIN. Returns False if the kernel has no room.
+    Raises OSError."""
+    own, peer = (client.host, client.port), (client.peer_host, client.peer_port)
+    state, name = _STATES[ended_sides]
+    timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
+    liberal = b"".join(attribute(side, _LIBERAL) for side in _FLAGS_OF_SIDES)
+    address, port = socket.inet_aton(backend[0]), _packed(backend[1])
+    parts = (
+        _nested(_ORIGINAL, _tuple(own, peer)),
+        _nested(_REPLY, _tuple(peer, own)),
+        _nested(_TRANSLATED, _range(address) + _nested(_TO_PORTS, _range(port))),
+        _nested(_STATE, _nested(_TCP, attribute(_TCP_STATE, bytes([state])) + liberal)),
+        attribute(_STATUS, struct.pack("!I", _IS_OPEN)),
+        attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
+    )
+    with Netlink(_NETFILTER) as netlink:
+        netlink.ask([_drop(own, peer), _drop(backend, own)], but_for=(errno.ENOENT,))
+        (error,) = netlink.attempt([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
+    if error is not None and error.errno not in (errno.ENOMEM, errno.EEXIST):
+        raise error
+    return error is None
+
+
+def disown(client: Ends) -> None:
+    """Undo `adopt`. Raises OSError."""
+    drop = _drop((client.host, client.port), (client.peer_host, client.peer_port))
+    with Netlink(_NETFILTER) as netlink:
+        netlink.ask([drop], but_for=(errno.ENOENT,))
+
+
+def _drop(source: tuple[str, int], destination: tuple[str, int]) -> Message:
+    """The kernel finds a connection by the packets of either direction."""
+    return message(_DELETE, 0, _FAMILY, _nested(_ORIGINAL, _tuple(source, destination)))
+
+
+def _tuple(source: tuple[str, int], destination: tuple[str, int]) -> bytes:
+    addresses = attribute(_FROM_ADDRESS, socket.inet_aton(source[0]))
+    addresses += attribute(_TO_ADDRESS, socket.inet_aton(destination[0]))
+    ports = attribute(_FROM_PORT, _packed(source[1])) + attribute(_TO_PORT, _packed(destination[1]))
+    protocol = attribute(_PROTOCOL, bytes([TCP]))
+    return _nested(_ADDRESSES, addresses) + _nested(_PORTS, protocol + ports)
+
+
+def _range(only: bytes) -> bytes:
+    return attribute(_LOWEST, only) + attribute(_HIGHEST, only)
 
 
 def _ends(part: bytes) -> Ends:

@@ -25,7 +25,7 @@ from skep.netproxy.kernel.nft.core.reader import (
 
 LIBRARY = "libnftables.so.1"
 # Flags of nft_ctx_output_set_flags.
-_JSON, _NUMERIC_PROTOCOLS = 1 << 4, 1 << 7
+_JSON, _NUMERIC_PROTOCOLS, _TERSE = 1 << 4, 1 << 7, 1 << 11
 _POSITION = re.compile(r"\S+:(\d+):\d+")
 _LOCK = threading.Lock()
 # Characters of an error, and of the line that it is in: a line may list thousands of elements.
@@ -57,9 +57,9 @@ class Nft:
         self._library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
         self._library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
 
-    def run(self, script: str) -> str:
-        """Run all commands of the script, or none; returns their output as JSON. Raises
-        NftFailed."""
+    def run(self, script: str, *, is_terse: bool = False) -> str:
+        """Run all commands of the script, or none; returns their output as JSON, if `is_terse`
+        without the elements of sets. Raises NftFailed."""
         library = self._library
         with _LOCK:
             # A context has a socket, which belongs to this thread's namespace: none is kept.
@@ -69,7 +69,8 @@ class Nft:
             try:
                 library.nft_ctx_buffer_output(context)
                 library.nft_ctx_buffer_error(context)
-                library.nft_ctx_output_set_flags(context, _JSON | _NUMERIC_PROTOCOLS)
+                flags = _JSON | _NUMERIC_PROTOCOLS | (_TERSE if is_terse else 0)
+                library.nft_ctx_output_set_flags(context, flags)
                 if self._run_file(context, script) != 0:
                     errors = library.nft_ctx_get_error_buffer(context) or b""
                     raise _failure(errors.decode(errors="replace"), script)

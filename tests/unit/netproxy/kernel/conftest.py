@@ -7,8 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from skep.netproxy.kernel.ingress.adapters import means
+from skep.netproxy.kernel.ingress.core.table import IngressPort
 from tests.support.netns import run_in
-from tests.unit.netproxy.kernel.ingress_cluster import Cluster, forget_connections
+from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster, forget_connections
+from tests.unit.netproxy.kernel.ingress_echo import ECHO_PORT, Echo
 from tests.unit.netproxy.kernel.ingress_lab import CLIENT, NODES, IngressLab, ingress_lab
 
 
@@ -31,3 +33,13 @@ def cluster(made: IngressLab, request: pytest.FixtureRequest) -> Iterator[Cluste
     for name in (*NODES, CLIENT, *made.addresses):
         run_in(made.path(name), forget_connections)
         made.lab.command(made.path(name), "nft", "flush", "ruleset")
+
+
+@pytest.fixture
+def echo(cluster: Cluster) -> Iterator[Cluster]:
+    """The cluster, with a task "a" on the second node that sends back what it gets."""
+    address = cluster.add_task("a", "n2")
+    server = Echo(cluster.lab.path("a"))
+    cluster.apply(IngressPort("tcp", PORT, ECHO_PORT, (address,)))
+    yield cluster
+    server.close()

@@ -36,14 +36,16 @@ def tcp(
     destination: tuple[str, int],
     *,
     flags: int = 0x10,
+    numbers: tuple[int, int] = (7, 9),
     fragment: int = 0,
     text: bytes = b"some text",
     macs: bytes = bytes(12),
 ) -> bytes:
-    """A whole frame, with correct checksums."""
+    """A whole frame, with correct checksums. `numbers` are its sequence number and the one that it
+    acknowledges."""
     hosts = socket.inet_aton(source[0]) + socket.inet_aton(destination[0])
     ports = struct.pack("!HH", source[1], destination[1])
-    head = struct.pack("!IIBBHHH", 7, 9, 5 << 4, flags, 1000, 0, 0)
+    head = struct.pack("!IIBBHHH", *numbers, 5 << 4, flags, 1000, 0, 0)
     segment = ports + head + text
     pseudo = hosts + struct.pack("!HH", socket.IPPROTO_TCP, len(segment))
     segment = segment[:16] + struct.pack("!H", checksum(pseudo + segment)) + segment[18:]

@@ -1,0 +1,120 @@
+"""Gives BPF the ports and the permit to choose tasks, and hands its connections to the kernel; see
+`core.untracked`.
+
+All of it blocks, and works on the namespace that the calling thread is in. Times are those of the
+kernel's monotonic clock, which the programs read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+
+from skep.netproxy.kernel.bpf.adapters import bpf
+from skep.netproxy.kernel.ingress.adapters import shortcut
+from skep.netproxy.kernel.ingress.core import untracked
+from skep.netproxy.kernel.ingress.core.table import IngressPort
+from skep.netproxy.kernel.ingress.core.untracked import Connection, Stage
+from skep.netproxy.kernel.nft.adapters import conntrack
+from skep.netproxy.kernel.nft.adapters.firewall import Firewall
+from skep.netproxy.kernel.nft.adapters.nft import Nft
+from skep.netproxy.linux.resets import Ends
+
+log = logging.getLogger(__name__)
+
+
+class Untracked:
+    """The untracked connections of a node, whose link to the ingress network is `interface`.
+    Without the programs there, the methods do nothing. They raise OSError.
+
+    `hindrance` is why all connections go by the rules since the last `look`, in words, or "".
+    """
+
+    def __init__(self, nft: Nft, interface: str) -> None:
+        self._firewall = Firewall(nft)
+        self._interface = interface
+        self._wanted: Mapping[int, IngressPort] | None = None
+        # The kernel's numbers of the maps that were written last, and their ports.
+        self._written: tuple[frozenset[int], Mapping[int, IngressPort]] | None = None
+        self._paused_until_ns = 0
+        self.hindrance = ""
+
+    def choose_among(self, ports: Iterable[IngressPort]) -> None:
+        """New connections reach only the tasks of these ports from now on."""
+        self._wanted = {port.published: port for port in ports if untracked.can_choose(port)}
+        with contextlib.ExitStack() as stack:
+            if maps := shortcut.maps_at(self._interface, stack):
+                self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
+
+    def look(self) -> None:
+        """Hand over what is due, and renew the permit or withdraw it. To be called every
+        `LOOK_PERIOD_S`."""
+        with contextlib.ExitStack() as stack:
+            maps = shortcut.maps_at(self._interface, stack)
+            if maps is None:
+                return
+            now_ns = time.monotonic_ns()
+            count = _hand_over(maps.by_name["skep_untracked"], lambda each: each.is_due(now_ns))
+            if count > untracked.HANDOVERS_LIMIT:
+                self._paused_until_ns = now_ns + untracked.PAUSE_NS
+            if self._wanted is None:
+                return
+            self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
+            hindrance = self._firewall.why_it_needs_all()
+            if hindrance != self.hindrance:
+                log.info(
+                    "connections=%s why=%r", "tracked" if hindrance else "untracked", hindrance
+                )
+            self.hindrance = hindrance
+            is_permitted = not hindrance and now_ns >= self._paused_until_ns
+            until_ns = now_ns + untracked.PERMIT_NS if is_permitted else 0
+            maps.by_name["skep_permit"].update([untracked.permit_entry(until_ns)])
+
+    def stop(self) -> None:
+        """Withdraw the permit and hand over all connections, so that the programs may go."""
+        self._wanted = None
+        with contextlib.ExitStack() as stack:
+            if maps := shortcut.maps_at(self._interface, stack):
+                maps.by_name["skep_permit"].update([untracked.permit_entry(0)])
+                flows = maps.by_name["skep_untracked"]
+                _hand_over(flows, lambda each: each.stage is Stage.ESTABLISHED)
+
+    def _write_ports(
+        self, there: bpf.Map, numbers: frozenset[int], wanted: Mapping[int, IngressPort]
+    ) -> None:
+        written, self._written = self._written, None
+        before: Mapping[int, IngressPort] = {}
+        if written is not None and written[0] == numbers:
+            before = written[1]
+            gone = set(map(untracked.port_key, before.keys() - wanted.keys()))
+        else:
+            gone = {key for key, _ in there.items()} - set(map(untracked.port_key, wanted))
+        there.delete(sorted(gone))
+        if before is not wanted:
+            changed = (port for number, port in wanted.items() if before.get(number) != port)
+            there.update(
+                [(untracked.port_key(p.published), untracked.port_value(p)) for p in changed]
+            )
+        self._written = numbers, wanted
+
+
+def _hand_over(flows: bpf.Map, is_due: Callable[[Connection], bool]) -> int:
+    """Have the kernel track the connections that are due, and forget abandoned ones. Returns how
+    many were due. Those for which the kernel has no room stay."""
+    now_ns = time.monotonic_ns()
+    found = {key: untracked.read_connection(key, value) for key, value in flows.items()}
+    flows.delete([key for key, each in found.items() if each.is_abandoned(now_ns)])
+    due = {key: each for key, each in found.items() if is_due(each)}
+    for key, connection in due.items():
+        seen = Ends(*connection.client, *connection.node)
+        if not conntrack.adopt(seen, connection.task, connection.ended_sides):
+            continue
+        value = flows.lookup(key)
+        if value is not None and untracked.read_connection(key, value) == connection:
+            flows.delete([key])
+        else:
+            # It has begun to end meanwhile, which the kernel would wait for in vain.
+            conntrack.disown(seen)
+    return len(due)

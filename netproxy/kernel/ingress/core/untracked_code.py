@@ -1,0 +1,350 @@
+"""The parts of the shortcut's programs that choose tasks and follow connections; see `untracked`.
+
+Registers are those of `packets`. The parts use the stack from 88 to 200 bytes below its top. The
+number of a side is 0 for the client and 1 for the task.
+"""
+
+from __future__ import annotations
+
+from skep.netproxy.kernel.bpf.core import IF_NEW, Assembler, Helper, Register
+from skep.netproxy.kernel.ingress.core import packets, untracked
+from skep.netproxy.kernel.ingress.core.packets import ACK, FIN, RST, SYN
+from skep.netproxy.kernel.ingress.core.table import NEW_PRIORITY
+from skep.netproxy.kernel.ingress.core.untracked import (
+    AFTER_FIN,
+    AFTER_SYN,
+    FINS,
+    STAGE,
+    TO_CLIENT,
+    TO_TASK,
+    Fin,
+    Stage,
+)
+from skep.netproxy.kernel.links.core.names import MAC_PREFIX
+
+R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
+
+CLIENT, TASK = 0, 1
+# The stack: keys of a connection, of a client and of other maps, the time, and a new value.
+_ENDS, _CLIENT, _NUMBER, _NOW, _VALUE = -88, -100, -104, -112, -200
+# An acknowledgement of a SYN may be that of data as well, up to so many bytes.
+_FIRST_BYTES = 1 << 16
+# A client that has sent fragments goes by the rules for this long, in units of 2^30 ns.
+_BARRED_FOR = 600
+
+
+def follow(a: Assembler, side: int, send: str) -> None:
+    """A packet has entered from this side. If its connection is untracked or becomes so, continues
+    at `send`, with r8 = how to send it on; else after this part."""
+    _find_connection(a, side, "no connection", "tracked")
+    a.load(R9, R7, packets.TCP_FLAGS, 1)
+    if side == CLIENT:
+        _follow_client(a)
+    else:
+        _follow_task(a)
+    a.label("its packet")
+    way = TO_TASK if side == CLIENT else TO_CLIENT
+    # A copy, since the connection may end with this packet.
+    _copy(a, (R8, way), (FP, _VALUE), packets.WAY_BYTES)
+    _follow_end(a, side)
+    a.label("untracked")
+    a.compute(R8, "=", FP)
+    a.compute(R8, "+=", _VALUE)
+    a.jump(send)
+    a.label("no connection")
+    if side == CLIENT:
+        _choose(a)
+        a.compute(R8, "=", FP)
+        a.compute(R8, "+=", _VALUE + TO_TASK)
+        a.jump(send)
+    a.label("tracked")
+
+
+def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None:
+    """r8 = the packet's connection. Continues at `none` if the client's port has none, and at
+    `elsewhere` if it has one to somewhere else."""
+    own, other = (packets.SOURCE, packets.PORTS), (packets.DESTINATION, packets.PORTS + 2)
+    client, server = (own, other) if side == CLIENT else (other, own)
+    for at, offset, size in ((0, client[0], 4), (4, client[1], 2)):
+        a.load(R1, R7, offset, size)
+        a.store(FP, _ENDS + at, R1, 4)
+    a.lookup("skep_untracked", _ENDS)
+    a.jump_if(R0, "==", 0, none)
+    a.compute(R8, "=", R0)
+    # The packets that are sent the other way get these.
+    back = TO_CLIENT if side == CLIENT else TO_TASK
+    port = packets.TO_PORTS + (0 if side == CLIENT else 2)
+    for at, offset, size in ((packets.TO_ADDRESS, server[0], 4), (port, server[1], 2)):
+        a.load(R1, R8, back + at, size)
+        a.load(R2, R7, offset, size)
+        a.jump_if(R1, "!=", R2, elsewhere)
+
+
+def _follow_client(a: Assembler) -> None:
+    """Only who has seen the task's answer can finish the handshake. Until then, other packets go by
+    the rules: they may be of a connection in whose name somebody else has sent the SYN."""
+    a.load(R3, R8, STAGE, 1)
+    a.jump_if(R9, "&", SYN, "another SYN")
+    a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
+    a.jump_if(R3, "==", Stage.ASKED, "tracked")
+    a.jump_if(R9, "&", RST, "given up")
+    _require_acknowledgement(a, TASK)
+    a.store(R8, STAGE, Stage.ESTABLISHED, 1)
+    a.jump("its packet")
+
+    a.label("given up")
+    packets.load_number(a, R1, packets.SEQUENCES)
+    a.load(R2, R8, AFTER_SYN, 4)
+    a.jump_if(R1, "==", R2, "its packet")
+    a.jump("tracked")
+
+    # A task that has answered knows best what to do with it. One that hasn't may be gone.
+    a.label("another SYN")
+    a.jump_if(R3, "==", Stage.ASKED, "begin again")
+    a.jump_if(R3, "==", Stage.ANSWERED, "answer lost")
+    for side in (CLIENT, TASK):
+        a.load(R1, R8, FINS + side, 1)
+        a.jump_if(R1, "!=", Fin.NONE, "begin again")
+    a.jump("its packet")
+    a.label("answer lost")
+    _load_after_syn(a, R1)
+    a.load(R2, R8, AFTER_SYN, 4)
+    a.jump_if(R1, "==", R2, "its packet", bits=32)
+    a.label("begin again")
+    a.remove("skep_untracked", _ENDS)
+    a.jump("tracked")
+
+
+def _follow_task(a: Assembler) -> None:
+    """Before the task has answered, its packets are of another connection that looks the same."""
+    a.load(R3, R8, STAGE, 1)
+    a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
+    a.jump_if(R9, "&", SYN | RST, "answer")
+    a.jump_if(R3, "==", Stage.ANSWERED, "its packet")
+    a.jump("tracked")
+    a.label("answer")
+    a.jump_if(R3, "==", Stage.ANSWERED, "answered")
+    _require_acknowledgement(a, CLIENT)
+    a.label("answered")
+    _load_after_syn(a, R1)
+    a.store(R8, AFTER_SYN + 4 * TASK, R1, 4)
+    a.store(R8, STAGE, Stage.ANSWERED, 1)
+
+
+def _require_acknowledgement(a: Assembler, side: int) -> None:
+    """Continues at "tracked" unless the packet acknowledges this side's SYN."""
+    a.compute(R1, "=", R9)
+    a.compute(R1, "&=", ACK)
+    a.jump_if(R1, "==", 0, "tracked")
+    packets.load_number(a, R1, packets.ACKNOWLEDGED)
+    a.load(R2, R8, AFTER_SYN + 4 * side, 4)
+    a.compute(R1, "-=", R2)
+    a.jump_if(R1, ">=", _FIRST_BYTES, "tracked", bits=32)
+
+
+def _load_after_syn(a: Assembler, number: Register) -> None:
+    packets.load_number(a, number, packets.SEQUENCES)
+    a.compute(number, "+=", 1)
+
+
+def _follow_end(a: Assembler, side: int) -> None:
+    """A connection is forgotten with a reset, or once both FINs are acknowledged."""
+    other = 1 - side
+    a.jump_if(R9, "&", RST, "over")
+    a.load(R1, R8, FINS + side, 1)
+    a.jump_if(R1, "!=", Fin.NONE, "acknowledges")
+    a.compute(R9, "&=", FIN)
+    a.jump_if(R9, "==", 0, "acknowledges")
+    packets.load_end(a, R1, R2)
+    a.compute(R1, "+=", 1)
+    a.store(R8, AFTER_FIN + 4 * side, R1, 4)
+    a.store(R8, FINS + side, Fin.SENT, 1)
+
+    a.label("acknowledges")
+    a.load(R1, R8, FINS + other, 1)
+    a.jump_if(R1, "==", Fin.NONE, "untracked")
+    packets.load_number(a, R1, packets.ACKNOWLEDGED)
+    a.load(R2, R8, AFTER_FIN + 4 * other, 4)
+    a.jump_if(R1, "!=", R2, "untracked")
+    a.store(R8, FINS + other, Fin.ACKNOWLEDGED, 1)
+    a.load(R1, R8, FINS + side, 1)
+    a.jump_if(R1, "!=", Fin.ACKNOWLEDGED, "untracked")
+    a.label("over")
+    a.remove("skep_untracked", _ENDS)
+
+
+def _choose(a: Assembler) -> None:
+    """Makes a connection for a busy client's SYN, on the stack and in the map. Else continues at
+    "tracked"."""
+    a.load(R1, R7, packets.TCP_FLAGS, 1)
+    a.compute(R1, "&=", SYN | ACK | FIN | RST)
+    a.jump_if(R1, "!=", SYN, "tracked")
+    _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
+    _find_client(a, "tracked")
+    a.load(R1, R9, untracked.COUNT, 4)
+    a.jump_if(R1, "<", untracked.BUSY_FROM, "tracked")
+    a.load(R1, R9, untracked.IS_ANSWERED, 4)
+    a.jump_if(R1, "==", 0, "tracked")
+    a.load(R1, R9, untracked.LINK, 4)
+    a.load(R2, R6, packets.INTERFACE, 4)
+    a.jump_if(R1, "!=", R2, "tracked")
+    a.store(FP, _NUMBER, 0, 4)
+    a.lookup("skep_permit", _NUMBER)
+    a.jump_if(R0, "==", 0, "tracked")
+    a.load(R1, R0, 0, 8)
+    a.load(R2, FP, _NOW, 8)
+    a.jump_if(R1, "<=", R2, "tracked")
+
+    a.lookup("skep_ports", _CLIENT + 8)
+    a.jump_if(R0, "==", 0, "tracked")
+    a.compute(R1, "=", 1)
+    a.fetch_add(R0, untracked.TURN, R1)
+    a.load(R2, R0, untracked.TASK_COUNT, 4)
+    a.compute(R1, "%=", R2)
+    a.compute(R1, "&=", untracked.TASKS_LIMIT - 1)  # for the verifier
+    a.compute(R1, "<<=", 2)
+    a.load(R3, R0, untracked.TARGET, 2)
+    a.compute(R0, "+=", R1)
+    a.load(R2, R0, untracked.ADDRESSES, 4)
+    _store_connection(a, R2, R3)
+    a.update("skep_untracked", _ENDS, _VALUE, IF_NEW)
+    a.jump_if(R0, "!=", 0, "tracked", bits=32)
+    packets.find_counters(a, _CLIENT + 8)
+    a.compute(R1, "=", 1)
+    a.fetch_add(R0, packets.CONNECTIONS, R1)
+
+
+def _store_connection(a: Assembler, address: Register, port: Register) -> None:
+    """Puts a connection to this task on the stack; r9 is the client."""
+    there, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
+    _clear(a, untracked.CONNECTION_BYTES)
+    a.store(FP, there + packets.TO_ADDRESS, address, 4)
+    a.store(FP, there + packets.TO_PORTS + 2, port, 2)
+    _copy(a, (R7, packets.PORTS), (FP, there + packets.TO_PORTS), 2)
+    _store_mac(a, there + packets.MACS, address)
+    a.load(address, R9, untracked.INGRESS_ADDRESS, 4)
+    _store_mac(a, there + packets.MACS + 6, address)
+    _copy(a, (R9, untracked.INGRESS_LINK), (FP, there + packets.SEND_BY), 4)
+
+    _copy(a, (R7, packets.DESTINATION), (FP, back + packets.TO_ADDRESS), 4)
+    _copy(a, (R7, packets.PORTS + 2), (FP, back + packets.TO_PORTS), 2)
+    _copy(a, (R7, packets.PORTS), (FP, back + packets.TO_PORTS + 2), 2)
+    _copy(a, (R9, untracked.ANSWER_MACS), (FP, back + packets.MACS), 12)
+    _copy(a, (R9, untracked.LINK), (FP, back + packets.SEND_BY), 4)
+
+    for way in (there, back):
+        _copy(a, (R7, packets.PORTS + 2), (FP, way + packets.PUBLISHED), 2)
+    _load_after_syn(a, R1)
+    a.store(FP, _VALUE + AFTER_SYN, R1, 4)
+    a.load(R1, FP, _NOW, 8)
+    a.store(FP, _VALUE + untracked.OPENED, R1, 8)
+
+
+def _store_mac(a: Assembler, at: int, address: Register) -> None:
+    """Puts the MAC of an address on the stack, which takes only aligned pieces."""
+    a.store(FP, at, int.from_bytes(MAC_PREFIX, "little"), 2)
+    a.store(FP, at + 2, address, 2)
+    a.compute(address, ">>=", 16)
+    a.store(FP, at + 4, address, 2)
+
+
+def count_attempt(a: Assembler, key_at: int) -> None:
+    """A SYN leaves for a task; its key from before the translation is on the stack. If the rules
+    have taken it for a new connection, it counts for its client. Ends the program."""
+    a.load(R1, R6, packets.PRIORITY, 4)
+    a.jump_if(R1, "!=", NEW_PRIORITY, "next")
+    _store_client(a, (FP, key_at), (FP, key_at + 4), (FP, key_at + 10))
+    _find_client(a, "new lease")
+    a.load(R1, R9, untracked.LINK, 4)
+    a.load(R2, R6, packets.CAME_BY, 4)
+    a.jump_if(R1, "!=", R2, "next")
+    a.load(R1, R9, untracked.COUNT, 4)
+    a.compute(R1, "+=", 1)
+    a.store(R9, untracked.COUNT, R1, 4)
+    a.jump("next")
+
+    a.label("new lease")
+    _clear(a, untracked.CLIENT_BYTES)
+    a.store(FP, _VALUE + untracked.COUNT, 1, 4)
+    _copy(a, (R6, packets.CAME_BY), (FP, _VALUE + untracked.LINK), 4)
+    _copy(a, (R6, packets.INTERFACE), (FP, _VALUE + untracked.INGRESS_LINK), 4)
+    _copy(a, (R7, packets.ADDRESS_IN_MAC), (FP, _VALUE + untracked.INGRESS_ADDRESS), 4)
+    a.compute(R1, "=", packets.LEASE_NS)
+    _lease(a, R1)
+    a.jump("next")
+
+
+def note_answer(a: Assembler) -> None:
+    """A SYN leaves by an interface of clients. If it is a task's answer, it shows the way back.
+    Ends the program."""
+    _store_client(a, (R7, packets.DESTINATION), (R7, packets.SOURCE), (R7, packets.PORTS))
+    _find_client(a, "next")
+    for at, field in (
+        (untracked.LINK, packets.INTERFACE),
+        (untracked.INGRESS_LINK, packets.CAME_BY),
+    ):
+        a.load(R1, R9, at, 4)
+        a.load(R2, R6, field, 4)
+        a.jump_if(R1, "!=", R2, "next")
+    _copy(a, (R7, 0), (R9, untracked.ANSWER_MACS), 12)
+    a.store(R9, untracked.IS_ANSWERED, 1, 4)
+    a.jump("next")
+
+
+def refuse_fragment(a: Assembler) -> None:
+    """The first fragment of a client's packet has entered. The kernel would take an untracked
+    connection for a new one, and another task would reset it. Ends the program."""
+    a.load(R1, R7, packets.FRAGMENT, 2)
+    a.jump_if(R1, "&", packets.FRAGMENT_OFFSET, "next")
+    _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
+    _clear(a, untracked.CLIENT_BYTES)
+    a.call(Helper.GET_COARSE_TIME)
+    a.store(FP, _NOW, R0, 8)
+    a.compute(R1, "=", _BARRED_FOR)
+    a.compute(R1, "<<=", 30)
+    _lease(a, R1)
+    _find_connection(a, CLIENT, "next", "next")
+    a.load(R1, R8, STAGE, 1)
+    a.jump_if(R1, "==", Stage.ASKED, "next")
+    packets.drop(a)
+
+
+Field = tuple[Register, int]
+
+
+def _store_client(a: Assembler, address: Field, node: Field, port: Field) -> None:
+    for at, (base, offset), size in ((0, address, 4), (4, node, 4), (8, port, 2)):
+        a.load(R1, base, offset, size)
+        a.store(FP, _CLIENT + at, R1, 4)
+
+
+def _find_client(a: Assembler, none: str) -> None:
+    """r9 = the client, if its lease lasts. Puts the time on the stack."""
+    a.call(Helper.GET_COARSE_TIME)
+    a.store(FP, _NOW, R0, 8)
+    a.lookup("skep_clients", _CLIENT)
+    a.jump_if(R0, "==", 0, none)
+    a.compute(R9, "=", R0)
+    a.load(R1, R9, untracked.UNTIL, 8)
+    a.load(R2, FP, _NOW, 8)
+    a.jump_if(R1, "<=", R2, none)
+
+
+def _lease(a: Assembler, span_ns: Register) -> None:
+    """Puts the client that is on the stack into the map."""
+    a.load(R2, FP, _NOW, 8)
+    a.compute(R2, "+=", span_ns)
+    a.store(FP, _VALUE + untracked.UNTIL, R2, 8)
+    a.update("skep_clients", _CLIENT, _VALUE)
+
+
+def _clear(a: Assembler, size: int) -> None:
+    for at in range(0, size, 8):
+        a.store(FP, _VALUE + at, 0, 8)
+
+
+def _copy(a: Assembler, source: Field, target: Field, size: int) -> None:
+    """By r1. `size` is 2, or a multiple of 4."""
+    for at in range(0, size, 4):
+        a.load(R1, source[0], source[1] + at, min(size, 4))
+        a.store(target[0], target[1] + at, R1, min(size, 4))

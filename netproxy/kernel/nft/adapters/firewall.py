@@ -1,0 +1,51 @@
+"""Reads the rules of other programs whenever any rule has changed; see `core.firewall`."""
+
+from __future__ import annotations
+
+import socket
+import struct
+from pathlib import Path
+
+import msgspec
+
+from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
+from skep.netproxy.kernel.nft.core.firewall import foreign_tables, rule_that_needs_all
+from skep.netproxy.linux.netlink import HEADER_BYTES, Netlink, attributes, message
+
+# linux/netfilter/nf_tables.h: NFT_MSG_GETGEN and NFTA_GEN_ID
+_NETFILTER, _GET_GENERATION, _GENERATION = 12, 10 << 8 | 16, 1
+_FAMILY = struct.pack("=BBH", socket.AF_UNSPEC, 0, 0)
+_LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
+
+
+class Firewall:
+    """That of the namespace that the calling thread is in, which must always be the same."""
+
+    def __init__(self, nft: Nft) -> None:
+        self._nft = nft
+        self._known: tuple[bytes, str] | None = None
+
+    def why_it_needs_all(self) -> str:
+        """Why its rules must see every forwarded connection, in words; "" if they needn't. Blocks.
+        Raises OSError."""
+        if _LEGACY_TABLES.exists() and _LEGACY_TABLES.read_text().strip():
+            return "the rules of iptables-legacy can't be read"
+        generation = _generation()
+        if self._known is None or self._known[0] != generation:
+            try:
+                self._known = generation, self._read()
+            except (NftFailed, ValueError, LookupError, msgspec.DecodeError) as error:
+                self._known = generation, f"its rules can't be read: {error}"
+        return self._known[1]
+
+    def _read(self) -> str:
+        tables = foreign_tables(self._nft.run("list tables"))
+        listed = (self._nft.run(f"list table {table}", is_terse=True) for table in tables)
+        return next(filter(None, map(rule_that_needs_all, listed)), "")
+
+
+def _generation() -> bytes:
+    """It changes with each transaction of nftables."""
+    with Netlink(_NETFILTER) as netlink:
+        answer = netlink.get(message(_GET_GENERATION, 0, _FAMILY)) or b""
+    return dict(attributes(answer[HEADER_BYTES + len(_FAMILY) :]))[_GENERATION]
