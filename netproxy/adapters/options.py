@@ -38,7 +38,7 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
     metrics: str = ""
     plane: str = "relay"
     vip: str = "auto"
-    ports: str = "nft"
+    ports: str = "auto"
     vxlan_port: int = 4789
     wireguard_port: int = 51820
     egress_subnet: str = "172.29.0.0/16"
@@ -115,7 +115,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--ports",
         choices=("auto", "bpf", "nft"),
-        help="kernel plane: means for open connections through published ports (default nft)",
+        help="kernel plane: means for published ports",
     )
     add("--vxlan-port", type=int, help="kernel plane: UDP port between nodes (default 4789)")
     add("--wireguard-port", type=int, help="kernel plane: UDP port for encrypted networks (51820)")

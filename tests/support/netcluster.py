@@ -51,10 +51,10 @@ CUT = "skt-cut"
 PLANES = {
     "relay": (),
     "kernel": ("--plane", "kernel", "--vip", "bpf", "--ports", "bpf"),
-    "kernel-nft": ("--plane", "kernel", "--vip", "nft"),
+    "kernel-nft": ("--plane", "kernel", "--vip", "nft", "--ports", "nft"),
     # The kernel plane with containers, with both kinds of virtual addresses.
     "containers": ("--plane", "kernel", "--vip", "bpf", "--engine", "docker"),
-    "containers-nft": ("--plane", "kernel", "--vip", "nft", "--engine", "docker"),
+    "containers-nft": ("--plane", "kernel", "--vip", "nft", "--ports", "nft", "--engine", "docker"),
 }
 # Whether to run slow tests that rarely fail.
 IS_LONG = bool(os.environ.get("SKEP_NET_LONG"))

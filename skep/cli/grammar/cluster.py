@@ -66,7 +66,7 @@ def shapes(command: Parser) -> None:
     command.switch("--autolock", "require an unlock key when managers restart")
     # For tests of the fallback on machines that have BPF.
     command.choice("--vip", "auto|bpf|nft", argparse.SUPPRESS, default="auto")
-    command.choice("--ports", "auto|bpf|nft", argparse.SUPPRESS, default="nft")
+    command.choice("--ports", "auto|bpf|nft", argparse.SUPPRESS, default="auto")
     local_name(command)
 
 

@@ -94,7 +94,7 @@ class LocalCluster(msgspec.Struct, frozen=True, kw_only=True):
     # How the kernel plane implements virtual addresses and published ports: see netproxy's --vip
     # and --ports.
     vip: str = "auto"
-    port_mode: str = "nft"
+    port_mode: str = "auto"
     # The engine of services that name none, and the address of the nodes' Docker engine.
     engine: str = PROCESS
     docker: str = ""
@@ -147,7 +147,7 @@ class Wanted(NamedTuple):
     vip: str = "auto"
     engine: str | None = None
     docker: str = ""
-    port_mode: str = "nft"
+    port_mode: str = "auto"
 
 
 def plan_cluster(name: str, wanted: Wanted, block: int, ids: Ids) -> LocalCluster:
@@ -340,7 +340,7 @@ def config_of(cluster: LocalCluster, process: LocalProcess, folder: str) -> dict
         }
     if cluster.vip != "auto":
         config["vip"] = cluster.vip
-    if cluster.port_mode != "nft":
+    if cluster.port_mode != "auto":
         config["ports"] = cluster.port_mode
     return config | {"attach": attach, "state_dir": f"{folder}/netproxy"}
 
