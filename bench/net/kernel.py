@@ -48,8 +48,8 @@ INGRESS_AIMS = {
 BY_HAND_AIMS = {BPF: dict.fromkeys(LOADS, Aims(1.0, 1.0)), NFT: INGRESS_AIMS[NFT]}
 LABELS = {BPF: f"BPF VIP, {SERVICES} services", NFT: f"nft VIP, {SERVICES} services"}
 INGRESS_LABELS = {
-    BPF: f"published port, one hop away, {SERVICES} ports, --ports bpf",
-    NFT: f"published port, one hop away, {SERVICES} ports",
+    BPF: f"published port, one hop away, {SERVICES} ports, by BPF",
+    NFT: f"published port, one hop away, {SERVICES} ports, by nft",
 }
 BY_HAND = "translation of both addresses"
 VXLAN_PORT = 4789

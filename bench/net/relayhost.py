@@ -42,7 +42,11 @@ async def serve(host: str, task: str, workers: int) -> None:
     with tempfile.TemporaryDirectory() as folder:
         env = real_env("bench", GrpcTransport(), RealDisk(Path(folder)))
         limit = connection_limit()
-        relay = Relay(env, RelayConfig(NodeId(host), host, connection_limit=limit, workers=workers))
+        # Between links it is the kernel plane's relay. That leaves the source address to the
+        # kernel, as the other proxies do.
+        source = host if host.startswith("127.") else ""
+        config = RelayConfig(NodeId(host), source, connection_limit=limit, workers=workers)
+        relay = Relay(env, config)
         candidate = Candidate(task_id=TaskId("task"), address=task)
         ports = (WEB, WEB_PORT), (BULK, BULK_PORT)
         errors = await relay.serve([_listener(host, *each, candidate) for each in ports])

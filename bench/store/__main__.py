@@ -25,6 +25,7 @@ from bench.report import (
     percentile,
     run,
     seconds,
+    skipped,
     spread,
     with_greatest_ratio,
     with_least_ratio,
@@ -41,6 +42,8 @@ SIZES = {"200 B": 200, "2 KB": 2000}
 CLIENTS = (1, 16, 256)
 CROWD = max(CLIENTS)
 PEER = "etcd"
+# By the number of clients: how many times as long as the peer's a write may take.
+WRITE_AIMS = {1: 1.8, 16: 1.2}
 FAIL_OVER_S = 1.0
 OBJECTS_PER_S = 30_000
 
@@ -65,6 +68,8 @@ def measure(effort: Effort) -> Iterable[Row]:
         ours.append(_in_folder(lambda folder: _round(skep(folder), span_s)))
         alone.append(_in_folder(lambda folder: _inside(folder, span_s)))
         peers.append(_in_folder(lambda folder: _round(etcd(folder), span_s)))
+    pairs, turn_s = effort.of((20, 0.25), (5, 0.25), (1, 0.01))
+    yield from _in_folder(lambda folder: _in_turns(folder, pairs, turn_s))
     yield from _write_rows(ours, peers)
     yield from _read_rows(ours, peers)
     yield from _inside_rows(alone, peers)
@@ -110,6 +115,26 @@ async def _round(members: Members | None, span_s: float) -> Found:
     return found
 
 
+async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
+    """Both systems run, and write in short turns: a machine's speed changes within seconds."""
+    peer = etcd(folder)
+    if peer is None:
+        return [skipped("writes in turns", f"{PEER} is not installed")]
+    rows = []
+    async with running(skep(folder)) as members, running(peer):
+        for clients, aim in WRITE_AIMS.items():
+            times: dict[str, list[float]] = {members.api.name: [], PEER: []}
+            for _ in range(1 + pairs):
+                for each in (members, peer):
+                    written = await load.write(each, SIZES["200 B"], clients, span_s)
+                    times[each.api.name].append(_p50(written))
+            row = Row(f"write, {clients} at a time, {pairs} pairs: p50", "ms", None, PEER)
+            # The first pair warms up.
+            ours, theirs = (each[1:] for each in times.values())
+            rows.append(with_greatest_ratio(paired(row, ours, theirs), aim))
+    return rows
+
+
 async def _inside(folder: Path, span_s: float) -> Found:
     async with inside.three(folder) as found:
         store = found[0].store
@@ -149,8 +174,7 @@ def _write_rows(ours: list[Found], peers: list[Found]) -> Iterator[Row]:
         for clients in CLIENTS:
             case = (size, clients)
             name = f"write of {size}, {clients} client" + ("s" if clients > 1 else "")
-            p50 = _beside(f"{name}: p50", "ms", _p50, (ours, case), (peers, case))
-            yield with_greatest_ratio(p50, 1.5 if clients == 1 else None)
+            yield _beside(f"{name}: p50", "ms", _p50, (ours, case), (peers, case))
             yield _beside(f"{name}: p99", "ms", _p99, (ours, case), (peers, case))
             yield _beside(f"{name}: rate", "1/s", _rate, (ours, case), (peers, case))
             yield _beside(f"{name}: CPU of 1,000", "s", _cpu, (ours, case), (peers, case))

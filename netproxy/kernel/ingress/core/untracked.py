@@ -60,7 +60,7 @@ MAPS: Mapping[str, MapSpec] = {
     # a client's address, the node's, the published port and two zeros -> the client
     "skep_clients": MapSpec(MapType.LRU_HASH, 12, CLIENT_BYTES, 4096),
     # a published TCP port and two zeros -> the port
-    "skep_ports": MapSpec(MapType.HASH, 4, _PORT.size, 16 * 1024, NO_PREALLOC),
+    "skep_ports": MapSpec(MapType.HASH, 4, _PORT.size, 65536, NO_PREALLOC),
     # 0 -> until when BPF may choose, in nanoseconds of the monotonic clock
     "skep_permit": MapSpec(MapType.ARRAY, 4, 8, 1),
 }
