@@ -81,7 +81,7 @@ def interfaces() -> tuple[str, ...]:
 
 
 def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
-    """What has taken the shortcut, of these published ports. Raises OSError."""
+    """The traffic that has taken the shortcut, of these published ports. Raises OSError."""
     with contextlib.ExitStack() as stack:
         maps = maps_at(interface, stack)
         if maps is None:

@@ -67,7 +67,7 @@ MAPS: Mapping[str, MapSpec] = {
 
 
 class Traffic(NamedTuple):
-    """What of a port no rule has seen."""
+    """The part of a port's traffic that no rule has seen."""
 
     packets: int = 0
     bytes: int = 0

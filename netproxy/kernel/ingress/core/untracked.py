@@ -1,8 +1,8 @@
 """Connections whose task BPF has chosen, and that the kernel doesn't track: the rules and the maps.
 
-To track a short connection costs more than to forward it. But only the kernel can judge it by the
-owner's firewall, which may ask for its state or its original port. So BPF chooses for clients that
-open many connections, such as a load balancer, and only while it can't make a difference:
+To track a short connection costs more than to forward it. But only the kernel can check it against
+the owner's firewall, which may ask for its state or its original port. So BPF chooses for clients
+that open many connections, such as a load balancer, and only while it can't make a difference:
 
 - The kernel has let `BUSY_FROM` new connections of this client through to this address and port
   within the present third of a second, and an answer back by the same interface.
@@ -98,7 +98,7 @@ class Connection:
         return self.stage is Stage.ESTABLISHED and now_ns - self.opened_ns >= TRACKED_AFTER_NS
 
     def is_abandoned(self, now_ns: int) -> bool:
-        """Whether it is an attempt that nobody will finish. The kernel never gets those: anybody
+        """Whether it is an attempt that won't be finished. The kernel never gets those: a stranger
         can send one in the name of a connection that it has."""
         return self.stage is not Stage.ESTABLISHED and now_ns - self.opened_ns >= HANDSHAKE_NS
 

@@ -82,7 +82,7 @@ def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None
 
 def _follow_client(a: Assembler) -> None:
     """Only who has seen the task's answer can finish the handshake. Until then, other packets go by
-    the rules: they may be of a connection in whose name somebody else has sent the SYN."""
+    the rules: they may be of a connection in whose name a stranger has sent the SYN."""
     a.load(R3, R8, STAGE, 1)
     a.jump_if(R9, "&", SYN, "another SYN")
     a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
