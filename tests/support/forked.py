@@ -298,9 +298,9 @@ def _server() -> str:
     if shared := os.environ.get(SHARED):
         return f"\0{shared}"
     address = f"\0skep-test-commands-{os.getpid()}"
-    server = subprocess.Popen(
-        (sys.executable, "-m", "tests.support.forked", address[1:], ROOM), cwd=ROOT
-    )
+    # In a group of its own: after Ctrl-C it is still needed, for the commands that clean up.
+    command = (sys.executable, "-m", "tests.support.forked", address[1:], ROOM)
+    server = subprocess.Popen(command, cwd=ROOT, process_group=0)
     atexit.register(server.wait)
     atexit.register(server.terminate)
     ends = time.monotonic() + START_DEADLINE_S
