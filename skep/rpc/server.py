@@ -36,6 +36,8 @@ _SERVER_OPTIONS = (
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 4_000),
     # Without it a client that says nothing keeps its connection for good.
     ("grpc.server_handshake_timeout_ms", 5_000),
+    # Without calls there are no pings, so nothing else shows that a client is gone.
+    ("grpc.max_connection_idle_ms", 600_000),
 )
 
 # The metadata in which a manager names the caller of a forwarded call; gRPC wants the suffix for

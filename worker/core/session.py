@@ -273,7 +273,7 @@ class SessionCore:
         self._missed = 0
         self._has_datagrams = False
         self._answered_datagram = 0
-        self._is_invited = False  # to this connection, on which no heartbeat was due yet
+        self.is_invited = False  # to this connection, on which no heartbeat was due yet
 
     @property
     def managers(self) -> tuple[str, ...]:
@@ -312,7 +312,7 @@ class SessionCore:
                     return []
                 self._leader = address
                 closed = self._disconnect(f"{address} leads")
-                self._is_invited = True
+                self.is_invited = True
                 return [*closed, *self._connect(now, LONGEST_CONNECT_DEADLINE_S)]
             case Queued() if self.phase is Phase.RESTING:
                 return self._set_timer(now + INVITED_WITHIN_S * self._rng.uniform(0.5, 1.0))
@@ -399,7 +399,7 @@ class SessionCore:
             effects.append(Disconnect(why, is_lost))
         if self.session_id is not None:
             effects.append(SessionClosed())
-        self.session_id, self._is_invited = None, False
+        self.session_id, self.is_invited = None, False
         self.connection += 1  # Ignore further events of this connection.
         return effects
 
@@ -453,8 +453,8 @@ class SessionCore:
         return [RecordAnswer(number), *(self._standby() if is_first else ())]
 
     def _standby(self) -> list[SessionEffect]:
-        """Only large clusters need it. Such a connection may have died unnoticed, which costs a
-        deadline; meanwhile only datagrams show the leader that this node isn't lost."""
+        """Only large clusters need it, and only an invitation uses such a connection: it may have
+        died unnoticed, and meanwhile datagrams must show the leader that this node isn't lost."""
         if not (self._return_within_s and self._answered_datagram):
             return []
         return [KeepStandby(tuple(each for each in self.managers if each != self.address))]
@@ -478,8 +478,8 @@ class SessionCore:
                 return []
 
     def _send_heartbeat(self) -> list[SessionEffect]:
-        was_answered = self._is_invited or self._answered_datagram == self._beat > 0
-        self._is_invited = False
+        was_answered = self.is_invited or self._answered_datagram == self._beat > 0
+        self.is_invited = False
         self._missed += 1
         self._beat += 1
         effects: list[SessionEffect] = []

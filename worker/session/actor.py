@@ -231,8 +231,9 @@ class SessionActor(Actor[SessionMessage]):
         self, connection: int, address: str, deadline_s: float, outbox: Mailbox[WorkerMessage]
     ) -> None:
         leader = ""
+        connect = self._standby.take if self._core.is_invited else self.env.transport.channel
         try:
-            async with stream_of(self._standby.take(address), METHOD, deadline_s) as stream:
+            async with stream_of(connect(address), METHOD, deadline_s) as stream:
                 why = await self._read(connection, address, stream, outbox)
         except CallError as error:
             why, leader = error.message, error.details.get("leader", "")

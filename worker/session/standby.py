@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 # The first attempt is within these times after a session has begun: when the leader has registered
 # the others, and not at the same time as theirs.
 FIRST_AFTER_S = (30.0, 90.0)
-# Firewalls forget connections after four idle minutes, and gRPC only pings while calls are open.
+# Firewalls forget connections after four idle minutes, and managers close them after ten.
 REFRESH_S = 180.0
 DEADLINE_S = 5.0
 
