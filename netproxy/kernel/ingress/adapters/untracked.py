@@ -24,6 +24,9 @@ from skep.netproxy.linux.resets import Ends
 
 log = logging.getLogger(__name__)
 
+# Between two looks for the last handshakes.
+STOP_PERIOD_S = 0.01
+
 
 class Untracked:
     """The untracked connections of a node, whose link to the ingress network is `interface`.
@@ -73,13 +76,13 @@ class Untracked:
             maps.by_name["skep_permit"].update([untracked.permit_entry(until_ns)])
 
     def stop(self) -> None:
-        """Withdraw the permit and hand over all connections, so that the programs may go."""
+        """Withdraw the permit and hand over all connections, so that the programs may go. Waits up
+        to `STOP_NS` for those that are being opened."""
         self._wanted = None
         with contextlib.ExitStack() as stack:
             if maps := shortcut.maps_at(self._interface, stack):
                 maps.by_name["skep_permit"].update([untracked.permit_entry(0)])
-                flows = maps.by_name["skep_untracked"]
-                _hand_over(flows, lambda each: each.stage is Stage.ESTABLISHED)
+                _hand_over_all(maps.by_name["skep_untracked"])
 
     def _write_ports(
         self, there: bpf.Map, numbers: frozenset[int], wanted: Mapping[int, IngressPort]
@@ -100,21 +103,48 @@ class Untracked:
         self._written = numbers, wanted
 
 
+def _hand_over_all(flows: bpf.Map) -> None:
+    until_ns = time.monotonic_ns() + untracked.STOP_NS
+    while True:
+        _hand_over(flows, lambda each: each.stage is Stage.ESTABLISHED)
+        now_ns = time.monotonic_ns()
+        if now_ns >= until_ns or not any(c.is_wanted(now_ns) for c in _connections(flows).values()):
+            return
+        time.sleep(STOP_PERIOD_S)
+
+
 def _hand_over(flows: bpf.Map, is_due: Callable[[Connection], bool]) -> int:
     """Have the kernel track the connections that are due, and forget abandoned ones. Returns how
     many were due. Those for which the kernel has no room stay."""
     now_ns = time.monotonic_ns()
-    found = {key: untracked.read_connection(key, value) for key, value in flows.items()}
+    found = _connections(flows)
     flows.delete([key for key, each in found.items() if each.is_abandoned(now_ns)])
     due = {key: each for key, each in found.items() if is_due(each)}
+    errors = []
     for key, connection in due.items():
-        seen = Ends(*connection.client, *connection.node)
-        if not conntrack.adopt(seen, connection.task, connection.ended_sides):
-            continue
+        try:
+            _hand_over_one(flows, key, connection)
+        except OSError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return len(due)
+
+
+def _hand_over_one(flows: bpf.Map, key: bytes, connection: Connection) -> None:
+    def is_unchanged() -> bool:
         value = flows.lookup(key)
-        if value is not None and untracked.read_connection(key, value) == connection:
+        return value is not None and untracked.read_connection(key, value) == connection
+
+    seen = Ends(*connection.client, *connection.node)
+    # After its end, the kernel may track another one between the same ends.
+    if is_unchanged() and conntrack.adopt(seen, connection.task, connection.ended_sides):
+        if is_unchanged():
             flows.delete([key])
         else:
             # It has begun to end meanwhile, which the kernel would wait for in vain.
             conntrack.disown(seen)
-    return len(due)
+
+
+def _connections(flows: bpf.Map) -> dict[bytes, Connection]:
+    return {key: untracked.read_connection(key, value) for key, value in flows.items()}

@@ -96,6 +96,7 @@ def _written(way: Way) -> Assembler:
     a = Assembler()
     packets.begin(a)
     if way is Way.IN:
+        packets.pull_headers(a)
         _mark(a)
         _pass_message(a)
         _let_in(a)

@@ -57,6 +57,19 @@ def drop(a: Assembler) -> None:
     a.exit()
 
 
+def pull_headers(a: Assembler) -> None:
+    """Have the headers in the part of the packet that programs can read. Some network cards put
+    only the first ones there, which may be those of VXLAN."""
+    a.load(R1, R6, _DATA, 4)
+    a.load(R2, R6, _DATA_END, 4)
+    a.compute(R1, "+=", _HEADERS)
+    a.jump_if(R1, "<=", R2, "has headers")
+    a.compute(R1, "=", R6)
+    a.compute(R2, "=", _HEADERS)
+    a.call(Helper.PULL_DATA)  # it fails for shorter packets
+    a.label("has headers")
+
+
 def find(a: Assembler, size: int) -> None:
     """r7 = the packet, of whose first `size` bytes the program may read and write. Shorter ones go
     on, and those of a VLAN, whose own interface sees them as well."""

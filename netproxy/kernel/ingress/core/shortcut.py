@@ -139,6 +139,7 @@ def _enter(a: Assembler, place: Place) -> None:
     from_client = place is Place.CLIENT_IN
     a.load(R1, R6, packets.PACKET_TYPE, 4)
     a.jump_if(R1, "!=", packets.TO_US, "next")
+    packets.pull_headers(a)
     packets.find_tcp(a, "fragment" if from_client else "next")
     packets.store_key(a, _KEY)
     untracked_code.follow(a, untracked_code.CLIENT if from_client else untracked_code.TASK, "send")

@@ -31,6 +31,8 @@ LOOK_PERIOD_S = 0.5
 PERMIT_NS = 1_500_000_000
 # Younger connections may well end before the next look.
 TRACKED_AFTER_NS = 250_000_000
+# How long netproxy waits for handshakes before the programs go.
+STOP_NS = 1_000_000_000
 # As long as the kernel waits for a handshake (nf_conntrack_tcp_timeout_syn_recv).
 HANDSHAKE_NS = 60_000_000_000
 # To hand a connection over costs more than to track it from the start. After so many at one look,
@@ -41,8 +43,9 @@ TASKS_LIMIT = 256
 
 # Offsets in a connection: how its packets are sent on (see `packets`); for the client and then for
 # the task, the sequence numbers after the SYN and after the FIN; its `Stage`; each side's `Fin`;
-# and when it was opened.
-TO_TASK, TO_CLIENT, AFTER_SYN, AFTER_FIN, STAGE, FINS, OPENED = 0, 28, 56, 64, 72, 73, 80
+# the last number that the task has acknowledged; and when it was opened.
+TO_TASK, TO_CLIENT, AFTER_SYN, AFTER_FIN, STAGE, FINS = 0, 28, 56, 64, 72, 73
+RECEIVED, OPENED = 76, 80
 _CONNECTION = struct.Struct("<4s2x2s20x 4s2s22x 16x 3B5x Q")
 CONNECTION_BYTES = _CONNECTION.size
 # Offsets in a client: the end of its lease, the number of its new connections, its interface, the
@@ -96,6 +99,10 @@ class Connection:
     def is_due(self, now_ns: int) -> bool:
         """Whether the kernel should track it from now on."""
         return self.stage is Stage.ESTABLISHED and now_ns - self.opened_ns >= TRACKED_AFTER_NS
+
+    def is_wanted(self, now_ns: int) -> bool:
+        """Whether it is established, or may be in a moment."""
+        return self.stage is Stage.ESTABLISHED or now_ns - self.opened_ns < STOP_NS
 
     def is_abandoned(self, now_ns: int) -> bool:
         """Whether it is an attempt that won't be finished. The kernel never gets those: a stranger

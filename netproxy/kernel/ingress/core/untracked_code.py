@@ -29,6 +29,8 @@ CLIENT, TASK = 0, 1
 _ENDS, _CLIENT, _NUMBER, _NOW, _VALUE = -88, -100, -104, -112, -200
 # An acknowledgement of a SYN may be that of data as well, up to so many bytes.
 _FIRST_BYTES = 1 << 16
+# A client's reset counts if it is at most so many bytes ahead of what the task has acknowledged.
+_WINDOW_BYTES = 1 << 20
 # A client that has sent fragments goes by the rules for this long, in units of 2^30 ns.
 _BARRED_FOR = 600
 
@@ -83,6 +85,10 @@ def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None
 def _follow_client(a: Assembler) -> None:
     """Only who has seen the task's answer can finish the handshake. Until then, other packets go by
     the rules: they may be of a connection in whose name a stranger has sent the SYN."""
+    # No rule has seen it, nor the kernel's check of its source.
+    a.load(R1, R8, TO_CLIENT + packets.SEND_BY, 4)
+    a.load(R2, R6, packets.INTERFACE, 4)
+    a.jump_if(R1, "!=", R2, "tracked")
     a.load(R3, R8, STAGE, 1)
     a.jump_if(R9, "&", SYN, "another SYN")
     a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
@@ -150,7 +156,10 @@ def _load_after_syn(a: Assembler, number: Register) -> None:
 def _follow_end(a: Assembler, side: int) -> None:
     """A connection is forgotten with a reset, or once both FINs are acknowledged."""
     other = 1 - side
-    a.jump_if(R9, "&", RST, "over")
+    a.jump_if(R9, "&", RST, "reset" if side == CLIENT else "over")
+    if side == TASK:
+        packets.load_number(a, R1, packets.ACKNOWLEDGED)
+        a.store(R8, untracked.RECEIVED, R1, 4)
     a.load(R1, R8, FINS + side, 1)
     a.jump_if(R1, "!=", Fin.NONE, "acknowledges")
     a.compute(R9, "&=", FIN)
@@ -169,6 +178,13 @@ def _follow_end(a: Assembler, side: int) -> None:
     a.store(R8, FINS + other, Fin.ACKNOWLEDGED, 1)
     a.load(R1, R8, FINS + side, 1)
     a.jump_if(R1, "!=", Fin.ACKNOWLEDGED, "untracked")
+    if side == CLIENT:
+        a.jump("over")
+        a.label("reset")
+        packets.load_number(a, R1, packets.SEQUENCES)
+        a.load(R2, R8, untracked.RECEIVED, 4)
+        a.compute(R1, "-=", R2)
+        a.jump_if(R1, ">", _WINDOW_BYTES, "untracked", bits=32)
     a.label("over")
     a.remove("skep_untracked", _ENDS)
 

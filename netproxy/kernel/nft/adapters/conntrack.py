@@ -54,10 +54,8 @@ _NESTED, _CREATE = 1 << 15, 0x600  # NLA_F_NESTED, NLM_F_CREATE | NLM_F_EXCL
 _TIMEOUT, _TRANSLATED, _TO_PORTS = 7, 13, 3  # CTA_TIMEOUT, CTA_NAT_DST, CTA_NAT_PROTO
 _LOWEST, _HIGHEST = 1, 2  # CTA_NAT_V4_*IP, CTA_PROTONAT_PORT_*
 _IS_OPEN = _IS_ANSWERED | 1 << 2 | 1 << 3  # IPS_ASSURED, IPS_CONFIRMED
-_FLAGS_OF_SIDES, _LIBERAL = (
-    (4, 5),
-    b"\x08\x08",
-)  # CTA_PROTOINFO_TCP_FLAGS_*, BE_LIBERAL and its mask
+_FLAGS_OF_SIDES = (4, 5)  # CTA_PROTOINFO_TCP_FLAGS_*
+_IS_CLOSING, _IS_LIBERAL = 4, 8  # IP_CT_TCP_FLAG_CLOSE_INIT, IP_CT_TCP_FLAG_BE_LIBERAL
 # TCP_CONNTRACK_*, by the number of sides that have sent a FIN, and the names of their timeouts.
 _STATES = ((3, "established"), (5, "close_wait"), (6, "last_ack"))
 # linux/if_addr.h: struct ifaddrmsg, RTM_GETADDR and IFA_LOCAL
@@ -148,13 +146,15 @@ def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
     own, peer = (client.host, client.port), (client.peer_host, client.peer_port)
     state, name = _STATES[ended_sides]
     timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
-    liberal = b"".join(attribute(side, _LIBERAL) for side in _FLAGS_OF_SIDES)
+    # Without the mark of closing, the next connection from that port would get the same backend.
+    flags = _IS_LIBERAL | (_IS_CLOSING if ended_sides else 0)
+    sides = b"".join(attribute(side, bytes([flags, flags])) for side in _FLAGS_OF_SIDES)
     address, port = socket.inet_aton(backend[0]), _packed(backend[1])
     parts = (
         _nested(_ORIGINAL, _tuple(own, peer)),
         _nested(_REPLY, _tuple(peer, own)),
         _nested(_TRANSLATED, _range(address) + _nested(_TO_PORTS, _range(port))),
-        _nested(_STATE, _nested(_TCP, attribute(_TCP_STATE, bytes([state])) + liberal)),
+        _nested(_STATE, _nested(_TCP, attribute(_TCP_STATE, bytes([state])) + sides)),
         attribute(_STATUS, struct.pack("!I", _IS_OPEN)),
         attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
     )

@@ -1,8 +1,9 @@
 """Finds rules of other programs that must see every forwarded connection.
 
 Most rules treat all connections of one client to one port alike. Some don't: they limit their
-number or rate, log or mark them, or hand them to a program. Only what is known to be of the first
-kind passes for it. The names are those of libnftables-json(5) and iptables-extensions(8).
+number or rate, log or mark them, hand them to a program, or look at the client's port. Only what is
+known to be of the first kind passes for it. The names are those of libnftables-json(5) and
+iptables-extensions(8).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _ALIKE_OF_IPTABLES = frozenset(
     {"addrtype", "comment", "conntrack", "icmp", "iprange", "multiport", "set", "state", "tcp"}
     | {"udp", "DNAT", "MASQUERADE", "REDIRECT", "REJECT", "SNAT"}
 )
-_BY_CHANCE = frozenset({"numgen", "jhash", "symhash"})
+_VARYING = frozenset({"numgen", "jhash", "symhash"})
 # Forwarded packets don't come here.
 _LOCAL_HOOKS = ("input", "output")
 
@@ -59,15 +60,17 @@ def _unknown(statements: list[Any]) -> Iterator[str]:
                     yield str(body.get("name"))
             elif word not in _ALIKE:
                 yield word
-            yield from _by_chance(body)
+            yield from _varying(body)
 
 
-def _by_chance(part: Any) -> Iterator[str]:
+def _varying(part: Any) -> Iterator[str]:
     if isinstance(part, dict):
-        yield from part.keys() & _BY_CHANCE
+        yield from part.keys() & _VARYING
         if part.get("key") == "random":
             yield "random"
+        if part.get("field") == "sport" and part.get("protocol") in ("tcp", "th"):
+            yield "sport"
         part = list(part.values())
     if isinstance(part, list):
         for each in part:
-            yield from _by_chance(each)
+            yield from _varying(each)

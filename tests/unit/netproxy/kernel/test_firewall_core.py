@@ -34,6 +34,7 @@ def test_rules_that_treat_a_clients_connections_alike_need_not() -> None:
         ({"xt": {"type": "match", "name": "hashlimit"}}, "hashlimit"),
         ({"xt": None}, "xt"),
         ({"match": {"op": "<", "left": {"numgen": {"mod": 2}}, "right": 1}}, "numgen"),
+        ({"match": {"left": {"payload": {"protocol": "tcp", "field": "sport"}}}}, "sport"),
         ({"vmap": {"key": {"concat": [{"meta": {"key": "random"}}]}}}, "random"),
     ],
 )

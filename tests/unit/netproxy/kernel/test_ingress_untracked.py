@@ -128,6 +128,23 @@ def test_the_kernel_takes_over_one_that_stays_and_notices_a_narrower_way(echo: C
             echo.lab.lab.command(path, "ip", "route", "del", me)
 
 
+def test_one_that_is_handed_over_half_closed_leaves_its_port_to_other_tasks(echo: Cluster) -> None:
+    other = echo.add_task("b", "n3")
+    hold = "table ip hold { chain o { type filter hook output priority 0; tcp flags fin drop; }; }"
+    with open_untracked(echo) as connected:
+        own_port = connected.getsockname()[1]
+        echo.lab.lab.command(echo.lab.path("a"), "nft", hold)
+        connected.shutdown(socket.SHUT_WR)
+        echo.ingresses["n1"].close()
+        assert is_tracked(echo, connected)
+        echo.lab.lab.command(echo.lab.path("a"), "nft", "delete table ip hold")
+        assert connected.recv(1) == b""
+    echo.apply(IngressPort("tcp", PORT, 80, (other,)))
+    with connect(echo, "n1", own_port) as again:
+        again.send(b"?")
+        assert again.recv(1) == b"b"
+
+
 def test_it_outlives_the_change_to_the_rules(echo: Cluster) -> None:
     port = IngressPort("tcp", PORT, ECHO_PORT, (echo.lab.addresses["a"],))
     with open_untracked(echo) as connected:

@@ -13,7 +13,7 @@ import pytest
 
 from skep.netproxy.kernel.bpf.adapters import bpf
 from skep.netproxy.kernel.ingress.adapters import means
-from skep.netproxy.kernel.ingress.core import untracked
+from skep.netproxy.kernel.ingress.core import packets, untracked
 from skep.netproxy.kernel.ingress.core.shortcut import MAPS, Place, build, name, read_traffic
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from tests.unit.netproxy.kernel.packets import run_on, tcp
@@ -210,6 +210,22 @@ def test_a_reset_ends_a_connection_or_an_attempt(programs: Programs) -> None:
     assert from_client(programs, SYN, 0, 0) == REDIRECT
     assert from_task(programs, RST | ACK, 0, 1) == REDIRECT
     assert connections(programs) == []
+
+
+def test_a_reset_that_the_task_would_ignore_ends_nothing(programs: Programs) -> None:
+    shake_hands(programs)
+    assert from_client(programs, RST, 2**30, 0) == REDIRECT
+    assert len(connections(programs)) == 1
+
+
+def test_packets_that_come_by_another_interface_go_by_the_rules(programs: Programs) -> None:
+    shake_hands(programs)
+    ((key, value),) = programs.maps["skep_untracked"].items()
+    at = untracked.TO_CLIENT + packets.SEND_BY
+    moved = value[:at] + struct.pack("<I", LOOPBACK + 1) + value[at + 4 :]
+    programs.maps["skep_untracked"].update([(key, moved)])
+    assert from_client(programs, RST, 1, 0) == NEXT_FILTER
+    assert len(connections(programs)) == 1
 
 
 def test_a_syn_takes_no_packets_from_an_open_connection_that_looks_alike(
