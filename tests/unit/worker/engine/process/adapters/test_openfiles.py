@@ -19,8 +19,8 @@ TASK = "task4711"
     ("opening", "is_found"),
     [
         ("exec 5<>db", True),
-        # A child that leads a session of its own, as PostgreSQL's do.
-        ("setsid sh -c 'exec 5>db; touch ready; exec sleep 1000' & wait", True),
+        # A child that leads a session of its own, as PostgreSQL's do. It ends with its parent.
+        ("setsid sh -c 'exec 5>db; touch ready; exec tail -f --pid=$PPID db' & wait", True),
         ("exec 5>>db", False),
         ("touch db; exec 5<db", False),
         ("exec 5>db; rm db", False),
