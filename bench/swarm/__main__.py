@@ -112,12 +112,12 @@ async def _started(
     size, memory, used = swarm.size, memory_kb(pid), cpu_s([pid])
     each = size.tasks // size.services
     began = time.monotonic()
+    first = asyncio.create_task(until(lambda: board.running() > 0))
     await asyncio.gather(*(cluster.services.create(spec_of(n, each)) for n in range(size.services)))
-    first = await until(lambda: board.running() > 0)
     await until(lambda: board.running() >= each * size.services)
     last, spent = time.monotonic() - began, cpu_s([pid]) - used
     count = each * size.services
-    yield Row(f"{count} tasks: until the first one runs", "s", first)
+    yield Row(f"{count} tasks: until the first one runs", "s", await first)
     yield Row("the same: until all run", "s", last)
     yield Row("the same: leader's processor time per task", "ms", 1000 * spent / count)
     if board.statuses:
