@@ -15,7 +15,7 @@ from tests.support.forked import ROOT
 # The others take minutes of processor time together: `make bench ARGS=--once` runs all.
 NAMES = (
     *("schedule", "storage", "steady", "swarm", "swarm.growth"),
-    *("net", "changes", "dns", "cli", "rollout", "dockerapi", "history"),
+    *("net", "changes", "dns", "cli", "dockerapi"),
 )
 
 
