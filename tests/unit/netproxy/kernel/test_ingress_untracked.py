@@ -10,7 +10,7 @@ import pytest
 from skep.netproxy.kernel.ingress.adapters import shortcut
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core import untracked
-from skep.netproxy.kernel.ingress.core.table import IngressPort
+from skep.netproxy.kernel.ingress.core.table import IngressPort, table_of
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.vips.adapters.nft_vips import supported
 from tests.support.netns import needs_namespaces, run_in, why_not
@@ -184,6 +184,17 @@ def test_a_rule_by_state_and_original_port_keeps_a_busy_client_out(cluster: Clus
     eventually(is_out)
     assert is_out()
     assert cluster.ingresses["n1"].why_tracked == ""
+
+
+def test_only_connections_that_the_rules_mark_as_new_make_a_client_busy(cluster: Cluster) -> None:
+    cluster.add_task("a", "n2")
+    cluster.apply(cluster.port("a"))
+    unmark = f"flush chain ip {table_of('n1')} masquerading"
+    cluster.lab.lab.command(cluster.lab.path("n1"), "nft", unmark)
+    cluster.ingresses["n1"].look()
+    answers = ask(cluster.client, cluster.address("n1"), PORT, MANY)
+    assert answers == {f"a {cluster.address(CLIENT)}": MANY}
+    assert chosen(cluster) == 0
 
 
 def test_a_limit_of_the_rate_sees_every_connection(cluster: Cluster) -> None:
