@@ -118,7 +118,7 @@ async def _started(
     last, spent = time.monotonic() - began, cpu_s([pid]) - used
     count = each * size.services
     yield Row(f"{count} tasks: until the first one runs", "s", await first)
-    yield Row("the same: until all run", "s", last)
+    yield Row(f"{count} tasks: until all run", "s", last)
     yield Row("the same: leader's processor time per task", "ms", 1000 * spent / count)
     if board.statuses:
         name = "the same, per status"

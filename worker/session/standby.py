@@ -1,8 +1,8 @@
 """Connections to the managers that don't lead, so that the next leader needn't make them.
 
-Nearly half of what a registration costs a leader is the connection: TLS, and reading the worker's
-certificate. In a large cluster, workers have done that before the leader is lost. They ask the
-others for a session now and then, which those refuse, and keep the connections.
+More than a quarter of what a registration costs a leader is the connection: TLS, and reading the
+worker's certificate. In a large cluster, workers have done that before the leader is lost. They ask
+the others for a session now and then, which those refuse, and keep the connections.
 """
 
 from __future__ import annotations
