@@ -131,7 +131,7 @@ def place_pending(
     changes = corrected = 0
     refused: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
-    decided = place(pending, loads, demand_of, places)
+    decided = place(pending, loads, demand_of, places, usage.index)
     for placement in itertools.chain(decided, hopeless.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
             others = slot_of(placement.task.service_id).get(placement.task.run_slot, ())

@@ -19,6 +19,7 @@ from skep.manager.scheduler.core.filters import (
     explain,
     first_refusal,
 )
+from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.spread import FAULTY_NODE_FAILURES, Branch, NodeGroup, rank
 from skep.manager.scheduler.core.volumes import VolumePlaces
 
@@ -90,9 +91,11 @@ def place(
     loads: dict[NodeId, NodeLoad],
     demand_of: DemandOf,
     places: VolumePlaces,
+    index: LoadIndex | None = None,
 ) -> Iterator[Placement]:
     """Decide about pending tasks one by one, the oldest first. Each decision is taken into account
-    by the next."""
+    by the next. `index` is that of `loads`, if the caller keeps one."""
+    index = index or LoadIndex(loads.values())
     groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
     branches: dict[ServiceId, dict[int, Branch]] = {}
     # Nodes only fill up during a pass, so if one task fits nowhere, identical ones won't either.
@@ -116,14 +119,17 @@ def place(
             if task.revision not in of_service:
                 labels = demand.spec.placement.preferences
                 if labels not in groups_by_labels:
-                    groups_by_labels[labels] = NodeGroup(tuple(loads.values()), labels)
-                branch = Branch(groups_by_labels[labels], task.service_id, task.revision)
-                of_service[task.revision] = branch
+                    groups_by_labels[labels] = NodeGroup(
+                        loads.values(), labels, index.emptiest_first
+                    )
+                used = index.with_service(task.service_id)
+                of_service[task.revision] = Branch(groups_by_labels[labels], *like, used)
             best = of_service[task.revision].best(demand)
         else:
             best = _best_pinned(demand, demand.nodes, loads)
         if best is not None:
             best.add(demand)
+            index.counted(best, task.service_id)
             for branch in of_service.values():
                 branch.count(demand, best)
             volumes = places.take(demand, best.node.id) if demand.volumes else {}

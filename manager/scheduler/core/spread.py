@@ -9,9 +9,8 @@ unbalanced when one is full.)
 
 from __future__ import annotations
 
-import bisect
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from skep.domain.base import NodeId, ServiceId
 from skep.domain.options.constraints import branch_of
@@ -24,6 +23,7 @@ from skep.manager.scheduler.core.filters import (
     filters_for,
     first_refusal,
 )
+from skep.manager.scheduler.core.loadindex import EmptiestFirst
 
 # With this many recent failures of one task revision, a node comes last: the node is probably at
 # fault, not the tasks. The number is Swarm's.
@@ -58,50 +58,51 @@ def doubts(load: NodeLoad, service_id: ServiceId, revision: int) -> int:
 
 
 class NodeGroup:
-    """Nodes grouped by the values of labels. Services that spread over the same labels share it."""
+    """Nodes grouped by the values of labels. Services that spread over the same labels share it.
+    `emptiest_first` is the order of all these nodes, if that is known already."""
 
-    def __init__(self, loads: Sequence[NodeLoad], preferences: Sequence[str]) -> None:
+    def __init__(
+        self,
+        loads: Collection[NodeLoad],
+        preferences: Sequence[str],
+        emptiest_first: EmptiestFirst | None = None,
+    ) -> None:
         self.loads = loads
         self.preference = preferences[0] if preferences else None
-        self.parts: dict[str, NodeGroup] = {}
-        if self.preference is not None:
-            groups: dict[str, list[NodeLoad]] = {}
-            for load in loads:
-                groups.setdefault(branch_of(self.preference, load.node), []).append(load)
-            for value, group in groups.items():
-                self.parts[value] = NodeGroup(group, preferences[1:])
-        self._sorted: list[tuple[int, str, NodeId, NodeLoad]] | None = None
+        self.parts = {
+            value: NodeGroup(part, preferences[1:]) for value, part in self.split(loads).items()
+        }
+        self.emptiest_first = emptiest_first or EmptiestFirst(loads)
 
-    def emptiest_first(self) -> Iterator[NodeLoad]:
-        """The nodes in the order of their ranks for a service that has no tasks there. Loads may
-        only grow between two calls."""
-        if self._sorted is None:
-            self._sorted = sorted(
-                (load.tasks, load.node.name, load.node.id, load) for load in self.loads
-            )
-        number = 0
-        while number < len(self._sorted):
-            tasks, name, node_id, load = self._sorted[number]
-            if load.tasks == tasks:
-                yield load
-                number += 1
-            else:
-                del self._sorted[number]
-                bisect.insort(self._sorted, (load.tasks, name, node_id, load))
+    def split(self, loads: Iterable[NodeLoad]) -> dict[str, list[NodeLoad]]:
+        """Some of its nodes by the parts that they are in; empty if it has no parts."""
+        parts: dict[str, list[NodeLoad]] = {}
+        if self.preference is not None:
+            for load in loads:
+                parts.setdefault(branch_of(self.preference, load.node), []).append(load)
+        return parts
 
 
 class Branch:
     """A group of nodes with the tasks of one service and revision, for one pass. Nodes only fill
-    up during a pass. One that `is_part` of another is compared with the other parts."""
+    up during a pass. `used` are those of them where the service has wanted tasks. One that
+    `is_part` of another is compared with the other parts."""
 
     def __init__(
-        self, group: NodeGroup, service_id: ServiceId, revision: int, *, is_part: bool = False
+        self,
+        group: NodeGroup,
+        service_id: ServiceId,
+        revision: int,
+        used: Collection[NodeLoad],
+        *,
+        is_part: bool = False,
     ) -> None:
         self._service_id = service_id
         self._revision = revision
         self._group = group
+        used_in = group.split(used)
         self._children = {
-            value: Branch(part, service_id, revision, is_part=True)
+            value: Branch(part, service_id, revision, used_in.get(value, ()), is_part=True)
             for value, part in group.parts.items()
         }
         self._tasks = sum(load.tasks for load in group.loads) if is_part else 0
@@ -117,12 +118,11 @@ class Branch:
             for slot, count in child._active.by_slot.items():
                 self._active.add(slot, count)
         if group.preference is None:
-            self._count_nodes()
+            self._count_nodes(used)
 
-    def _count_nodes(self) -> None:
-        service_id = self._service_id
-        for load in [load for load in self._group.loads if service_id in load.by_service]:
-            for slot, count in load.by_service[service_id].by_slot.items():
+    def _count_nodes(self, used: Iterable[NodeLoad]) -> None:
+        for load in used:
+            for slot, count in load.by_service[self._service_id].by_slot.items():
                 self._active.add(slot, count)
                 self._by_slot.setdefault(slot, []).append(load)
 
@@ -181,7 +181,7 @@ class Branch:
     def _unused(self, demand: Demand, filters: tuple[Filter, ...]) -> NodeLoad | None:
         """The least used node without tasks of the service, if that is found soon. None ranks
         lower."""
-        for load in self._group.emptiest_first() if self._patience > 0 else ():
+        for load in self._group.emptiest_first if self._patience > 0 else ():
             is_first = self._service_id not in load.by_service and not self._doubts(load)
             if is_first and first_refusal(load, demand, filters) is None:
                 return load

@@ -15,6 +15,7 @@ from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
 from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import Demand, NodeLoad, held_by, loads_by_node
+from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.place import count_loads, failure_weight, is_placeable, is_recent
 from skep.manager.store.core.tables import View
 
@@ -35,6 +36,7 @@ class Usage:
 
     def __init__(self) -> None:
         self.loads: dict[NodeId, NodeLoad] = {}
+        self.index = LoadIndex()
         self.has_room = True
         self.due: dict[TaskId, None] = {}
         self.again: dict[TaskId, None] = {}
@@ -93,6 +95,8 @@ class Usage:
 
     def assigned(self, view: View, task: Task) -> None:
         """A waiting task was given a node, whose load has it already."""
+        assert task.node_id is not None
+        self.index.counted(self.loads[task.node_id], task.service_id)
         _list(self._waiting, task.service_id, task.id, -1)
         # If that isn't committed, what it needs must be known even if its service is gone, too.
         self._demand(view, task)
@@ -146,6 +150,7 @@ class Usage:
         demand = self._demand(view, task)
         if demand is not None:
             load.count(demand, task, count)
+            self.index.counted(load, task.service_id)
 
     def _count_failure(self, load: NodeLoad | None, task: Task, count: int) -> None:
         weight = failure_weight(task)
@@ -164,7 +169,7 @@ class Usage:
         self.has_room = True
         load = self.loads.get(node.id)
         if is_gone or not node.runs_tasks:
-            self.loads.pop(node.id, None)
+            self._remove_load(node.id)
             self._new_nodes.pop(node.id, None)
         elif load is None:
             self._new_nodes[node.id] = node
@@ -173,6 +178,13 @@ class Usage:
             load.free_cpu_nano += now.cpu_nano - was.cpu_nano
             load.free_memory_bytes += now.memory_bytes - was.memory_bytes
             load.node = node
+            self.index.emptiest_first.update(load)
+
+    def _remove_load(self, node_id: NodeId) -> NodeLoad | None:
+        load = self.loads.pop(node_id, None)
+        if load is not None:
+            self.index.remove(load)
+        return load
 
     def _change_service(self, old: Service | None, service: Service) -> None:
         self._changed_services.add(service.id)
@@ -191,6 +203,7 @@ class Usage:
         nodes = dict(itertools.islice(self._new_nodes.items(), at_once))
         for node_id, load in loads_by_node(nodes).items():
             self.loads[node_id] = load
+            self.index.add(load)
             for task in view.tasks_of_node(node_id):
                 if not task.is_terminal:
                     self._count_task(view, load, task, 1)
@@ -213,7 +226,7 @@ class Usage:
             self._demands[service_id] = dict(kept)
         if any(_held(known[revision]) != _held(now) for revision, now in renewed.items()):
             for task in view.tasks_of_service(service_id):
-                load = self.loads.pop(task.node_id or NodeId(""), None)
+                load = self._remove_load(task.node_id or NodeId(""))
                 if load is not None:
                     self._new_nodes[load.node.id] = load.node
 
@@ -232,6 +245,7 @@ class Usage:
             mine = self.loads[node_id]
             load.is_suspicious = mine.is_suspicious
             assert vars(mine) == vars(load), f"{mine} is {load}"
+        self.index.check(self.loads.values())
         waiting = {task.id for task in view.all(Task) if is_placeable(task)}
         known = {task_id for ids in self._waiting.values() for task_id in ids}
         assert waiting <= known, waiting ^ known

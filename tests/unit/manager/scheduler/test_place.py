@@ -18,6 +18,7 @@ from skep.manager.scheduler.core.filters import (
     NodeLoad,
     loads_by_node,
 )
+from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.place import (
     FAILURE_WINDOW_NS,
     NO_PORT_YET,
@@ -123,7 +124,8 @@ def test_tasks_that_fit_nowhere_cost_one_search_and_hold_up_no_others() -> None:
             looked.append("at all nodes")
             return super().values()
 
-    loads = Watched(loads_by_node({NodeId("n1"): node()}))
+    plain = loads_by_node({NodeId("n1"): node()})
+    loads = Watched(plain)
     crowd = waiting(*(f"a{n}" for n in range(1000)), of="big")
     [last] = waiting("z", of="small", created_ns=9)
     specs = {"big": wants(memory_bytes=99 * GIB), "small": PLAIN}
@@ -134,6 +136,7 @@ def test_tasks_that_fit_nowhere_cost_one_search_and_hold_up_no_others() -> None:
             loads,
             lambda task: replace(demands[task.service_id], task=task),
             VolumePlaces((), loads),
+            LoadIndex(plain.values()),
         )
     )
     assert [each.node_id for each in placed] == [None] * 1000 + ["n1"]

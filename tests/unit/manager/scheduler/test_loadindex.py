@@ -1,0 +1,79 @@
+"""The indexes of loads follow changes, and spare the scheduler a look at every node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from skep.domain.base import NodeId, ServiceId
+from skep.domain.rows.objects import Task
+from skep.manager.scheduler.core.filters import Demand, NodeLoad, loads_by_node
+from skep.manager.scheduler.core.loadindex import EmptiestFirst, LoadIndex
+from skep.manager.scheduler.core.place import count_loads, place
+from skep.manager.scheduler.core.volumes import VolumePlaces
+from tests.unit.manager.build import node
+from tests.unit.manager.scheduler.support import NOW_NS, PLAIN, on, waiting
+
+S1 = ServiceId("s1")
+
+
+def demand_of(task: Task) -> Demand:
+    return Demand(task, PLAIN)
+
+
+def loaded(**tasks: int) -> dict[NodeId, NodeLoad]:
+    loads = loads_by_node({NodeId(name): node(name) for name in tasks})
+    there = [task for name, count in tasks.items() for task in on(name, count)]
+    count_loads(loads, there, demand_of, NOW_NS)
+    return loads
+
+
+def names(loads: Iterable[NodeLoad]) -> list[str]:
+    return [load.node.name for load in loads]
+
+
+def test_the_order_notices_more_tasks_and_is_told_of_fewer() -> None:
+    n1, n2, n3 = loaded(n1=0, n2=1, n3=1).values()
+    order = EmptiestFirst((n3, n2, n1))
+    assert names(order) == ["n1", "n2", "n3"]
+    n1.tasks = 2
+    assert names(order) == ["n2", "n3", "n1"]
+    n3.tasks = 0
+    order.update(n3)
+    assert names(order) == ["n3", "n2", "n1"]
+
+
+def test_a_removed_node_is_in_no_index() -> None:
+    n1, n2 = loaded(n1=1, n2=2).values()
+    index = LoadIndex((n1, n2))
+    assert names(index.emptiest_first) == ["n1", "n2"]
+    index.counted(n1, S1)
+    index.remove(n1)
+    assert names(index.emptiest_first) == names(index.with_service(S1)) == ["n2"]
+
+
+def test_a_node_leaves_a_service_with_its_last_task() -> None:
+    [n1] = loaded(n1=2).values()
+    index = LoadIndex((n1,))
+    for task, left in zip(on("n1", 2), (["n1"], []), strict=True):
+        n1.count(demand_of(task), task, -1)
+        index.counted(n1, S1)
+        assert names(index.with_service(S1)) == left
+
+
+def test_a_task_is_placed_without_a_look_at_nodes_that_are_fuller() -> None:
+    looked_at: set[int] = set()
+
+    class Watched(NodeLoad):
+        def __getattribute__(self, name: str) -> Any:
+            looked_at.add(id(self))
+            return super().__getattribute__(name)
+
+    plain = loaded(n0=0, **{f"n{number}": 1 for number in range(1, 100)})
+    loads: dict[NodeId, NodeLoad] = {id_: Watched(**vars(load)) for id_, load in plain.items()}
+    index, places = LoadIndex(loads.values()), VolumePlaces((), loads)
+    index.check(loads.values())
+    looked_at.clear()
+    [placed] = place(waiting("a", of="s2"), loads, demand_of, places, index)
+    assert placed.node_id == "n0"
+    assert len(looked_at) == 1
