@@ -23,7 +23,7 @@ from bench.report import Effort, Row, at_most, percentile, run
 from skep.client import sync
 from skep.domain.spec.service import Placement, RunSpec, ServiceSpec, TaskSpec
 from tests.support.dockerd import dockerd, why_not
-from tests.support.lone_manager import HOST, config_in, lone_manager
+from tests.support.lone_manager import config_in, lone_manager
 
 SERVICES, REPLICAS = 1_000, 5
 NOWHERE = "node.labels.there == nowhere"
@@ -229,7 +229,7 @@ def _manager_pid(folder: Path) -> int:
                 continue
             if str(folder).encode() in command and b"skep.manager.main" in command:
                 return int(each.name)
-    raise AssertionError(f"no manager runs at {HOST}")
+    raise AssertionError(f"no manager runs in {folder}")
 
 
 def _pss_mb(pid: int) -> float:

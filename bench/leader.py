@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from bench import managers
 from skep.domain.base import NodeId
 from skep.manager.control.core.services import create_service
@@ -69,8 +71,11 @@ def main() -> None:
     asyncio.run(_run(Path(sys.argv[1]), json.loads(sys.argv[2])))
 
 
-async def _run(folder: Path, asked: dict[str, int]) -> None:
-    members = in_order(managers.member(number + 1) for number in range(asked["managers"]))
+async def _run(folder: Path, asked: dict[str, Any]) -> None:
+    members = in_order(
+        msgspec.structs.replace(managers.member(number), address=address)
+        for number, address in enumerate(asked["addresses"], start=1)
+    )
     me = members.members[asked["number"]]
     manager = await managers.start(folder, me, members, Settings())
     try:

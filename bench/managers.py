@@ -18,13 +18,12 @@ from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, Timer, real_env
+from tests.support.loopback import own_host
 
 DEADLINE_S = 300.0
 POLL_S = 0.001
 # Below the range that the kernel assigns to outgoing connections.
-PORT = 7411
-
-_hosts = itertools.count()
+_ports = itertools.count(7500)
 
 
 class RingingClock(LoopClock):
@@ -90,8 +89,7 @@ async def found(folder: Path, numbers: range, settings: Settings) -> list[Manage
 
 def member(number: int, *, is_voter: bool = True) -> Member:
     """A manager at a new address."""
-    third, last = divmod(next(_hosts), 250)
-    address = f"127.29.{third}.{last + 1}:{PORT}"
+    address = f"{own_host()}:{next(_ports)}"
     return Member(number, address, is_voter, f"n{number}", f"m{number}", "")
 
 

@@ -21,10 +21,12 @@ from pathlib import Path
 
 from bench.machine import ROOT, checked_out
 from bench.report import Effort, Row, at_most, paired, percentile, run
+from tests.support.loopback import own_host
 
 LEADER = Path(__file__).with_name("leader.py")
 NODES = 1_000
 ROUNDS = 5
+PORT = 7411
 LIMIT_S = 600.0
 
 
@@ -116,7 +118,8 @@ def _figures(source: Path, case: Case) -> Figures:
     with tempfile.TemporaryDirectory() as folder:
         asked = {
             **{"services": case.services, "replicas": case.replicas, "nodes": case.nodes},
-            **{"managers": case.managers, "is_waiting": case.is_waiting},
+            "is_waiting": case.is_waiting,
+            "addresses": [f"{own_host()}:{PORT + number}" for number in range(case.managers)],
         }
         read, write = os.pipe()
         started = [

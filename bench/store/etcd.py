@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bench.store.members import MARK, Members, Message, Server, Standing
+from tests.support.loopback import own_host
 
-HOSTS = {"e1": "127.30.0.1", "e2": "127.30.0.2", "e3": "127.30.0.3"}
-CLIENT_PORT, PEER_PORT = 7420, 7421
+# Those for clients; the next ones are for peers.
+PORTS = {"e1": 7450, "e2": 7460, "e3": 7470}
 
 
 class EtcdApi:
@@ -45,10 +46,11 @@ def etcd(folder: Path) -> Members | None:
     program = shutil.which("etcd")
     if program is None:
         return None
-    peers = ",".join(f"{name}=http://{host}:{PEER_PORT}" for name, host in HOSTS.items())
+    host = own_host()
+    peers = ",".join(f"{name}=http://{host}:{port + 1}" for name, port in PORTS.items())
     servers = {}
-    for name, host in HOSTS.items():
-        client, peer = f"http://{host}:{CLIENT_PORT}", f"http://{host}:{PEER_PORT}"
+    for name, port in PORTS.items():
+        client, peer = f"http://{host}:{port}", f"http://{host}:{port + 1}"
         flags = {
             "name": name,
             "data-dir": str(folder / name),
@@ -61,7 +63,7 @@ def etcd(folder: Path) -> Members | None:
             "log-level": "error",
         }
         words = (f"--{flag}={value}" for flag, value in flags.items())
-        servers[name] = Server(f"{host}:{CLIENT_PORT}", (program, *words))
+        servers[name] = Server(f"{host}:{port}", (program, *words))
     return Members(EtcdApi(), servers, folder / "etcd.log")
 
 

@@ -12,8 +12,7 @@ from pathlib import Path
 from skep.client import sync
 from skep.domain.identity import Role
 from tests.support.identities import Identities
-
-HOST = "127.200.0.1"
+from tests.support.loopback import own_host
 
 
 def config_in(folder: Path, **fields: object) -> Path:
@@ -27,9 +26,9 @@ def config_in(folder: Path, **fields: object) -> Path:
         "cluster_id": "c1",
         "is_local": True,
         "raft_id": 1,
-        "control": f"{HOST}:7410",
-        "raft": f"{HOST}:7411",
-        "metrics": f"{HOST}:7413",
+        "control": f"{own_host()}:7410",
+        "raft": f"{own_host()}:7411",
+        "metrics": f"{own_host()}:7413",
         "peers": {},
         "data_dir": str(folder / "raft"),
         "identity": str(identities.founder("n1")),
@@ -50,7 +49,7 @@ def lone_manager(config: Path) -> Iterator[sync.Cluster]:
     admin = str(config.parent / "identities/admin-admin")
     with subprocess.Popen(command(config), stderr=subprocess.DEVNULL) as manager:
         try:
-            with sync.connect([f"{HOST}:7410"], identity=admin) as sdk:
+            with sync.connect([f"{own_host()}:7410"], identity=admin) as sdk:
                 yield sdk
         finally:
             manager.terminate()
