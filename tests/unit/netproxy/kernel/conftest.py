@@ -20,12 +20,19 @@ def made() -> Iterator[IngressLab]:
         yield lab
 
 
+@pytest.fixture(scope="session")
+def why_no_shortcut() -> str | None:
+    return means.supported()
+
+
 @pytest.fixture(params=["rules", "shortcut"])
-def cluster(made: IngressLab, request: pytest.FixtureRequest) -> Iterator[Cluster]:
+def cluster(
+    made: IngressLab, why_no_shortcut: str | None, request: pytest.FixtureRequest
+) -> Iterator[Cluster]:
     """With the namespaces of the other tests, in which nothing is left of them."""
     has_shortcut = request.param == "shortcut"
-    if has_shortcut and (why := means.supported()):
-        pytest.skip(why)
+    if has_shortcut and why_no_shortcut:
+        pytest.skip(why_no_shortcut)
     cluster = Cluster(made, has_shortcut=has_shortcut)
     yield cluster
     for node, of_node in cluster.restarted().items():
