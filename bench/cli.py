@@ -49,7 +49,7 @@ def measure(effort: Effort) -> Iterable[Row]:
         times = _times((SKEP, word), os.environ, trials)
         yield from seconds(f"skep {word}", times, 0.25)
         yield against(f"skep {word}, ratio", "s", statistics.median(times), bare, ALONE_LIMIT)
-    with tempfile.TemporaryDirectory() as home, local_cluster(Path(home)):
+    with tempfile.TemporaryDirectory() as home, local_cluster(Path(home), *effort.cluster_flags()):
         environ = {**os.environ, "SKEP_HOME": home, "XDG_CACHE_HOME": home}
         for words in READING:
             times = _times((SKEP, *words), environ, trials)
@@ -59,13 +59,13 @@ def measure(effort: Effort) -> Iterable[Row]:
 
 
 def _times(words: Sequence[str], environ: Mapping[str, str], trials: int) -> list[float]:
-    """Seconds of each run except the first, which fills the caches."""
+    """Seconds of each run; several come after one that fills the caches."""
     times = []
-    for _ in range(trials + 1):
+    for _ in range(trials + (trials > 1)):
         began = time.perf_counter()
         subprocess.run(words, env=environ, capture_output=True, check=True)
         times.append(time.perf_counter() - began)
-    return times[1:]
+    return times[-trials:]
 
 
 if __name__ == "__main__":

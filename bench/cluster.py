@@ -27,9 +27,11 @@ from tests.support.local_cluster import (
     kill_pid,
     local_cluster,
 )
+from tests.support.loopback import own_host
 
 TRIALS = 20
 FIFTY = 50
+PORT = 8080
 # The same interpreter on both sides: "python3" may be a wrapper in one environment only.
 PYTHON = os.path.realpath(sys.executable)
 WEB = ROOT / "examples" / "web.py"
@@ -43,25 +45,27 @@ def main() -> None:
 
 
 def measure(effort: Effort) -> Iterable[Row]:
-    """Measures everything in one cluster, except for the first figure."""
+    """Measures everything in one cluster, except for more trials of the first figure."""
     trials = effort.of(TRIALS, 3, 1)
-    yield from coming_up(effort.of(5, 1, 1))
-    with tempfile.TemporaryDirectory() as home, local_cluster(Path(home)) as cluster:
-        yield from idling(cluster, effort.of(60.0, 10.0, 0.5))
-        yield from fifty_tasks(cluster, effort.of(5, 1, 1))
+    times = []
+    for _ in range(effort.of(4, 0, 0)):
+        with coming_up() as (_, took_s):
+            times.append(took_s)
+    with coming_up() as (cluster, took_s):
+        yield from seconds("skep up to converged", [*times, took_s], None)
+        yield from idling(cluster, effort.of(60.0, 10.0, 0.1))
+        yield from web_servers(cluster, *effort.of((FIFTY, 5), (FIFTY, 1), (1, 1)))
         yield from lost_leader(cluster, trials)
         yield from lost_worker(cluster, trials)
 
 
-def coming_up(trials: int) -> Iterator[Row]:
-    """Times `skep up` in an empty home until it has converged."""
-    times = []
-    for _ in range(trials):
-        with tempfile.TemporaryDirectory() as home:
-            began = time.perf_counter()
-            with local_cluster(Path(home)):
-                times.append(time.perf_counter() - began)
-    yield from seconds("skep up to converged", times, None)
+@contextlib.contextmanager
+def coming_up() -> Iterator[tuple[LocalCluster, float]]:
+    """A cluster, and the seconds that `skep up` took in an empty home until it had converged."""
+    with tempfile.TemporaryDirectory() as home:
+        began = time.perf_counter()
+        with local_cluster(Path(home)) as cluster:
+            yield cluster, time.perf_counter() - began
 
 
 def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
@@ -86,19 +90,19 @@ def idling(cluster: LocalCluster, span_s: float) -> Iterator[Row]:
     yield at_most("idle cluster of 9 processes, of one core", "%", total, 10.0)
 
 
-def fifty_tasks(cluster: LocalCluster, trials: int) -> Iterator[Row]:
-    """Times fifty web servers until all accept connections: started by Skep, and by hand."""
+def web_servers(cluster: LocalCluster, count: int, trials: int) -> Iterator[Row]:
+    """Times web servers until all accept connections: started by Skep, and by hand."""
     ours, by_hand = [], []
     for _ in range(trials):
-        by_hand.append(_fifty_by_hand())
-        ours.append(_fifty_by_skep(cluster))
+        by_hand.append(_by_hand(count))
+        ours.append(_by_skep(cluster, count))
     hand = percentile(by_hand, 0.5)
-    name = f"{FIFTY} web servers until they answer"
+    name = f"{count} web servers until they answer"
     yield against(name, "s", percentile(ours, 0.5), ("by hand", hand), 2.0)
 
 
-def _fifty_by_hand() -> float:
-    places = [f"127.254.{16 + number}.1:8080" for number in range(FIFTY)]
+def _by_hand(count: int) -> float:
+    places = [f"{own_host()}:{PORT + number}" for number in range(count)]
     began = time.perf_counter()
     children = [
         subprocess.Popen(
@@ -110,7 +114,7 @@ def _fifty_by_hand() -> float:
         for place in places
     ]
     try:
-        _until_all_answer([place.rpartition(":")[0] for place in places])
+        _until_all_answer(places)
         return time.perf_counter() - began
     finally:
         for child in children:
@@ -118,36 +122,39 @@ def _fifty_by_hand() -> float:
             child.wait()
 
 
-def _fifty_by_skep(cluster: LocalCluster) -> float:
+def _by_skep(cluster: LocalCluster, count: int) -> float:
     began = time.perf_counter()
-    flags = ("--replicas", str(FIFTY), "--detach", "--name", "fifty")
-    cluster.skep("service", "create", *flags, "--", PYTHON, str(WEB), "{{.Task.Address}}:8080")
-    tasks = eventually(
-        lambda: _with_addresses(cluster), within_s=60.0, what="fifty tasks with addresses"
+    flags = ("--replicas", str(count), "--detach", "--name", "fifty")
+    cluster.skep(
+        "service", "create", *flags, "--", PYTHON, str(WEB), "{{.Task.Address}}:" + str(PORT)
     )
-    _until_all_answer(tasks)
+    tasks = eventually(
+        lambda: _with_addresses(cluster, count), within_s=60.0, what="tasks with addresses"
+    )
+    _until_all_answer([f"{host}:{PORT}" for host in tasks])
     took = time.perf_counter() - began
     cluster.skep("service", "rm", "fifty")
     eventually(lambda: not _named(cluster, "fifty"), within_s=60.0, what="fifty removed")
     return took
 
 
-def _with_addresses(cluster: LocalCluster) -> list[str]:
+def _with_addresses(cluster: LocalCluster, count: int) -> list[str]:
     addresses = [str(task["address"]) for task in cluster.tasks("fifty") if task["address"]]
-    return addresses if len(addresses) == FIFTY else []
+    return addresses if len(addresses) == count else []
 
 
 def _named(cluster: LocalCluster, name: str) -> bool:
     return any(row["name"] == name for row in cluster.rows("service", "ls"))
 
 
-def _until_all_answer(hosts: list[str]) -> None:
-    waiting = set(hosts)
+def _until_all_answer(places: list[str]) -> None:
+    waiting = set(places)
 
     def all_answer() -> bool:
-        for host in tuple(waiting):
-            with contextlib.suppress(OSError), socket.create_connection((host, 8080), 1.0):
-                waiting.discard(host)
+        for place in tuple(waiting):
+            host, _, port = place.rpartition(":")
+            with contextlib.suppress(OSError), socket.create_connection((host, int(port)), 1.0):
+                waiting.discard(place)
         return not waiting
 
     eventually(all_answer, within_s=120.0, what="all answer")

@@ -50,6 +50,7 @@ from tests.support.netcluster import why_not
 
 NODES, SERVICES, REPLICAS = 20, 200, 5
 TASKS_OF_AGENT = 50
+NODES_OF_AGENTS = ("w1", "w2")
 WITHIN_S = 120.0
 
 
@@ -91,7 +92,8 @@ def main() -> None:
 def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
     """All figures."""
     yield from in_loop(_manager(effort))
-    flags = ("--managers", "1", "--workers", "2")
+    nodes = NODES_OF_AGENTS[: 1 if commit is None else 2]
+    flags = ("--managers", "1", "--workers", str(len(nodes)))
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         earlier = None if commit is None else (commit, machine.checked_out(commit, folder / "old"))
@@ -100,11 +102,9 @@ def measure(commit: str | None, effort: Effort) -> Iterator[Row]:
         if why := why_not("containers"):
             yield skipped("an agent with containers", why)
             return
-        with (
-            dockerd() as one,
-            dockerd() as two,
-            cluster_on({"w1": one, "w2": two}, folder / "containers", *flags) as cluster,
-        ):
+        with contextlib.ExitStack() as stack:
+            engines = {node: stack.enter_context(dockerd()) for node in nodes}
+            cluster = stack.enter_context(cluster_on(engines, folder / "containers", *flags))
             yield from _agents("containers", cluster, (BUSYBOX,), earlier, effort)
 
 
@@ -116,7 +116,7 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         file = HistoryFile(Path(name, "history.db"))
         history = History(env, Store(env), LeaderClient(env, is_here=True), "m1", file)
         running, calls = env.spawn("history", history.run()), history.handlers()
-        for _ in range(int(effort.of(HOUR_S, HOUR_S, 120) / PERIOD_S)):
+        for _ in range(int(effort.of(HOUR_S, HOUR_S, 60) / PERIOD_S)):
             await clock.step(PERIOD_S)
             for node in range(NODES):
                 identity = Identity(cluster_id=ClusterId("c"), role=Role.WORKER, name=f"w{node}")
@@ -158,36 +158,36 @@ def _agents(
     effort: Effort,
 ) -> Iterator[Row]:
     """The processor time and memory of w1's agent, and of w2's with an earlier commit."""
+    nodes = NODES_OF_AGENTS[: len(cluster.workers())]
     if earlier is not None:
-        # Both become programs of their own: a fork would share memory with others.
-        for node, source in (("w1", machine.ROOT), ("w2", earlier[1])):
+        for node, source in zip(nodes, (machine.ROOT, earlier[1]), strict=True):
             cluster.environ["PYTHONPATH"] = str(source)
             cluster.kill(f"{node}.agent")
             cluster.start(f"{node}.agent")
         del cluster.environ["PYTHONPATH"]
     count = effort.of(TASKS_OF_AGENT, TASKS_OF_AGENT, 1)
-    for node in ("w1", "w2"):
+    for node in nodes:
         flags = ("--name", node, "--replicas", str(count), "--constraint", f"node.hostname=={node}")
         cluster.skep("service", "create", "--detach", *flags, *image, "sleep", "86400")
-    eventually(lambda: len(cluster.running("w1") + cluster.running("w2")) == 2 * count, WITHIN_S)
-    pids = [cluster.pid_of(f"{node}.agent") for node in ("w1", "w2")]
+    eventually(lambda: all(len(cluster.running(node)) == count for node in nodes), WITHIN_S)
+    pids = [cluster.pid_of(f"{node}.agent") for node in nodes]
     rounds, span_s = effort.of((5, 30.0), (2, 10.0), (1, 0.1))
     time.sleep(span_s / 3)
-    ours, theirs = list[float](), list[float]()
+    shares = [list[float]() for _ in nodes]
     for _ in range(rounds):
         before_s = [cpu_s([pid]) for pid in pids]
         time.sleep(span_s)
-        for used, pid, was_s in zip((ours, theirs), pids, before_s, strict=True):
+        for used, pid, was_s in zip(shares, pids, before_s, strict=True):
             used.append(100 * (cpu_s([pid]) - was_s) / span_s)
     name = f"an agent with {TASKS_OF_AGENT} {kind}"
-    row = Row(f"{name}: of one core", "%", statistics.median(ours))
-    own_mb, other_mb = (machine.memory_mb(pid)["Rss"] for pid in pids)
+    row = Row(f"{name}: of one core", "%", statistics.median(shares[0]))
+    own_mb, *others_mb = (machine.memory_mb(pid)["Rss"] for pid in pids)
     if earlier is None:
         yield from (row, Row(f"{name}: memory", "MB", own_mb))
         return
     row = dataclasses.replace(row, peer_name=earlier[0])
-    yield with_greatest_ratio(paired(row, ours, theirs), 1.05)
-    yield at_most(f"{name}: more memory than with {earlier[0]}", "MB", own_mb - other_mb, 6)
+    yield with_greatest_ratio(paired(row, *shares), 1.05)
+    yield at_most(f"{name}: more memory than with {earlier[0]}", "MB", own_mb - others_mb[0], 6)
 
 
 if __name__ == "__main__":

@@ -66,14 +66,14 @@ class Shop:
 
     def release(self, image: str, name: str, builder: Dockerd | None = None) -> Release:
         """Bring an image from a builder to all nodes."""
-        before = {node: fetched(self.cluster, node) for node in NODES}
+        before = {node: fetched(self.cluster, node) for node in self.engines}
         began = time.time()
         sent = push(builder or self.builder, self.cluster, image, name)
         self.file.write_text(STACK.format(image=sent.image))
         self.cluster.skep("stack", "deploy", "--detach", "-c", str(self.file), within_s=WITHIN_S)
         digest = sent.image.rpartition("@")[2].replace(":", "-")
         there = sorted(eventually(lambda: self._pulled(digest), WITHIN_S))
-        most = max(fetched(self.cluster, node) - before[node] for node in NODES)
+        most = max(fetched(self.cluster, node) - before[node] for node in self.engines)
         share = sent.sent_bytes / sent.size_bytes
         return Release(
             there[0] - began, there[-1] - began, sent.sent_bytes / 1e6, most / 1e6, share
@@ -82,11 +82,11 @@ class Shop:
     def _pulled(self, digest: str) -> list[float]:
         """When each node's engine had an image; [] if not all have it yet."""
         found = []
-        for node in NODES:
+        for node in self.engines:
             log = (self.cluster.home / f"default/logs/{node}.agent.log").read_text()
             if (line := re.search(rf"at=(\S+) .*{digest} pull=done", log)) is not None:
                 found.append(datetime.fromisoformat(line[1]).timestamp())
-        return found if len(found) == len(NODES) else []
+        return found if len(found) == len(self.engines) else []
 
 
 def measure(effort: Effort) -> Iterator[Row]:
@@ -96,8 +96,10 @@ def measure(effort: Effort) -> Iterator[Row]:
         return
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         builder = stack.enter_context(dockerd())
-        engines = {node: stack.enter_context(dockerd()) for node in NODES}
-        cluster = stack.enter_context(cluster_on(engines, Path(folder) / "skep"))
+        nodes = effort.of(NODES, NODES, NODES[:1])
+        engines = {node: stack.enter_context(dockerd()) for node in nodes}
+        home = Path(folder) / "skep"
+        cluster = stack.enter_context(cluster_on(engines, home, *effort.cluster_flags()))
         shop = Shop(cluster, builder, engines, Path(folder))
         build(builder, "base:1", BUSYBOX, effort.of(BASE_MIB, BASE_MIB, 1) * MIB, 1)
         build(builder, "web:0", "base:1", MIB, 2)
@@ -161,8 +163,8 @@ def _pass_on(source: Dockerd, target: Dockerd, image: str) -> None:
 def _on_full_disks(shop: Shop) -> Row:
     """How long it takes to say that no node has room."""
     build(shop.builder, "late:1", "base:1", MIB, 1002)
-    with small_disks(shop.cluster, NODES, MIB):
-        for node in NODES:
+    with small_disks(shop.cluster, shop.engines, MIB):
+        for node in shop.engines:
             filling = shop.cluster.home / f"default/nodes/{node}/images/parts/filling"
             with contextlib.suppress(OSError):
                 filling.write_bytes(bytes(MIB))

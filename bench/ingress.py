@@ -20,11 +20,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from bench.net.figures import BadOutput, parse_wrk
+from bench.net.load import ever_longer, wrk_for
 from bench.report import Effort, Row, at_most, paired, run, skipped, with_least_ratio
 from skep.domain.base import SECOND_NS, pairs
 from skep.domain.base import replace as changed
@@ -44,9 +45,9 @@ from tests.support.netcluster import why_not
 PLANES = ("relay", "kernel")
 HOST, TARGET = "shop.example.org", 8080
 HTTP_PORT, HTTPS_PORT, PEER_PORT = 8180, 8543, 8181
-REPLICAS, CLIENTS = 3, 32
+REPLICAS = 3
 # How many rounds, how long each, and how long the router alone is asked.
-FULL, QUICK, ONCE = (15, 3, 600), (5, 2, 10), (1, 1, 1)
+FULL, QUICK, ONCE = (15, 3, 600), (5, 2, 10), (1, 0.02, 0.02)
 READY_S = 60.0
 LEAST_RATIO = 0.9
 # A TCP server by itself would be limited by Python; this one spends a tenth of what Traefik does.
@@ -76,18 +77,17 @@ class Router:
     address: str
 
     def ask(self, seconds: float) -> tuple[float, str]:
-        """Requests per second, and errors."""
-        text = self.beside(
-            *("wrk", "-t1", f"-c{CLIENTS}", f"-d{max(1, round(seconds))}", "-H", f"Host: {HOST}"),
-            f"http://{self.address}/",
+        """Requests per second, and errors. Raises BadOutput."""
+        request = ("-H", f"Host: {HOST}", f"http://{self.address}/")
+        rate, _, errors = ever_longer(
+            lambda span_s: parse_wrk(self.beside(*wrk_for(span_s), *request)), seconds
         )
-        rate, _, errors = parse_wrk(text)
         return rate, errors
 
     def is_ready(self) -> bool:
         """Whether it answers without errors."""
         with contextlib.suppress(BadOutput):
-            return not self.ask(1)[1]
+            return not self.ask(0.02)[1]
         return False
 
     def beside(self, *command: str) -> str:
@@ -221,17 +221,18 @@ def changes(cluster: LocalCluster, stays: str) -> None:
     nodes.update(node_id, availability=Availability.ACTIVE)
 
 
-def under_changes(cluster: LocalCluster, router: Router) -> Row:
-    """Requests that fail meanwhile."""
-    rates, errors = [], []
+def under_changes(cluster: LocalCluster, router: Router, seconds: float) -> Row:
+    """Requests that fail meanwhile. The router is asked for so long in each second."""
+    counts, errors = [], []
     with ThreadPoolExecutor(1) as pool:
         changing = pool.submit(changes, cluster, router.address.partition(":")[0])
         while not changing.done():
-            rate, wrong = router.ask(1)
-            rates.append(rate)
+            rate, wrong = router.ask(seconds)
+            counts.append(rate * seconds)
             errors += [wrong] if wrong else []
+            wait((changing,), timeout=1.0 - seconds)
         changing.result()
-    note = "; ".join((f"{sum(rates):.0f} requests", *errors[:3]))
+    note = "; ".join((f"{sum(counts):.0f} requests", *errors[:3]))
     row = at_most("rounds with lost requests: update, scale, drain", "", len(errors), 0)
     return replace(row, note=note)
 
@@ -242,7 +243,7 @@ def measure(plane: str, effort: Effort, seconds: float | None) -> Iterator[Row]:
     long_s = seconds or usual_s
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        flags = ("--plane", plane)
+        flags = ("--plane", plane, *effort.cluster_flags(workers=2))
         with (
             local_cluster(folder, *flags, stack=None) as cluster,
             routers(cluster, folder) as (ours, theirs),
@@ -255,7 +256,7 @@ def measure(plane: str, effort: Effort, seconds: float | None) -> Iterator[Row]:
             yield Row(f"{plane}: memory", "MB", ours.memory_mb(), "before it", before)
             yield Row(f"{plane}: open files", "", ours.files())
             yield in_turns(f"{plane}: requests after it", ours, theirs, rounds, round_s)
-            row = under_changes(cluster, ours)
+            row = under_changes(cluster, ours, min(round_s, 1.0))
             yield replace(row, metric=f"{plane}: {row.metric}")
 
 
@@ -267,7 +268,7 @@ def main() -> None:
     given, _ = options.parse_known_args()
 
     def rows(effort: Effort) -> Iterator[Row]:
-        for plane in (given.plane,) if given.plane else PLANES:
+        for plane in (given.plane,) if given.plane else effort.of(PLANES, PLANES, PLANES[:1]):
             if why := "wrk is missing" if shutil.which("wrk") is None else why_not(plane):
                 yield skipped(plane, why)
             else:

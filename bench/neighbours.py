@@ -82,12 +82,12 @@ def main() -> None:
 
 def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     """The present build, and the earlier one if there is any."""
-    span_s = effort.of(SPAN_S, 15.0, 0.1)
-    yield from _rows("", _figures(ROOT, span_s), has_aims=True)
+    size = effort.of((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
+    yield from _rows("", _figures(ROOT, size), has_aims=True)
     if commit is not None:
         with tempfile.TemporaryDirectory() as folder:
             earlier = checked_out(commit, Path(folder))
-            yield from _rows(f"{commit}: ", _figures(earlier, span_s), has_aims=False)
+            yield from _rows(f"{commit}: ", _figures(earlier, size), has_aims=False)
 
 
 def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
@@ -103,10 +103,10 @@ def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
         yield Row(f"{name}elections", "", found.elections)
 
 
-def _figures(source: Path, span_s: float) -> Figures:
-    """Measure with the packages in a folder."""
+def _figures(source: Path, size: tuple[float, int, int]) -> Figures:
+    """Measure with the packages in a folder; `size` has the arguments of `attacked`."""
     done = subprocess.run(
-        (sys.executable, "-P", __file__, "victim", str(span_s)),
+        (sys.executable, "-P", __file__, "victim", *map(str, size)),
         env={**os.environ, "PYTHONPATH": str(source)},
         cwd=source,
         stdout=subprocess.PIPE,
@@ -118,9 +118,14 @@ def _figures(source: Path, span_s: float) -> Figures:
 # ------------------------------------------------------------------------------------- victim
 
 
-def attacked(span_s: float) -> None:
-    """Start a cluster, attack it, and print the figures as JSON."""
-    with tempfile.TemporaryDirectory() as home, local_cluster(Path(home), stack=None) as cluster:
+def attacked(span_s: float, nodes: int, divisor: int) -> None:
+    """Start a cluster with so many managers and workers, attack it, and print the figures as JSON.
+    The attack's numbers are divided by `divisor`."""
+    flags = ("--managers", str(nodes), "--workers", str(nodes))
+    with (
+        tempfile.TemporaryDirectory() as home,
+        local_cluster(Path(home), *flags, stack=None) as cluster,
+    ):
         managers = cluster.sdk.info().managers
         folders = {}
         for name in (VICTIM, ATTACKER):
@@ -130,11 +135,12 @@ def attacked(span_s: float) -> None:
             made = cluster.sdk.people.create(name, UserRole.DEPLOYER, public, stacks=patterns)
             folders[name] = Path(home) / name
             userfile.put(folders[name], userfile.of_issued(managers, made.issued(), key))
-        eventually(lambda: len(cluster.workers()) == 3, within_s=60.0)
+        eventually(lambda: len(cluster.workers()) == nodes, within_s=60.0)
         address = ",".join(managers)
         found = asyncio.run(_victim(managers, str(folders[VICTIM]), min(QUIET_S, span_s)))
         term = _term(cluster)
-        command = (sys.executable, "-P", __file__, "attack", address, str(folders[ATTACKER]))
+        words = ("attack", address, str(folders[ATTACKER]), str(divisor))
+        command = (sys.executable, "-P", __file__, *words)
         attack = subprocess.Popen(command, stdout=subprocess.PIPE)
         try:
             # It has to be under way, which earlier managers didn't always survive.
@@ -193,11 +199,11 @@ Start = Callable[[], Awaitable[Receive]]
 """Opens a stream, waits for its first message, and returns what waits for more."""
 
 
-async def attack(managers: tuple[str, ...], identity: str) -> None:
+async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None:
     """Everything at once, until killed. A line says what was accepted, once all was tried."""
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
         await _sleeper(cluster)
-        tasks = [await _crowd(cluster, number) for number in range(3)]
+        tasks = [await _crowd(cluster, number, REPLICAS // divisor) for number in range(3)]
 
         def watch() -> Awaitable[Receive]:
             return _first(cluster.watch())
@@ -210,6 +216,7 @@ async def attack(managers: tuple[str, ...], identity: str) -> None:
             return (await cluster.tasks.start_exec(f"{SLEEPER}.1", spec)).receive
 
         starts: list[Start] = [watch] * WATCHES + [read] * READERS + [program] * PROGRAMS
+        starts = starts[::divisor]
         streams = await asyncio.gather(*(each() for each in starts), return_exceptions=True)
         opened = Counter(
             start.__name__
@@ -250,9 +257,8 @@ async def _sleeper(cluster: Cluster) -> None:
     await cluster.wait_converged((SLEEPER,), timeout_s=60.0)
 
 
-async def _crowd(cluster: Cluster, number: int) -> int:
-    """As many tasks that fit nowhere as are accepted; returns their number."""
-    replicas = REPLICAS
+async def _crowd(cluster: Cluster, number: int, replicas: int) -> int:
+    """As many of these tasks that fit nowhere as are accepted; returns their number."""
     nowhere = Placement(constraints=("node.labels.there == nowhere",))
     task = TaskSpec(run=RunSpec(command=("x",), user="nobody"), placement=nowhere)
     while replicas:
@@ -285,9 +291,9 @@ async def _configs(cluster: Cluster, number: int) -> None:
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["victim", span_s]:
-            attacked(float(span_s))
-        case ["attack", managers, identity]:
-            asyncio.run(attack(tuple(managers.split(",")), identity))
+        case ["victim", span_s, nodes, divisor]:
+            attacked(float(span_s), int(nodes), int(divisor))
+        case ["attack", managers, identity, divisor]:
+            asyncio.run(attack(tuple(managers.split(",")), identity, int(divisor)))
         case _:
             main()

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import enum
 import json
+import os
 import statistics
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
@@ -14,6 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import TypeVar
 
 from bench import machine
+from tests.support import forked
 
 RECORDED = "recorded"
 # The exit status if an aim was missed. Python itself ends with 1 after an error.
@@ -33,6 +35,10 @@ class Effort(enum.Enum):
     def of(self, full: T, quick: T, once: T) -> T:
         """The one of these that is meant."""
         return {Effort.FULL: full, Effort.QUICK: quick, Effort.ONCE: once}[self]
+
+    def cluster_flags(self, workers: int = 1) -> tuple[str, ...]:
+        """The size of a local cluster: the usual one, or for `ONCE` the least that will do."""
+        return self.of((), (), ("--managers", "1", "--workers", str(workers)))
 
 
 @dataclass(frozen=True)
@@ -172,6 +178,8 @@ def run(
         parser.add_argument(flag, dest="effort", action="store_const", const=effort, help=text)
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     arguments = parser.parse_args()
+    if arguments.effort is not Effort.ONCE:
+        os.environ[forked.UNWANTED] = "1"
     rows = measure(arguments.effort)
     if arguments.effort is Effort.ONCE:
         # A single short trial says nothing about aims.

@@ -56,15 +56,14 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Measures everything in one cluster."""
-    trials = effort.of(TRIALS, 2, 1)
     with (
         tempfile.TemporaryDirectory() as home,
-        local_cluster(Path(home)) as cluster,
+        local_cluster(Path(home), *effort.cluster_flags()) as cluster,
         sync.connect(_control(cluster), identity=cluster.identity) as client,
     ):
         for order in UpdateOrder:
-            yield from _updates(client, order, trials)
-        yield from _killed_task(client, trials)
+            yield from _updates(client, order, effort)
+        yield from _killed_task(client, effort.of(TRIALS, 2, 1))
 
 
 @dataclass(frozen=True)
@@ -134,14 +133,16 @@ def _spec(name: str, replicas: int, update: UpdatePolicy) -> ServiceSpec:
     return ServiceSpec(name=name, task=task, replicas=replicas, update=update)
 
 
-def _updates(client: sync.Cluster, order: UpdateOrder, trials: int) -> Iterator[Row]:
+def _updates(client: sync.Cluster, order: UpdateOrder, effort: Effort) -> Iterator[Row]:
     """Without a monitor period, and once with the default one, which may add only its own
     length: once for the proof by the first batch, and once for the last batch."""
+    trials, replicas = effort.of((TRIALS, REPLICAS), (2, REPLICAS), (1, 1))
+    monitor_s = effort.of(DEFAULT_MONITOR_S, DEFAULT_MONITOR_S, 0.1)
     policy = UpdatePolicy(parallelism=PARALLELISM, order=order, monitor_ns=0)
-    name = f"{order.value.replace('_', '-')}, {REPLICAS} replicas by {PARALLELISM}"
-    with _service(client, _spec("rollout", REPLICAS, policy)) as (service, follower):
+    name = f"{order.value.replace('_', '-')}, {replicas} replicas by {PARALLELISM}"
+    with _service(client, _spec("rollout", replicas, policy)) as (service, follower):
         rollouts = [_rollout(client, follower, service, policy) for _ in range(trials)]
-        policy = replace(policy, monitor_ns=round(DEFAULT_MONITOR_S * SECOND_NS))
+        policy = replace(policy, monitor_ns=round(monitor_s * SECOND_NS))
         watched = _rollout(client, follower, service, policy)
     aim_s = AIM_S[order]
     running_s, completed_s = (Recorded(each, SWARM) for each in SWARM_S[order])
@@ -150,15 +151,15 @@ def _updates(client: sync.Cluster, order: UpdateOrder, trials: int) -> Iterator[
     times = [each.completed_s for each in rollouts]
     yield from seconds(f"{name}: complete", times, aim_s)
     yield at_most(
-        f"{name}: complete, monitor {DEFAULT_MONITOR_S:g} s",
+        f"{name}: complete, monitor {monitor_s:g} s",
         "s",
         watched.completed_s,
-        aim_s + 2 * DEFAULT_MONITOR_S,
+        aim_s + 2 * monitor_s,
         completed_s,
     )
-    missing = REPLICAS - min(each.fewest for each in rollouts)
+    missing = replicas - min(each.fewest for each in rollouts)
     yield at_most(f"{name}: missing at once, most", "tasks", missing, MISSING_AIM[order])
-    extra = max(each.most for each in rollouts) - REPLICAS
+    extra = max(each.most for each in rollouts) - replicas
     yield Row(f"{name}: extra at once, most", "tasks", extra)
 
 
@@ -169,7 +170,7 @@ def _rollout(
     began = time.perf_counter()
     asked = client.services.change(service.id, lambda spec: _next_release(spec, policy))
     running_s: float | None = None
-    counts = [REPLICAS]
+    counts = [asked.spec.replicas]
     version = asked.version
     for at, event in follower:
         if event.version > version:
@@ -179,7 +180,7 @@ def _rollout(
         if event.task is not None and event.version >= asked.version:
             tasks[event.task.id] = event.task
             new = [task for task in tasks.values() if task.revision == asked.revision]
-            if running_s is None and _running(new) == REPLICAS:
+            if running_s is None and _running(new) == asked.spec.replicas:
                 running_s = at - began
         if running_s is not None and _is_complete(event.service, asked):
             return Rollout(running_s, at - began, min(counts), max(counts))

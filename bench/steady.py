@@ -35,8 +35,8 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """One row, after ten minutes."""
-    minutes = effort.of(10.0, 1.0, 0.02)
-    with tempfile.TemporaryDirectory() as folder, hogs():
+    minutes = effort.of(10.0, 1.0, 0.0)
+    with tempfile.TemporaryDirectory() as folder:
         elections = asyncio.run(_elections(Path(folder), minutes * 60.0))
     name = f"elections in {minutes:g} min, with {HOGS} hogs and pauses of {PAUSE_S} s"
     yield at_most(name, "", elections, 0)
@@ -58,13 +58,14 @@ def hogs() -> Iterator[None]:
 async def _elections(folder: Path, span_s: float) -> int:
     async with running(skep(folder)) as members:
         before, ends = await _term(members), time.monotonic() + span_s
-        for name in itertools.cycle(members.servers):
-            members.send(name, signal.SIGSTOP)
-            await asyncio.sleep(PAUSE_S)
-            members.send(name, signal.SIGCONT)
-            if time.monotonic() > ends:
-                break
-            await asyncio.sleep(EVERY_S - PAUSE_S)
+        with hogs():
+            for name in itertools.cycle(members.servers):
+                members.send(name, signal.SIGSTOP)
+                await asyncio.sleep(PAUSE_S)
+                members.send(name, signal.SIGCONT)
+                if time.monotonic() > ends:
+                    break
+                await asyncio.sleep(EVERY_S - PAUSE_S)
         return await _term(members) - before
 
 

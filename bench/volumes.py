@@ -23,16 +23,20 @@ from tests.support.storing import StoringMachine, storing_cluster, why_not
 MIB = 1 << 20
 # What Skep turns off, and GlusterFS has on.
 CACHES = ("quick-read", "io-cache", "stat-prefetch", "read-ahead", "open-behind")
-# Executed on a node, in an empty folder. Prints the seconds of each measurement.
+# Executed on a node, in an empty folder, with a divisor of all counts. Prints the seconds of each
+# measurement.
 PROGRAM = f"""
 import json, os, sys, time
 from concurrent.futures import ThreadPoolExecutor
 os.makedirs(sys.argv[1], exist_ok=True)
 os.chdir(sys.argv[1])
 
+def times(count):
+    return range(0, count, int(sys.argv[2]))
+
 def write(name, count, data, is_synced):
     with open(name, "wb") as file:
-        for _ in range(count):
+        for _ in times(count):
             file.write(data)
         if is_synced:
             file.flush()
@@ -40,18 +44,18 @@ def write(name, count, data, is_synced):
 
 def append_synced():
     with open("a", "wb") as file:
-        for _ in range(20):
+        for _ in times(20):
             file.write(bytes(4096))
             file.flush()
             os.fsync(file.fileno())
 
 def replace_synced():
-    for _ in range(20):
+    for _ in times(20):
         write("a", 1, bytes(4096), True)
 
 def write_together():
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(lambda n: write(str(n), 1, bytes(4096), False), range(200)))
+        list(pool.map(lambda n: write(str(n), 1, bytes(4096), False), times(200)))
 
 def timed(work):
     for name in os.listdir():
@@ -61,7 +65,7 @@ def timed(work):
     return time.perf_counter() - begin
 
 print(json.dumps({{
-    "200 files of 4 KiB": timed(lambda: [write(str(n), 1, bytes(4096), False) for n in range(200)]),
+    "200 files of 4 KiB": timed(lambda: [write(str(n), 1, bytes(4096), False) for n in times(200)]),
     "the same, 8 at a time": timed(write_together),
     "20 times 4 KiB, synced": timed(append_synced),
     "a file replaced 20 times": timed(replace_synced),
@@ -70,9 +74,12 @@ print(json.dumps({{
 """
 
 
-def measured(rounds: int, folder: str, machine: StoringMachine | None = None) -> dict[str, float]:
+def measured(
+    effort: Effort, folder: str, machine: StoringMachine | None = None
+) -> dict[str, float]:
     """The medians of several rounds, in seconds."""
-    command = (sys.executable, "-c", PROGRAM, folder)
+    rounds, divisor = effort.of((3, 1), (1, 1), (1, 1000))
+    command = (sys.executable, "-c", PROGRAM, folder, str(divisor))
     found = []
     for _ in range(rounds):
         if machine is None:
@@ -111,21 +118,20 @@ def measure(effort: Effort) -> Iterator[Row]:
     if reason := why_not():
         yield skipped("shared volumes", reason)
         return
-    rounds = effort.of(3, 1, 1)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        local = measured(rounds, str(folder / "local"))
-        with storing_cluster(folder, 3) as machines:
-            first, *_, last = machines
+        local = measured(effort, str(folder / "local"))
+        with storing_cluster(folder, effort.of(3, 3, 1)) as machines:
+            first, last = machines[0], machines[-1]
             volumes = last.execute("sh", "-c", "echo /run/skep-shared/*/").strip()
-            ours = measured(rounds, f"{volumes}/bench", last)
+            ours = measured(effort, f"{volumes}/bench", last)
             memory = max(memory_mib(machine) for machine in machines)
             caches = (word for cache in CACHES for word in (f"performance.{cache}", "on"))
             eventually(partial(set_options, first, *caches), 60.0, "GlusterFS has its own settings")
             last.execute("mkdir", "/run/defaults")
             server = f"--volfile-server={first.address}"
             last.execute("glusterfs", server, "--volfile-id=/skep", "/run/defaults")
-            defaults = measured(rounds, "/run/defaults/bench", last)
+            defaults = measured(effort, "/run/defaults/bench", last)
     for what, took_s in ours.items():
         yield Row(what, "s", took_s, "local", local[what])
         yield Row(what, "s", took_s, "GlusterFS", defaults[what])

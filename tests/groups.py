@@ -14,12 +14,14 @@ import pytest
 @dataclass(frozen=True)
 class Group:
     """Some of the tests in `folder`. Those that are `patient` want nothing but a processor, and
-    don't mind how long they wait for it; the others wait for real processes, and mind much."""
+    don't mind how long they wait for it; the others wait for real processes, and mind much. One
+    that `is_light` waits nearly all the time, and runs beside any number of others."""
 
     name: str
     folder: str
     what: str
     is_patient: bool = False
+    is_light: bool = False
 
 
 # What takes longest begins first.
@@ -31,7 +33,7 @@ GROUPS = (
     Group("containers", "tests/e2e", "networks and the course, in containers"),
     Group("netproxy", "tests/unit/netproxy", "netproxy, in its own processes and in the kernel"),
     Group("worker", "tests/unit/worker", "the agent, and processes that it starts"),
-    Group("benches", "tests/e2e", "benchmarks, each row once"),
+    Group("benches", "tests/e2e", "benchmarks, each row once", is_light=True),
     Group("relay", "tests/e2e", "networks in the relay plane"),
     Group("storms", "tests/sim", "simulated clusters", is_patient=True),
     Group("raft", "tests/sim", "simulated managers and their database", is_patient=True),

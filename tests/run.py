@@ -68,11 +68,12 @@ class Run:
     def _start_some(self) -> bool:
         """Start those whose turn it is; whether there were any."""
         patient = [group for group in self._waiting if group.is_patient]
-        others = [group for group in self._waiting if not group.is_patient]
-        running = [group.is_patient for group, _ in self._running.values()]
+        light = [group for group in self._waiting if group.is_light]
+        others = [group for group in self._waiting if group not in (*patient, *light)]
+        running = [group.is_patient for group, _ in self._running.values() if not group.is_light]
         # Once those that only compute have ended, there is a processor for one more.
         limit = AT_ONCE if patient or any(running) else AT_ONCE + 1
-        now = patient + others[: limit - running.count(False)]
+        now = patient + light + others[: limit - running.count(False)]
         for group in now:
             self._waiting.remove(group)
             pid = os.fork()

@@ -36,18 +36,19 @@ def measure(effort: Effort) -> Iterable[Row]:
     if why:
         yield from figures.recorded(why)
         return
+    nodes = effort.of(NODES, NODES, 1)
     with (
         tempfile.TemporaryDirectory(prefix="skep-bench-") as folder,
-        swarm(Path(folder) / "swarm") as peer,
-        skep(Path(folder) / "skep") as ours,
+        swarm(Path(folder) / "swarm", nodes) as peer,
+        skep(Path(folder) / "skep", nodes) as ours,
     ):
         yield from figures.measured(ours, peer, effort)
 
 
 @contextlib.contextmanager
-def swarm(folder: Path) -> Iterator[Side]:
-    """Three managers in namespaces of their own."""
-    with netns.lab(NODES) as lab:
+def swarm(folder: Path, nodes: int) -> Iterator[Side]:
+    """Managers in namespaces of their own."""
+    with netns.lab(nodes) as lab:
         places = [Place(node, folder / node, lab.path(node)) for node in lab.nodes]
         with daemons(places) as made:
             give_images(made, IMAGE, RELEASES)

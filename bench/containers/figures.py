@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
-from bench.containers import memory, trials
+from bench.containers import memory
 from bench.containers.side import PARALLELISM, Net, Order, Side
+from bench.containers.trials import Trials, a_service
 from bench.report import (
     RECORDED,
     Effort,
@@ -42,19 +43,39 @@ REPLACED_AIM = 1.0
 MEMORY_AIM = 1.05
 
 
+@dataclass(frozen=True)
+class Sides:
+    """Both orchestrators, and the trials that they are given."""
+
+    ours: Side
+    peer: Side
+    trials: Trials
+
+    def in_turns(self, trial: Callable[[Side], T], count: int) -> tuple[list[T], list[T]]:
+        """Our results and the peer's. Alternates which side goes first."""
+        mine: list[T] = []
+        theirs: list[T] = []
+        for number in range(count):
+            turn = ((self.ours, mine), (self.peer, theirs))
+            for side, results in turn if number % 2 == 0 else turn[::-1]:
+                results.append(trial(side))
+        return mine, theirs
+
+
 def measured(ours: Side, peer: Side, effort: Effort) -> Iterator[Row]:
     """All figures, both sides in turns."""
-    for side in (ours, peer):
+    sides = Sides(ours, peer, effort.of(Trials(), Trials(), Trials(quiet_s=0.0)))
+    if effort is not Effort.ONCE:
         # The first trial reads programs from the disk and allocates memory.
-        trials.create_and_remove(side, FEW, Net.HOST)
-    for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {FEW: 1}).items():
+        sides.in_turns(lambda side: sides.trials.create_and_remove(side, FEW, Net.HOST), 1)
+    for replicas, count in effort.of({FEW: 5, MANY: 3}, {FEW: 2}, {1: 1}).items():
         for net in Net:
-            yield from _created(ours, peer, replicas, net, count)
+            yield from _created(sides, replicas, net, count)
     for order in Order:
-        yield from _updated(ours, peer, order, effort.of(3, 1, 1))
+        yield from _updated(sides, order, *effort.of((FEW, 3), (FEW, 1), (1, 1)))
     for net in Net:
-        yield from _replaced(ours, peer, net, effort.of(5, 1, 1))
-    yield from _remembered(ours, peer, effort.of(MANY, FEW, FEW))
+        yield from _replaced(sides, net, *effort.of((5, 2), (1, 2), (1, 1)))
+    yield from _remembered(sides, effort.of(MANY, FEW, 1))
 
 
 def recorded(why: str) -> Iterator[Row]:
@@ -89,15 +110,15 @@ def _replace_name(net: Net) -> str:
     return f"container rm -f until replaced, {net.value}"
 
 
-def _created(ours: Side, peer: Side, replicas: int, net: Net, count: int) -> Iterator[Row]:
+def _created(sides: Sides, replicas: int, net: Net, count: int) -> Iterator[Row]:
     def trial(side: Side) -> tuple[float, float]:
-        return trials.create_and_remove(side, replicas, net)
+        return sides.trials.create_and_remove(side, replicas, net)
 
-    mine, theirs = _in_turns(ours, peer, trial, count)
+    mine, theirs = sides.in_turns(trial, count)
     created = [[each[0] for each in side] for side in (mine, theirs)]
     removed = [[each[1] for each in side] for side in (mine, theirs)]
-    yield from _rows(_create_name(replicas, net), peer.name, created, CREATED_AIM[net])
-    for row in _rows(_remove_name(replicas, net), peer.name, removed, None):
+    yield from _rows(_create_name(replicas, net), sides.peer.name, created, CREATED_AIM[net])
+    for row in _rows(_remove_name(replicas, net), sides.peer.name, removed, None):
         # The aim is in seconds for small services.
         is_aimed_at = replicas == FEW and row.skep is not None
         yield _within(row, REMOVED_AIM_S) if is_aimed_at else row
@@ -108,31 +129,20 @@ def _within(row: Row, limit_s: float) -> Row:
     return replace(row, aim=f"<= {limit_s:g}", is_ok=row.skep <= limit_s)
 
 
-def _updated(ours: Side, peer: Side, order: Order, count: int) -> Iterator[Row]:
-    turns = _in_turns(ours, peer, lambda side: trials.update(side, FEW, order), count)
+def _updated(sides: Sides, order: Order, replicas: int, count: int) -> Iterator[Row]:
+    turns = sides.in_turns(lambda side: sides.trials.update(side, replicas, order), count)
     new = [[each[0] for each in side] for side in turns]
     only = [[each[1] for each in side] for side in turns]
-    yield from _rows(f"{_update_name(order)} all new run", peer.name, new, None)
-    yield from _rows(f"{_update_name(order)} no old one runs", peer.name, only, UPDATED_AIM[order])
+    yield from _rows(f"{_update_name(order)} all new run", sides.peer.name, new, None)
+    yield from _rows(
+        f"{_update_name(order)} no old one runs", sides.peer.name, only, UPDATED_AIM[order]
+    )
 
 
-def _replaced(ours: Side, peer: Side, net: Net, count: int) -> Iterator[Row]:
-    turns = _in_turns(ours, peer, lambda side: trials.replace(side, net, count), 2)
+def _replaced(sides: Sides, net: Net, replicas: int, count: int) -> Iterator[Row]:
+    turns = sides.in_turns(lambda side: sides.trials.replace(side, net, replicas), count)
     times = [[time for turn in side for time in turn] for side in turns]
-    yield from _rows(_replace_name(net), peer.name, times, REPLACED_AIM)
-
-
-def _in_turns(
-    ours: Side, peer: Side, trial: Callable[[Side], T], count: int
-) -> tuple[list[T], list[T]]:
-    """Alternates which side goes first."""
-    mine: list[T] = []
-    theirs: list[T] = []
-    for number in range(count):
-        turn = ((ours, mine), (peer, theirs))
-        for side, results in turn if number % 2 == 0 else turn[::-1]:
-            results.append(trial(side))
-    return mine, theirs
+    yield from _rows(_replace_name(net), sides.peer.name, times, REPLACED_AIM)
 
 
 def _rows(
@@ -146,24 +156,26 @@ def _rows(
     yield Row(f"{name}, p90", "s", next(late), peer, next(late))
 
 
-def _remembered(ours: Side, peer: Side, replicas: int) -> Iterator[Row]:
+def _remembered(sides: Sides, replicas: int) -> Iterator[Row]:
     """A service on each side, one after the other, because both identify its processes as new
     ones."""
     added: list[memory.Memory] = []
     kinds: list[dict[str, list[memory.Memory]]] = []
-    for side in (ours, peer):
+    for side in (sides.ours, sides.peer):
         before = memory.processes()
-        with trials.service(side, trials.a_service(replicas)) as wish:
+        with sides.trials.service(side, a_service(replicas)) as wish:
             added.append(memory.beside_tasks(side, wish.name, before))
             own = side.own_processes().items()
             kinds.append({kind: [memory.of([pid]) for pid in pids] for kind, pids in own})
     for what in ("rss", "pss"):
         mine, theirs = (getattr(each, what) for each in added)
         name = f"added by a task, {what.upper()}"
-        yield against(name, "MB", mine, (peer.name, theirs), MEMORY_AIM)
+        yield against(name, "MB", mine, (sides.peer.name, theirs), MEMORY_AIM)
     for kind, nodes in kinds[0].items():
         for what in ("rss", "pss"):
             most = max(getattr(each, what) for each in nodes)
             name = f"{kind} with {replicas} tasks, {what.upper()}, most"
             others = [getattr(each, what) for each in kinds[1].get(kind, ())]
-            yield Row(name, "MB", most, peer.name if others else "-", max(others, default=None))
+            yield Row(
+                name, "MB", most, sides.peer.name if others else "-", max(others, default=None)
+            )

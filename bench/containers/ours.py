@@ -129,18 +129,18 @@ def _next_release(spec: ServiceSpec) -> ServiceSpec:
 
 
 @contextlib.contextmanager
-def skep(folder: Path) -> Iterator[Side]:
-    """A cluster whose workers run containers."""
+def skep(folder: Path, nodes: int) -> Iterator[Side]:
+    """A cluster with so many managers, and as many workers that run containers."""
     runtime, settings = folder / "runtime", folder / "daemon.json"
     setup.install(runtime)
     setup.configure(settings, runtime / setup.PROGRAM)
     flags = (*FLAGS, f"--config-file={settings}")
     with contextlib.ExitStack() as stack:
-        lab = stack.enter_context(netns.lab(len(WORKERS)))
+        lab = stack.enter_context(netns.lab(nodes))
         places = [
             # The daemons must see the network namespaces that netproxies mount.
             Place(worker, folder / worker, lab.path(node), flags, is_apart=False)
-            for worker, node in zip(WORKERS, lab.nodes, strict=True)
+            for worker, node in zip(WORKERS[:nodes], lab.nodes, strict=True)
         ]
         made = stack.enter_context(daemons(places))
         give_images(made, IMAGE, RELEASES)
@@ -149,7 +149,7 @@ def skep(folder: Path) -> Iterator[Side]:
 
 @contextlib.contextmanager
 def _cluster(home: Path, made: Sequence[Daemon]) -> Iterator[Skep]:
-    flags = ("--workers", str(len(made)), "--plane", "kernel")
+    flags = ("--managers", str(len(made)), "--workers", str(len(made)), "--plane", "kernel")
     with local_cluster(home, *flags, stack=None) as cluster:
         for daemon in made:
             _turn_to(cluster, daemon)
@@ -164,7 +164,7 @@ def _cluster(home: Path, made: Sequence[Daemon]) -> Iterator[Skep]:
                     for node in nodes
                 )
 
-            until(is_whole, "three ready nodes")
+            until(is_whole, "all nodes are ready")
             yield Skep(cluster, sdk, made)
 
 

@@ -49,7 +49,7 @@ class Swarm:
                     "JoinToken": token,
                 },
             )
-        until(self._is_whole, "three ready nodes")
+        until(self._is_whole, "all nodes are ready")
         self._manager.post("/networks/create", {"Name": NETWORK, "Driver": "overlay"})
 
     def own_processes(self) -> dict[str, list[int]]:

@@ -10,6 +10,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from bench.containers.side import RELEASES, Net, Order, Seen, Side, Wish, until
 
@@ -19,65 +20,70 @@ QUIET_S = 1.0
 _numbers = itertools.count(1)
 
 
-def create_and_remove(side: Side, replicas: int, net: Net) -> tuple[float, float]:
-    """Seconds until all tasks run, and from the removal until no container is left."""
-    wish = _wish(replicas, net)
-    began = time.perf_counter()
-    side.create(wish)
-    created = _until_running(side, wish) - began
-    time.sleep(QUIET_S)
-    began = time.perf_counter()
-    side.remove(wish.name)
-    removed = _until_gone(side, wish) - began
-    time.sleep(QUIET_S)
-    return created, removed
+@dataclass(frozen=True)
+class Trials:
+    """Trials that don't affect each other: each waits until its service is gone, and `quiet_s`
+    between its steps. With 0, they wait only for what they measure."""
 
+    quiet_s: float = QUIET_S
 
-def update(side: Side, replicas: int, order: Order) -> tuple[float, float]:
-    """Seconds until all replicas run the next release, and until no task of the old one runs; on
-    the host network."""
-    with service(side, _wish(replicas, Net.HOST, order)) as wish:
+    def create_and_remove(self, side: Side, replicas: int, net: Net) -> tuple[float, float]:
+        """Seconds until all tasks run, and from the removal until no container is left."""
+        wish = _wish(replicas, net)
         began = time.perf_counter()
-        side.update(wish.name)
-        new = _until_running(side, wish, RELEASES[1]) - began
-        return new, _until_none_runs(side, wish, RELEASES[0]) - began
-
-
-def replace(side: Side, net: Net, trials: int) -> list[float]:
-    """Seconds from the end of `docker container rm -f` of one of a few tasks until all run again.
-
-    Each trial removes the container of another slot, because repeated failures of a slot delay its
-    restarts.
-    """
-    times = []
-    with service(side, _wish(trials, net)) as wish:
-        for victim in [task.task_id for task in side.tasks(wish.name)]:
-            docker, container = next(
-                (docker, found["Id"])
-                for docker in side.engines
-                for found in docker.containers(wish.name)
-                if found["Labels"].get("com.docker.swarm.task.id") == victim
-            )
-            began = time.perf_counter()
-            docker.remove_container(container)
-            ended = _until_running(side, wish, without=victim)
-            times.append(ended - began)
-            time.sleep(QUIET_S)
-    return times
-
-
-@contextmanager
-def service(side: Side, wish: Wish) -> Iterator[Wish]:
-    """A running service in an otherwise idle cluster; removed at the end."""
-    side.create(wish)
-    try:
-        _until_running(side, wish)
-        time.sleep(QUIET_S)
-        yield wish
-    finally:
+        side.create(wish)
+        created = _until_running(side, wish) - began
+        time.sleep(self.quiet_s)
+        began = time.perf_counter()
         side.remove(wish.name)
-        _until_gone(side, wish)
-        time.sleep(QUIET_S)
+        removed = _until_gone(side, wish) - began
+        time.sleep(self.quiet_s)
+        return created, removed
+
+    def update(self, side: Side, replicas: int, order: Order) -> tuple[float, float]:
+        """Seconds until all replicas run the next release, and until no task of the old one runs;
+        on the host network."""
+        with self.service(side, _wish(replicas, Net.HOST, order)) as wish:
+            began = time.perf_counter()
+            side.update(wish.name)
+            new = _until_running(side, wish, RELEASES[1]) - began
+            return new, _until_none_runs(side, wish, RELEASES[0]) - began
+
+    def replace(self, side: Side, net: Net, trials: int) -> list[float]:
+        """Seconds from the end of `docker container rm -f` of one of a few tasks until all run.
+
+        Each trial removes the container of another slot, because repeated failures of a slot delay
+        its restarts.
+        """
+        times = []
+        with self.service(side, _wish(trials, net)) as wish:
+            for victim in [task.task_id for task in side.tasks(wish.name)]:
+                docker, container = next(
+                    (docker, found["Id"])
+                    for docker in side.engines
+                    for found in docker.containers(wish.name)
+                    if found["Labels"].get("com.docker.swarm.task.id") == victim
+                )
+                began = time.perf_counter()
+                docker.remove_container(container)
+                ended = _until_running(side, wish, without=victim)
+                times.append(ended - began)
+                time.sleep(self.quiet_s)
+        return times
+
+    @contextmanager
+    def service(self, side: Side, wish: Wish) -> Iterator[Wish]:
+        """A running service in an otherwise idle cluster; removed at the end."""
+        side.create(wish)
+        try:
+            _until_running(side, wish)
+            time.sleep(self.quiet_s)
+            yield wish
+        finally:
+            side.remove(wish.name)
+            if self.quiet_s:
+                _until_gone(side, wish)
+                time.sleep(self.quiet_s)
 
 
 def a_service(replicas: int) -> Wish:

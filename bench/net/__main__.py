@@ -51,7 +51,9 @@ def measure(names: Iterable[str], effort: Effort) -> Iterable[Row]:
 
 
 def _dns(effort: Effort) -> Iterable[Row]:
-    return (replace(row, metric=f"DNS: {row.metric}") for row in dns.measure(effort))
+    # `bench.dns` shows by itself that it can be measured.
+    rows = () if effort is Effort.ONCE else dns.measure(effort)
+    return (replace(row, metric=f"DNS: {row.metric}") for row in rows)
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ PLAIN, CLIENT, SERVER = "10.0.1.11", "10.0.1.12", "10.0.1.21"
 MEASURED = (VNI, "10.0.100.1")
 SERVICES = 1000
 # Rounds, and the seconds of each load.
-ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.05)
+ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.03)
 VIP_AIMS = {BPF: Aims(0.98, 1.02), NFT: Aims(0.87)}
 INGRESS_AIMS = {
     BPF: {KEPT: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},

@@ -6,10 +6,12 @@ import contextlib
 import shutil
 import socket
 import subprocess
+import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 from bench.machine import busy_s
 from bench.net.figures import (
@@ -23,6 +25,7 @@ from bench.net.figures import (
     parse_iperf,
     parse_wrk,
 )
+from tests.support import forked
 from tests.support.netns import run_in
 
 WEB_PORT, BULK_PORT = 8080, 5201
@@ -52,6 +55,9 @@ TEXT = "fifty bytes of text, as a service might answer it."
 JOIN = '[ -z "$0" ] || echo $$ > "$0/cgroup.procs"; exec "$@"'
 HERE = Path("/proc/self/ns/net")
 
+T = TypeVar("T")
+Process = forked.Program | subprocess.Popen[bytes]
+
 
 def missing() -> str:
     """Why this machine can't run the load; "" if it can."""
@@ -76,7 +82,7 @@ class Programs:
     """Started processes, which `close` stops. Their output goes to files in `folder`."""
 
     folder: Path
-    processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    processes: list[Process] = field(default_factory=list)
 
     def start(self, namespace: Path, name: str, *command: str) -> subprocess.Popen[bytes]:
         """A process in that namespace."""
@@ -88,6 +94,14 @@ class Programs:
                 )
 
             process = run_in(namespace, start)
+        self.processes.append(process)
+        return process
+
+    def start_module(self, namespace: Path, name: str, module: str, *words: str) -> Process:
+        """A Python module in that namespace, without input."""
+        command = ("nsenter", f"--net={namespace}", "--", sys.executable, "-m", module, *words)
+        with (self.folder / f"{name}.out").open("wb") as output:
+            process = forked.start(command, output)
         self.processes.append(process)
         return process
 
@@ -105,7 +119,7 @@ class Programs:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-            if process.stdin is not None:
+            if isinstance(process, subprocess.Popen) and process.stdin is not None:
                 process.stdin.close()
         self.processes.clear()
 
@@ -190,14 +204,29 @@ def in_turns(
 
 
 def _patiently(load: Load, target: Target, span_s: float) -> Reading:
-    """Retries once if the load generator failed: iperf3 serves one client at a time, and may
-    still be busy with the previous one. On a busy machine, a short time may end without an
-    answer."""
-    try:
-        return measure(load, target, span_s)
-    except BadOutput:
-        time.sleep(0.5)
-        return measure(load, target, max(span_s, PATIENT_S))
+    """iperf3 serves one client at a time, and may still be busy with the previous one."""
+
+    def attempt(for_s: float) -> Reading:
+        time.sleep(0.0 if for_s == span_s else min(for_s, 0.5))
+        return measure(load, target, for_s)
+
+    return ever_longer(attempt, span_s)
+
+
+def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
+    """The result of a load generator that runs for `span_s`, or longer if that fails: on a busy
+    machine, a short time may end without an answer. Raises BadOutput."""
+    while span_s < PATIENT_S:
+        with contextlib.suppress(BadOutput):
+            return attempt(span_s)
+        span_s = min(4 * span_s, PATIENT_S)
+    return attempt(span_s)
+
+
+def wrk_for(span_s: float) -> tuple[str, ...]:
+    """The beginning of wrk's command line. It knows whole seconds only, and ends early by Ctrl-C's
+    signal."""
+    return ("timeout", "--signal=INT", f"{span_s:g}", "wrk", "-t1", f"-c{CONNECTIONS}", "-d1h")
 
 
 def _command(load: Load, target: Target, span_s: float) -> list[str]:
@@ -208,9 +237,7 @@ def _command(load: Load, target: Target, span_s: float) -> list[str]:
     assert load in (KEPT, NEW)
     closing = ["-H", "Connection: close"] if load is NEW else []
     url = f"http://{target.host}:{target.web_port}/"
-    # wrk knows whole seconds only, and ends early by Ctrl-C's signal.
-    until = ("timeout", "--signal=INT", f"{span_s:g}")
-    return [*until, "wrk", "-t1", f"-c{CONNECTIONS}", "-d60", *closing, url]
+    return [*wrk_for(span_s), *closing, url]
 
 
 def _client(target: Target, command: Sequence[str]) -> str:

@@ -10,7 +10,6 @@ because they include one-time work.
 from __future__ import annotations
 
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -115,7 +114,7 @@ def said_by_manager(  # noqa: PLR0913 - a rig, and what is to run on it
     their netproxies. Raises RuntimeError."""
     for node in range(len(NODES)):
         _start(made, started, plan, mode, node)
-    manager = started.start(made.path(MANAGER), "manager", sys.executable, "-m", *module)
+    manager = started.start_module(made.path(MANAGER), "manager", *module)
     try:
         status = manager.wait(limit_s)
     except subprocess.TimeoutExpired:
@@ -131,13 +130,13 @@ def said_by_manager(  # noqa: PLR0913 - a rig, and what is to run on it
 
 def _start(made: Lab, started: Programs, plan: Plan, mode: str, node: int) -> None:
     words = (*_words(started, plan, node), "--vip", mode, "--ports", mode)
-    started.start(made.path(NODES[node]), NODES[node], *words)
+    started.start_module(made.path(NODES[node]), NODES[node], *words)
 
 
 def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
     node_id, address = plan.nodes[node]
     return (
-        *(sys.executable, "-m", "skep.netproxy.main", "--plane", "kernel"),
+        *("skep.netproxy.main", "--plane", "kernel"),
         *("--name", node_id, "--node-id", node_id, "--cluster-id", "bench"),
         *("--address", address),
         *("--identity", f"{plan.identities}/worker-{node_id}", "--managers", plan.address),
@@ -149,4 +148,5 @@ def _words(started: Programs, plan: Plan, node: int) -> tuple[str, ...]:
 def clean(made: Lab, started: Programs, plan: Plan) -> None:
     """Remove what the netproxies have left, as an operator would."""
     for node, name in enumerate(NODES):
-        made.attempt(made.path(name), *_words(started, plan, node), "--clean")
+        words = (*_words(started, plan, node), "--clean")
+        started.start_module(made.path(name), f"{name}-clean", *words).wait(LIMIT_S)

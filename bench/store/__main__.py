@@ -62,7 +62,7 @@ def main() -> None:
 
 def measure(effort: Effort) -> Iterable[Row]:
     """Rounds of all rates, then everything that is timed separately."""
-    rounds, span_s = effort.of((5, 1.0), (1, 0.4), (1, 0.05))
+    rounds, span_s = effort.of((5, 1.0), (1, 0.4), (1, 0.01))
     ours, alone, peers = [], [], []
     for _ in range(rounds):
         ours.append(_in_folder(lambda folder: _round(skep(folder), span_s)))
@@ -76,7 +76,8 @@ def measure(effort: Effort) -> Iterable[Row]:
     yield from _in_folder(lambda folder: _fail_over(folder, effort.of(20, 5, 1)))
     woken = _in_folder(lambda folder: inside.wakes(folder, effort.of(10.0, 2.0, 0.1)))
     yield at_most("an idle manager is woken by its engine's timer", "1/s", woken, 20)
-    yield _in_folder(lambda folder: growth(folder, effort))
+    if effort is not Effort.ONCE:  # `bench.storage` shows this one.
+        yield _in_folder(lambda folder: growth(folder, effort))
 
 
 def _in_folder(work: Callable[[Path], Coroutine[Any, Any, T]]) -> T:

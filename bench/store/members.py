@@ -15,6 +15,7 @@ from typing import Protocol
 
 from bench.net.load import cpu_s
 from bench.store.http2 import Line, Tls, connect
+from tests.support import forked
 
 START_DEADLINE_S = 60.0
 POLL_S = 0.02
@@ -86,14 +87,12 @@ class Members:
     servers: Mapping[str, Server]
     log: Path
     written: int = 0
-    _processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
+    _processes: dict[str, forked.Program | subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def start(self, name: str) -> None:
         """Start a stopped server."""
         with self.log.open("ab") as log:
-            self._processes[name] = subprocess.Popen(
-                self.servers[name].command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+            self._processes[name] = forked.start(self.servers[name].command, log)
 
     def kill(self, name: str) -> None:
         """kill -9."""

@@ -1,26 +1,19 @@
-"""Skep's side: three managers as `skep up` would start them, without workers."""
+"""Skep's side: three managers of a local cluster without workers."""
 
 from __future__ import annotations
 
-import json
-import random
-import sys
 from pathlib import Path
 
 from bench.store.http2 import Tls
 from bench.store.members import MARK, Members, Message, Server, Standing
 from skep.api import codec
-from skep.cli.local import core
-from skep.domain.identity import Role, manager_host
+from skep.domain.identity import manager_host
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse, GetRequest
 from skep.domain.messages.files import CreateConfigRequest
-from skep.domain.rows.people import FIRST_ADMIN
 from skep.domain.spec.storage import ConfigSpec
+from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import Contexts
-from skep.runtime.env import RandomIds
-from tests.support.identities import Identities
-
-BLOCK = 224
+from tests.support.managers import Managers
 
 
 class SkepApi:
@@ -31,9 +24,6 @@ class SkepApi:
     read_method = "skep.v1.Control/GetConfig"
     status_method = "skep.v1.Control/GetCluster"
     status = codec.encode(GetClusterRequest(is_stale=True))
-
-    def __init__(self, node_ids: dict[str, str]) -> None:
-        self._node_ids = node_ids
 
     def write(self, size_bytes: int) -> Message:
         """A config of that size."""
@@ -50,26 +40,18 @@ class SkepApi:
         leader = codec.decode(GetClusterResponse, answer).leader_id
         if leader is None:
             return Standing.LOST
-        return Standing.LEADS if leader == self._node_ids[server] else Standing.FOLLOWS
+        return Standing.LEADS if leader == server else Standing.FOLLOWS
 
 
 def skep(folder: Path) -> Members:
     """Three managers with their data in `folder`."""
-    ids = RandomIds(random.SystemRandom())
-    cluster = core.plan_cluster("bench", core.Wanted(managers=3, workers=0), BLOCK, ids)
-    identities = Identities(folder / "identities", cluster.cluster_id)
-    context = Contexts(identities.credentials(Role.ADMIN, FIRST_ADMIN)).client()
+    managers = Managers(folder)
+    identities = managers.identities
+    context = Contexts(Credentials(Path(managers.admin))).client()
     context.set_alpn_protocols(["h2"])
     tls = Tls(context, manager_host(identities.cluster_id))
-    servers = {}
-    for process in core.processes(cluster):
-        home = folder / process.name
-        home.mkdir()
-        config = core.config_of(cluster, process, str(home))
-        config["identity"] = str(identities.founder(process.node.node_id))
-        path = home / "manager.json"
-        path.write_text(json.dumps(config))
-        command = (sys.executable, *core.arguments_of(process, config, str(path)))
-        servers[process.name] = Server(core.address_of(cluster, process), command, tls)
-    api = SkepApi({node.name: node.node_id for node in cluster.managers()})
-    return Members(api, servers, folder / "skep.log")
+    servers = {
+        name: Server(address, managers.command(name), tls)
+        for name, address in zip(managers.names, managers.addresses, strict=True)
+    }
+    return Members(SkepApi(), servers, folder / "skep.log")

@@ -248,7 +248,8 @@ def main() -> None:
     wanted = {name: count for name, count in vars(given).items() if count is not None}
 
     def rows(effort: Effort) -> Iterator[Row]:
-        os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
+        if effort is not Effort.ONCE:
+            os.sched_setaffinity(0, {1 % (os.cpu_count() or 1)})
         # To look through all tasks again and again would take the workers' core from them.
         gc.disable()
         size = dataclasses.replace(effort.of(FULL, QUICK, ONCE), **wanted)

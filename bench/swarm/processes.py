@@ -14,6 +14,7 @@ from pathlib import Path
 from skep.client.cluster import Cluster
 from skep.domain.identity import Role
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec, UpdateOrder, UpdatePolicy
+from tests.support import forked
 from tests.support.managers import Managers
 
 POLL_S = 0.1
@@ -102,8 +103,8 @@ def start(module: str, *arguments: str, prefix: tuple[str, ...] = ()) -> subproc
 
 
 def pinned(core: int) -> tuple[str, ...]:
-    """The beginning of a command that runs on this core."""
-    return ("taskset", "-c", str(core % (os.cpu_count() or 1)))
+    """The beginning of a command that runs on this core, if figures count."""
+    return () if forked.are_wanted() else ("taskset", "-c", str(core % (os.cpu_count() or 1)))
 
 
 def memory_kb(pid: int) -> int:

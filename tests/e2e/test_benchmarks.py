@@ -3,37 +3,35 @@
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
+from pathlib import Path
 
 import msgspec
 import pytest
 
+from bench.__main__ import NAMES
 from bench.report import Row
-from tests.support.forked import ROOT
+from tests.support import forked
 
-# The others take minutes of processor time together: `make bench ARGS=--once` runs all.
-NAMES = (
-    *("schedule", "storage", "steady", "swarm", "swarm.growth"),
-    *("net", "changes", "dns", "cli", "dockerapi"),
-)
+CLEAN_UP_S = 120.0
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_row_can_be_measured(name: str) -> None:
-    command = (sys.executable, "-m", f"bench.{name}", "--once", "--json")
-    with subprocess.Popen(
-        command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            said, errors = process.communicate()
-        except BaseException:
-            # So that it takes its engines and clusters with it.
-            process.send_signal(signal.SIGINT)
-            process.communicate()
-            raise
-    assert process.returncode == 0, errors + said
-    rows = [msgspec.json.decode(line, type=Row) for line in said.splitlines()]
-    assert rows, "it has measured nothing"
+def test_every_row_can_be_measured(name: str, tmp_path: Path) -> None:
+    output = tmp_path / "output"
+    with output.open("wb") as file:
+        process = forked.start((sys.executable, "-m", f"bench.{name}", "--once", "--json"), file)
+    try:
+        status = process.wait()
+    except BaseException:
+        # So that it takes its engines and clusters with it.
+        process.send_signal(signal.SIGINT)
+        process.wait(CLEAN_UP_S)
+        raise
+    said = output.read_text()
+    assert status == 0, said
+    lines = (line for line in said.splitlines() if line.startswith('{"metric"'))
+    rows = [msgspec.json.decode(line, type=Row) for line in lines]
+    assert rows, f"it has measured nothing: {said}"
     if lacking := [row.note for row in rows if row.skep is None]:
-        pytest.skip("; ".join(lacking))
+        pytest.skip("; ".join(dict.fromkeys(lacking)))

@@ -21,7 +21,7 @@ class Commands:
 
     def run(self, *words: str, within_s: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Run `skep words...` and return the result, successful or not."""
-        if not self._prefix or self._prefix[0] == "nsenter":
+        if forked.are_wanted() and (not self._prefix or self._prefix[0] == "nsenter"):
             return forked.run(words, self.environ, within_s, self._prefix)
         return subprocess.run(
             [*self._prefix, sys.executable, "-m", "skep.cli.main", *words],

@@ -19,6 +19,7 @@ import importlib
 import json
 import os
 import pkgutil
+import runpy
 import select
 import signal
 import socket
@@ -47,6 +48,8 @@ LONGEST_COMMAND = 4096
 ROOM = " " * LONGEST_COMMAND
 # The environment variable with the address of a server that is there already.
 SHARED = "SKEP_TEST_FORKS"
+# The environment variable of a benchmark: forks start sooner than programs, and share their memory.
+UNWANTED = "SKEP_TEST_NO_FORKS"
 COMMAND = "skep.cli.main"
 MODULES = (
     COMMAND,
@@ -208,6 +211,21 @@ def _text_in(file: int) -> str:
     with open(file) as opened:
         opened.seek(0)
         return opened.read()
+
+
+def are_wanted() -> bool:
+    """Whether forks may stand in for programs."""
+    return UNWANTED not in os.environ
+
+
+def start(command: Sequence[str], output: IO[bytes]) -> Program | subprocess.Popen[bytes]:
+    """Start `python -m MODULE ...` without input in the repository's root: as a fork, unless it has
+    another prefix than that by which nsenter enters namespaces."""
+    if are_wanted() and command[0] in (sys.executable, "nsenter"):
+        return Program(command, os.environ, ROOT, output)
+    return subprocess.Popen(
+        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+    )
 
 
 def run(
@@ -420,7 +438,11 @@ def _become(
     sys.argv = [module, *command[command.index(module) + 1 :]]
     code: object = 1
     try:
-        code = importlib.import_module(module).main()
+        if module in MODULES:
+            code = importlib.import_module(module).main()
+        else:
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+            code = 0
     except SystemExit as end:
         code = end.code
         if isinstance(code, str):

@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -162,11 +163,12 @@ class LocalCluster(Commands):
             local.start(of, plan, processes.choose(plan, [*names]))
 
     def down(self) -> None:
-        """Run `skep down`, ignoring errors."""
+        """Run `skep down`. An error is only printed."""
         for client in self._clients.values():
             client.close()
         self._clients.clear()
-        self.run("down", within_s=120.0)
+        if (done := self.run("down", within_s=120.0)).returncode:
+            print(f"skep down has ended with {done.returncode}: {done.stderr}", file=sys.stderr)
 
 
 @contextmanager

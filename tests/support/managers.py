@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -11,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from skep.domain.identity import Role
-from tests.support.forked import Program
+from tests.support import forked
 from tests.support.identities import Identities
-from tests.support.local_cluster import ROOT
+from tests.support.loopback import own_host
 
 STOP_S = 20.0
 
@@ -24,15 +23,12 @@ class Managers:
     def __init__(
         self, folder: Path, count: int = 3, prefixes: Sequence[tuple[str, ...]] = ()
     ) -> None:
-        # The address is unique to this process, because the same tests may run elsewhere at the
-        # same time.
-        pid = os.getpid()
-        host = f"127.{201 + (pid >> 16)}.{pid >> 8 & 255}.{pid & 255}"
+        host = own_host()
         self.names = tuple(f"m{number}" for number in range(1, count + 1))
         self.addresses = tuple(f"{host}:{7400 + 10 * place}" for place in range(count))
         self._folder = folder
         self._prefixes = tuple(prefixes) or ((),) * count
-        self._processes: dict[str, Program | subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, forked.Program | subprocess.Popen[bytes]] = {}
         self.identities = identities = Identities(folder / "identities")
         self.admin = str(identities.make(Role.ADMIN, "admin"))
         rows = {
@@ -75,17 +71,16 @@ class Managers:
         assert process.poll() is None, f"{name} has ended: see {self._folder / name}.log"
         return process.pid
 
-    def start(self, name: str) -> None:
-        """Start a stopped manager."""
+    def command(self, name: str) -> tuple[str, ...]:
+        """A manager's command line."""
         config = str(self._folder / f"{name}.json")
         prefix = self._prefixes[self.names.index(name)]
-        command = [*prefix, sys.executable, "-m", "skep.manager.main", "--config", config]
+        return (*prefix, sys.executable, "-m", "skep.manager.main", "--config", config)
+
+    def start(self, name: str) -> None:
+        """Start a stopped manager."""
         with (self._folder / f"{name}.log").open("ab") as log:
-            self._processes[name] = (
-                subprocess.Popen(command, cwd=ROOT, stderr=log)
-                if prefix
-                else Program(command, os.environ, ROOT, log)
-            )
+            self._processes[name] = forked.start(self.command(name), log)
 
     def send(self, name: str, number: signal.Signals) -> None:
         """Send a signal; after SIGKILL, wait until the process has ended."""

@@ -253,7 +253,8 @@ def storing_cluster(folder: Path, count: int) -> Iterator[tuple[StoringMachine, 
             list(pool.map(join, others[:2]))
         for machine in others[2:]:
             join(machine)
-        wait_stored(first, "n1", "n2", "n3")
+        # A single copy is a problem.
+        wait_stored(first, *(machine.name for machine in machines[:3]), is_whole=count > 1)
         # Not before: on a busy machine, a node that joins may look lost for a while.
         first.skep("storage", "enable", "--replace-after", "1s")
         yield machines
