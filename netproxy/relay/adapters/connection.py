@@ -19,6 +19,7 @@ from skep.domain.base import TaskId
 from skep.netproxy.ipc.adapters.loop import (
     ENDED,
     FAILED,
+    READABLE,
     WATCH_BOTH,
     WATCH_READING,
     WRITABLE,
@@ -45,6 +46,7 @@ _DONT_WAIT = sockets.DONT_WAIT
 _MORE_FOLLOWS = _DONT_WAIT | int(socket.MSG_MORE)
 # Per turn of the loop, so that a connection that never pauses doesn't starve the others.
 CHUNKS_PER_TURN = 4
+_CHUNKS_OF_TURN = tuple(range(CHUNKS_PER_TURN))
 # A direction is bulk when it has moved a mebibyte in pieces of this size or larger.
 BULK_CHUNK_BYTES = 64 * 1024
 BULK_CHUNKS = 16
@@ -76,10 +78,10 @@ class End:
         if is_watched:
             self.watches_writing = True
             # Earlier events went to another handler; pending ones are reported again.
-            loop.hand_over(self.fd, self.on_event)
+            loop.hand_over(self.fd, self.pump)
             loop.modify(self.fd, WATCH_BOTH)
         else:
-            loop.watch(self.fd, self.on_event, WATCH_READING)
+            loop.watch(self.fd, self.pump, WATCH_READING)
 
     def end_writing(self) -> None:
         """Pass on the end of data. If this side is gone, its next use will show it."""
@@ -92,33 +94,20 @@ class End:
         loop.forget(self.fd)
         (sockets.close_orderly if is_orderly else sockets.close_by_reset)(self.socket)
 
-    def on_event(self, events: int) -> None:
-        """Handle events of the socket."""
+    def pump(self, events: int = READABLE) -> None:
+        """Handle events of the socket: read what has come, and send it to the other side."""
         connection = self.connection
-        if connection is None:
+        if connection is None or (events != READABLE and not self._note(connection, events)):
             return
-        if events & WRITABLE and connection.pipe.deaf & self.other.bit:
-            connection.flush(self)
-        if events & ~WRITABLE and self.connection is not None:
-            if events & ENDED:
-                self.is_hung_up = True
-                if events & FAILED and connection.pipe.has_ended(self.side):
-                    connection.broken(self)
-                    return
-            self.pump()
-
-    def pump(self) -> None:
-        """Read what has come, and send it to the other side."""
-        connection = self.connection
-        if connection is None or connection.pipe.deaf & self.bit:
+        if connection.pipe.deaf & self.bit:
             return
         if self.conduit is not None:
             self._pump_bulk(connection, self.conduit)
             return
-        buffer, receive, send = connection.buffer, self.socket.recv_into, self.other.socket.send
-        for _ in range(CHUNKS_PER_TURN):
+        buffer = connection.buffer
+        for _ in _CHUNKS_OF_TURN:
             try:
-                count = receive(buffer, 0, _DONT_WAIT)
+                count = self.socket.recv_into(buffer, 0, _DONT_WAIT)
             except BlockingIOError:
                 self._has_nothing()
                 return
@@ -130,7 +119,8 @@ class End:
                 return
             connection.received[self.side] += count
             try:
-                sent = send(buffer[:count], _MORE_FOLLOWS if self.is_hung_up else _DONT_WAIT)
+                flags = _MORE_FOLLOWS if self.is_hung_up else _DONT_WAIT
+                sent = self.other.socket.send(buffer[:count], flags)
             except BlockingIOError:
                 sent = 0
             except OSError:
@@ -146,6 +136,19 @@ class End:
             if count < CHUNK_BYTES and not self.is_hung_up:
                 return
         connection.loop.soon(self.pump)
+
+    def _note(self, connection: Connection, events: int) -> bool:
+        """Handle all events but that data has come. Returns whether to read."""
+        if events & WRITABLE and connection.pipe.deaf & self.other.bit:
+            connection.flush(self)
+        if not events & ~WRITABLE or self.connection is None:
+            return False
+        if events & ENDED:
+            self.is_hung_up = True
+            if events & FAILED and connection.pipe.has_ended(self.side):
+                connection.broken(self)
+                return False
+        return True
 
     def _has_nothing(self) -> None:
         """The socket is empty, and has not ended: an earlier event was of another file."""
@@ -169,7 +172,7 @@ class End:
 
     def _pump_bulk(self, connection: Connection, conduit: Conduit) -> None:
         other = self.other
-        for _ in range(CHUNKS_PER_TURN):
+        for _ in _CHUNKS_OF_TURN:
             try:
                 count = conduit.fill(self.fd)
             except BlockingIOError:
@@ -249,12 +252,12 @@ class Connection:
         """Relay between a client that the loop watches, with these pending events, and a task that
         was sent all but `rest` of what the client has said."""
         client, task = self.client, self.task
-        self.loop.hand_over(client.fd, client.on_event)
-        self.loop.watch(task.fd, task.on_event, WATCH_READING)
+        self.loop.hand_over(client.fd, client.pump)
+        self.loop.watch(task.fd, task.pump, WATCH_READING)
         if rest:
             self.stuck(task, rest)
         if events:
-            client.on_event(events)
+            client.pump(events)
 
     def flush(self, to: End) -> None:
         """Send what waits for `to`, then resume reading."""
