@@ -15,7 +15,6 @@ from functools import partial
 from skep.api import codec
 from skep.domain.base import SECOND_NS, ClusterId, NodeId, ServiceId, SessionId
 from skep.domain.identity import current_caller
-from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender
 from skep.domain.messages.managers import CopyVerdict, ManagerReport, NetproxyProgress
 from skep.domain.messages.session import (
     SESSION_FORMAT,
@@ -37,11 +36,7 @@ from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.dispatcher.core.assignments import affects_worker
 from skep.manager.dispatcher.core.dependencies import Dependencies
 from skep.manager.dispatcher.core.duplicates import NetproxyDuplicates, WorkerDuplicates
-from skep.manager.dispatcher.core.heartbeats import (
-    Heartbeats,
-    Invitations,
-    heartbeat_secret,
-)
+from skep.manager.dispatcher.core.heartbeats import heartbeat_secret
 from skep.manager.dispatcher.core.liveness import PERIOD_S, SUSPICIOUS_S, return_within_s
 from skep.manager.dispatcher.core.nodes import (
     ManagerRow,
@@ -52,6 +47,7 @@ from skep.manager.dispatcher.core.nodes import (
     register,
     volume_deleted,
 )
+from skep.manager.dispatcher.datagrams import HeartbeatServer
 from skep.manager.dispatcher.draining import Draining
 from skep.manager.dispatcher.nodestates import NodeStates, written
 from skep.manager.dispatcher.reports import Reports
@@ -110,8 +106,7 @@ class Dispatcher(Actor[Tick]):
         self._reports = Reports(store, term, on_scheduled_s)
         self._nodes = NodeStates(env, store, term, lambda node_id: self._sessions.get(node_id))
         self._takes_datagrams = takes_datagrams
-        self._heartbeats: Heartbeats | None = None
-        self._invitations = Invitations[tuple[HeartbeatDatagram, Answer]]()
+        self._datagrams: HeartbeatServer | None = None
         self._draining = Draining(env.now, store, feed)
         self._netproxies, self._workers = NetproxyDuplicates(), WorkerDuplicates()
         self._sessions: dict[NodeId, Session] = {}
@@ -129,10 +124,14 @@ class Dispatcher(Actor[Tick]):
         await written("managers", self._record_managers())
         secret = heartbeat_secret(self._store.tables)
         if self._takes_datagrams and secret is not None:
-            self._heartbeats = Heartbeats(secret)
+            self._datagrams = self._heartbeat_server(secret)
         for node in self._store.tables.all(Node):
             self._nodes.follow(node)
         self._set_timer()
+
+    def _heartbeat_server(self, secret: bytes) -> HeartbeatServer:
+        active = partial(self._active, is_session=True)
+        return HeartbeatServer(self.env, secret, self._nodes.liveness, self.session_of, active)
 
     async def stopped(self) -> None:
         """End all sessions, so that the workers look for the next leader."""
@@ -199,16 +198,16 @@ class Dispatcher(Actor[Tick]):
             return
         self._managers = managers
         for session in self._sessions.values():
-            session.send(self._manager_addresses())
+            self._send_managers(session)
 
-    def _manager_addresses(self) -> LeaderMessage:
+    def _send_managers(self, session: Session, known: tuple[str, ...] = ()) -> None:
         addresses = tuple(manager.control_address for manager in self._managers)
-        return LeaderMessage(managers=ManagerAddresses(addresses=addresses))
+        if addresses != known:
+            session.send(LeaderMessage(managers=ManagerAddresses(addresses=addresses)))
 
     def _send_directive(self, node_id: NodeId) -> None:
         """Send a node its directive (role, authority), if it has one."""
-        directive = directive_for(self._store.tables, node_id)
-        if directive is not None:
+        if (directive := directive_for(self._store.tables, node_id)) is not None:
             self.send(node_id, LeaderMessage(directive=directive))
 
     def _send_members(self, changes: list[Change]) -> None:
@@ -251,8 +250,8 @@ class Dispatcher(Actor[Tick]):
             record_founder(tx, caller)
 
         await self._store.update(write, term=self._term)
-        self._invitations.registered(node_id)
-        self._invite_next()
+        if self._datagrams is not None:
+            self._datagrams.registered(node_id)
         hooks = SessionHooks(
             active=lambda: self._active(node_id, is_session=True),
             store=lambda batch: self._reports.take(node_id, session_id, batch),
@@ -276,7 +275,7 @@ class Dispatcher(Actor[Tick]):
         try:
             response = self._registered(node_id, session_id)
             await stream.send(codec.encode(LeaderMessage(registered=response)))
-            session.send(self._manager_addresses())
+            self._send_managers(session, request.managers)
             self._send_directive(node_id)
             session.changed()
             await session.run()
@@ -285,12 +284,12 @@ class Dispatcher(Actor[Tick]):
         finally:
             if self._sessions.get(node_id) is session:
                 del self._sessions[node_id]
-            if self._heartbeats is not None:
-                self._heartbeats.close(session_id)
+            if self._datagrams is not None:
+                self._datagrams.heartbeats.close(session_id)
             log.info("node=%s session=%s closed", node_id, session_id)
 
     def _registered(self, node_id: NodeId, session_id: SessionId) -> RegisterResponse:
-        key = b"" if self._heartbeats is None else self._heartbeats.key(session_id, node_id)
+        key = self._datagrams.heartbeats.key(session_id, node_id) if self._datagrams else b""
         workers = self._store.tables.count(Node)
         return RegisterResponse(
             format=SESSION_FORMAT,
@@ -322,8 +321,7 @@ class Dispatcher(Actor[Tick]):
 
     def send(self, node_id: NodeId, message: LeaderMessage) -> None:
         """Send a message to a node; it is dropped if the node isn't connected."""
-        session = self._sessions.get(node_id)
-        if session is not None:
+        if (session := self._sessions.get(node_id)) is not None:
             session.send(message)
 
     async def ask_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
@@ -336,30 +334,8 @@ class Dispatcher(Actor[Tick]):
 
     def receive_datagram(self, data: bytes, answer: Answer) -> None:
         """Process what may be a worker's heartbeat."""
-        heartbeat = None if self._heartbeats is None else self._heartbeats.read(data)
-        if self._heartbeats is None or heartbeat is None:
-            return
-        if heartbeat.sender is Sender.SEEKER:
-            now, node_id = self.env.now(), heartbeat.node_id
-            if node_id in self._sessions:
-                return  # It was late.
-            is_invited = self._invitations.invite(now, node_id)
-            has_to_wait = self._invitations.has_to_wait(node_id)
-            self._nodes.liveness.seeking(now, node_id, has_to_wait=has_to_wait)
-            if is_invited:
-                answer(self._heartbeats.answer(heartbeat))
-            elif has_to_wait:
-                self._invitations.enqueue(now, node_id, (heartbeat, answer))
-                if self._heartbeats.is_answer_due(heartbeat):
-                    answer(self._heartbeats.answer(heartbeat, Sender.BUSY_LEADER))
-        elif self.session_of(heartbeat.node_id) == heartbeat.session_id:
-            self._active(heartbeat.node_id, is_session=True)
-            answer(self._heartbeats.answer(heartbeat))
-
-    def _invite_next(self) -> None:
-        if self._heartbeats is not None and (way := self._invitations.invite_next(self.env.now())):
-            heartbeat, answer = way
-            answer(self._heartbeats.answer(heartbeat))
+        if self._datagrams is not None:
+            self._datagrams.receive(data, answer)
 
     def _active(self, node_id: NodeId, *, is_session: bool = False) -> None:
         """Record that a node has sent something; `is_session`: in its current session."""
@@ -369,8 +345,8 @@ class Dispatcher(Actor[Tick]):
         session = self._sessions.get(node_id)
         if session is not None:
             session.active_at = now
-            if is_session and self._heartbeats is not None:
-                self._heartbeats.session_active(node_id, session.session_id)
+            if is_session and self._datagrams is not None:
+                self._datagrams.heartbeats.session_active(node_id, session.session_id)
         self._nodes.liveness.active(now, node_id)
         node = self._store.tables.get(Node, node_id)
         if node is not None and node.state is not NodeState.READY:

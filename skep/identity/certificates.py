@@ -224,7 +224,8 @@ def find(chain: tuple[bytes, ...], *, root: bytes, public: bytes) -> tuple[bytes
     return _pem(roots[0]), _pem(own[0])
 
 
-@lru_cache(maxsize=4096)
+# All workers of a large cluster fit: they come back together when their leader is lost.
+@lru_cache(maxsize=16_384)
 def read_caller(certificate: bytes) -> Caller:
     """Who a certificate (PEM) is for. Raises Rejected for one that names no identity."""
     from cryptography import x509

@@ -250,7 +250,7 @@ SessionEffect = (
 
 
 class SessionCore:
-    """The session of one worker. `request` lacks only the highest term."""
+    """The session of one worker. `request` lacks only the highest term and the managers."""
 
     def __init__(self, request: RegisterRequest, managers: KnownManagers, rng: Random) -> None:
         self._request = request
@@ -298,8 +298,9 @@ class SessionCore:
                 return [*self._disconnect("the agent has started"), *self._connect(now)]
             case Connected():
                 self.phase = Phase.REGISTERING
-                request = Send(WorkerMessage(register=self._request))
-                return [request, *self._set_timer(now + self._register_deadline_s)]
+                request = replace(self._request, managers=self._managers.reported)
+                sent = Send(WorkerMessage(register=request))
+                return [sent, *self._set_timer(now + self._register_deadline_s)]
             case Disconnected(_, why, leader):
                 return self._disconnected(now, why, leader)
             case FrameReceived(_, message):

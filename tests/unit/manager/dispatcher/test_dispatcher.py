@@ -38,9 +38,10 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.duplicates import GONE_S
-from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE, Heartbeats
+from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.dispatcher.core.nodes import ManagerRow
+from skep.manager.dispatcher.datagrams import HeartbeatServer
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.manager.raft.core.model import ProposalUnknown
 from skep.manager.store.core.transaction import Transaction
@@ -88,6 +89,11 @@ class Setup:
             managers=(M1,),
         )
 
+    def take_datagrams(self) -> HeartbeatServer:
+        """As a leader does whose database has an authority."""
+        server = self.dispatcher._datagrams = self.dispatcher._heartbeat_server(b"secret")
+        return server
+
     def open(self, message: WorkerMessage) -> tuple[FakeStream, asyncio.Task[None]]:
         stream = FakeStream()
         stream.deliver(message)
@@ -119,6 +125,18 @@ def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
             assert ended is None or isinstance(ended, CallError), ended
 
     in_simulation(run, range(4))
+
+
+@pytest.mark.parametrize(("known", "is_sent"), [((M1.control_address,), False), (("m9:1",), True)])
+def test_managers_are_sent_unless_a_worker_knows_them(
+    known: tuple[str, ...], is_sent: bool
+) -> None:
+    async def body(setup: Setup) -> None:
+        stream, _ = setup.open(hello(managers=known))
+        await asyncio.sleep(0.1)
+        assert any(each.managers for each in stream.messages(LeaderMessage)) is is_sent
+
+    with_setup(body)
 
 
 def test_a_worker_is_registered_and_gets_its_assignments() -> None:
@@ -474,7 +492,7 @@ def test_a_worker_keeps_the_name_that_it_joined_with() -> None:
 
 def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
     async def body(setup: Setup) -> None:
-        setup.dispatcher._heartbeats = Heartbeats(b"secret")
+        setup.take_datagrams()
         stream, _ = setup.open(hello("w1"))
         await asyncio.sleep(0.1)
         stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
@@ -490,11 +508,9 @@ def test_recorded_heartbeats_keep_no_dead_node_alive() -> None:
 
 def test_a_worker_that_waits_is_invited_without_another_heartbeat() -> None:
     async def body(setup: Setup) -> None:
-        setup.dispatcher._heartbeats = Heartbeats(b"secret")
+        invitations = setup.take_datagrams()._invitations
         for number in range(INVITED_AT_ONCE):
-            assert setup.dispatcher._invitations.invite(
-                setup.dispatcher.env.now(), NodeId(f"w{2 + number}")
-            )
+            assert invitations.invite(setup.env.now(), NodeId(f"w{2 + number}"))
         answers: list[bytes] = []
         setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)
         setup.open(hello("w2"))
@@ -506,7 +522,7 @@ def test_a_worker_that_waits_is_invited_without_another_heartbeat() -> None:
 
 def test_a_late_heartbeat_of_a_worker_that_has_registered_takes_no_invitation() -> None:
     async def body(setup: Setup) -> None:
-        setup.dispatcher._heartbeats = Heartbeats(b"secret")
+        setup.take_datagrams()
         answers: list[bytes] = []
         setup.dispatcher.receive_datagram(seeking(SessionId("old"), 1), answers.append)
         assert len(answers) == 1

@@ -345,6 +345,17 @@ def test_reported_managers_are_tried_first_and_configured_ones_after_failures() 
     assert tried.count("m1") == 3, "it was configured, and is asked again where no other answers"
 
 
+def test_a_registration_names_the_managers_that_were_reported() -> None:
+    core = in_session()
+    reported = LeaderMessage(managers=ManagerAddresses(addresses=("m2", "m5")))
+    core.step(1.0, FrameReceived(core.connection, reported))
+    core.step(1.0, AgentStarted(0))
+    sent, _ = core.step(1.0, Connected(core.connection))
+    assert isinstance(sent, Send)
+    assert sent.message.register is not None
+    assert sent.message.register.managers == ("m2", "m5")
+
+
 def test_saved_managers_are_tried_before_configured_ones() -> None:
     core = SessionCore(HELLO, KnownManagers(("m1",), ("m4", "m5")), FirstManager())
     [connect, _] = core.step(0.0, AgentStarted(0))

@@ -1,0 +1,63 @@
+"""Answers the heartbeats that arrive as datagrams, and invites workers that have no session."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from skep.domain.base import NodeId, SessionId
+from skep.domain.messages.heartbeats import HeartbeatDatagram, Sender
+from skep.manager.dispatcher.core.heartbeats import Heartbeats, Invitations
+from skep.manager.dispatcher.core.liveness import Liveness
+from skep.runtime.env import Answer, Env
+
+
+class HeartbeatServer:
+    """The datagrams of one term. `secret` is known to managers only. `session_of` returns the id of
+    a node's session, if it has one, and `active` is called for each heartbeat in a session."""
+
+    def __init__(
+        self,
+        env: Env,
+        secret: bytes,
+        liveness: Liveness,
+        session_of: Callable[[NodeId], SessionId | None],
+        active: Callable[[NodeId], None],
+    ) -> None:
+        self.heartbeats = Heartbeats(secret)
+        self._env = env
+        self._liveness = liveness
+        self._session_of = session_of
+        self._active = active
+        self._invitations = Invitations[tuple[HeartbeatDatagram, Answer]]()
+
+    def receive(self, data: bytes, answer: Answer) -> None:
+        """Process what may be a worker's heartbeat."""
+        heartbeat = self.heartbeats.read(data)
+        if heartbeat is None:
+            return
+        session_id = self._session_of(heartbeat.node_id)
+        if heartbeat.sender is Sender.SEEKER:
+            if session_id is None:  # Otherwise it was late.
+                self._seeking(heartbeat, answer)
+        elif session_id == heartbeat.session_id:
+            self._active(heartbeat.node_id)
+            answer(self.heartbeats.answer(heartbeat))
+
+    def registered(self, node_id: NodeId) -> None:
+        """A worker has registered, so that there is time for the next one."""
+        self._invitations.registered(node_id)
+        if way := self._invitations.invite_next(self._env.now()):
+            heartbeat, answer = way
+            answer(self.heartbeats.answer(heartbeat))
+
+    def _seeking(self, heartbeat: HeartbeatDatagram, answer: Answer) -> None:
+        now, node_id = self._env.now(), heartbeat.node_id
+        is_invited = self._invitations.invite(now, node_id)
+        has_to_wait = self._invitations.has_to_wait(node_id)
+        self._liveness.seeking(now, node_id, has_to_wait=has_to_wait)
+        if is_invited:
+            answer(self.heartbeats.answer(heartbeat))
+        elif has_to_wait:
+            self._invitations.enqueue(now, node_id, (heartbeat, answer))
+            if self.heartbeats.is_answer_due(heartbeat):
+                answer(self.heartbeats.answer(heartbeat, Sender.BUSY_LEADER))
