@@ -97,9 +97,11 @@ class End:
     def pump(self, events: int = READABLE) -> None:
         """Handle events of the socket: read what has come, and send it to the other side."""
         connection = self.connection
-        if connection is None or (events != READABLE and not self._note(connection, events)):
-            return
-        if connection.pipe.deaf & self.bit:
+        if (
+            connection is None
+            or (events != READABLE and not self._note(connection, events))
+            or connection.pipe.deaf & self.bit
+        ):
             return
         if self.conduit is not None:
             self._pump_bulk(connection, self.conduit)

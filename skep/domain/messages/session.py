@@ -23,8 +23,8 @@ LOGS_FORMAT = 2
 
 class RegisterRequest(Struct, frozen=True, kw_only=True):
     """The worker's first message. `highest_term` is the highest term of a leader that it has
-    followed; `instance_id` is new at each start. `managers` are the addresses that a leader has sent
-    it last, which needn't be sent again."""
+    followed; `instance_id` is new at each start. `managers` are the addresses that a leader has
+    sent it last, which needn't be sent again."""
 
     format: int
     cluster_id: ClusterId
