@@ -32,11 +32,11 @@ from skep.netproxy.kernel.adapters.connections import TaskConnections
 from skep.netproxy.kernel.adapters.connectivity import Connectivity, of_networks
 from skep.netproxy.kernel.adapters.counters import Counters, Owners
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
+from skep.netproxy.kernel.core.attached import AttachedTask, egress_addresses, ingress_links
 from skep.netproxy.kernel.core.plan import ANY_HOST, KernelPlan, Planner
 from skep.netproxy.kernel.core.subnets import check_apart, have_grown, task_links
 from skep.netproxy.kernel.ingress.adapters import means
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted, differences
-from skep.netproxy.kernel.ingress.core.sources import IngressLink
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.ingress.core.untracked import LOOK_PERIOD_S
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
@@ -56,18 +56,6 @@ log = logging.getLogger(__name__)
 # It exists where the kernel has IPv6.
 IPV6 = "/proc/net/if_inet6"
 T = TypeVar("T")
-
-
-@dataclass(frozen=True, slots=True)
-class _Task:
-    """An attached task: its request, its links, its namespace, its end of the ingress network, and
-    whether it may reach what is outside of the cluster."""
-
-    request: AttachRequest
-    links: tuple[TaskLink, ...]
-    scope: TaskScope
-    ingress: TaskLink | None
-    has_egress: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +90,7 @@ class KernelPlane:
         self._encryption = encryption
         self._planner = Planner(node_id, has_ipv6=os.path.exists(IPV6), key=encryption.public_key)
         self._plan = KernelPlan()
-        self._tasks: dict[TaskId, _Task] = {}
+        self._tasks: dict[TaskId, AttachedTask] = {}
         # The networks whose subnets all of these tasks can reach.
         self._widened: tuple[NetworkEntry, ...] | None = None
         # All tasks of this node. After a start, some of them aren't attached yet.
@@ -308,7 +296,7 @@ class KernelPlane:
         self._widened = None if problems else self._plan.networks
         return tuple(problems)
 
-    async def _attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> _Task:
+    async def _attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachedTask:
         links = task_links(request.attachments, snapshot.networks)
         own = [snapshot.networks[each.network_id] for each in request.attachments]
         pairs = zip(links, own, strict=True)
@@ -331,7 +319,7 @@ class KernelPlane:
             raise Retryable(f"task {request.task_id} can't be attached: {error}") from error
         networks = tuple((each.vni, subnet) for each in own for subnet in each.subnets)
         scope = TaskScope(made.path, made.cookie, networks)
-        return _Task(request, links, scope, ingress, has_egress)
+        return AttachedTask(request, links, scope, ingress, has_egress)
 
     async def _complete(self) -> None:
         """Rules for a task that has just been attached; `apply` repeats what fails."""
@@ -345,7 +333,7 @@ class KernelPlane:
     # ------------------------------------------------------------------ on the thread of rules
 
     def _put_rules(
-        self, plan: KernelPlan, tasks: Mapping[TaskId, _Task]
+        self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Writes the rules. Returns failures, and rules of other programs that are in the way."""
         is_all = self._expected <= tasks.keys()
@@ -361,19 +349,14 @@ class KernelPlane:
             hindrances += self._parts.switch.apply(plan.vips, _scopes(tasks))
         return failures, hindrances
 
-    def _ingress_wanted(self, plan: KernelPlan, tasks: Mapping[TaskId, _Task]) -> IngressWanted:
-        gateways = [self._parts.links.gateway.subnet]
-        # A published UDP server that asks others from its own port goes out by the ingress network,
-        # by which those on internal networks may answer and nothing else.
-        gateways += [
-            f"{task.ingress.address}/32"
-            for task in tasks.values()
-            if task.ingress is not None and task.has_egress
-        ]
+    def _ingress_wanted(
+        self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
+    ) -> IngressWanted:
+        gateways = (self._parts.links.gateway.subnet, *egress_addresses(tasks.values()))
         return IngressWanted(
             ports=self._open_ports(plan),
             egress=Egress(
-                gateways=tuple(gateways),
+                gateways=gateways,
                 # The node itself is on no other network. Others' subnets may be anywhere, also
                 # where tasks have servers outside of the cluster.
                 overlays=tuple(
@@ -382,13 +365,7 @@ class KernelPlane:
                 untracked=self._config.carriers(is_encrypting=plan.tunnel is not None),
             ),
             nodes=plan.sources,
-            tasks={
-                task.scope.path: IngressLink(
-                    task.ingress.interface, task.ingress.address, plan.ingress_address
-                )
-                for task in tasks.values()
-                if task.ingress is not None and plan.ingress_address
-            },
+            tasks=ingress_links(tasks.values(), plan.ingress_address),
         )
 
     def _links(self) -> dict[str, tuple[TaskLink, ...]]:
@@ -400,7 +377,9 @@ class KernelPlane:
         keys = zip(plan.ports, _keys(plan), strict=True)
         return tuple(port for port, key in keys if key not in self._taken)
 
-    def _rule_differences(self, plan: KernelPlan, tasks: Mapping[TaskId, _Task]) -> tuple[str, ...]:
+    def _rule_differences(
+        self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
+    ) -> tuple[str, ...]:
         found = self._parts.vips.differences(plan.vips, _scopes(tasks))
         wanted = self._ingress_wanted(plan, tasks)
         seen = self._parts.ingress.observe(wanted.tasks)
@@ -414,5 +393,5 @@ def _keys(plan: KernelPlan) -> tuple[Key, ...]:
     return tuple(Key(ANY_HOST, port.published, port.protocol) for port in plan.ports)
 
 
-def _scopes(tasks: Mapping[TaskId, _Task]) -> dict[str, TaskScope]:
+def _scopes(tasks: Mapping[TaskId, AttachedTask]) -> dict[str, TaskScope]:
     return {task_id: task.scope for task_id, task in tasks.items()}

@@ -26,6 +26,7 @@ from pathlib import Path
 from skep.netproxy.kernel.nft.core.writer import TCP
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
+    NETLINK_NETFILTER,
     Message,
     Netlink,
     attribute,
@@ -40,7 +41,6 @@ _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 ANSWER_S = 0.1
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h
-_NETFILTER = 12  # NETLINK_NETFILTER
 _NEW, _GET, _DELETE = 1 << 8, 1 << 8 | 1, 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_*
 _FAMILY = struct.pack("=BBH", socket.AF_INET, 0, 0)
 _ORIGINAL, _REPLY, _STATUS, _STATE, _ID, _FILTER, _STATUS_MASK = 1, 2, 3, 4, 12, 25, 26  # CTA_*
@@ -103,7 +103,7 @@ def settle(protocol: int, targets: Iterable[FlowTarget]) -> None:
     if not listed or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
         return
     request, is_astray = _request(protocol, listed), _judge(listed)
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         if protocol == TCP:
             if not any(_drops(protocol, netlink.dump(request), is_astray)):
                 return
@@ -121,7 +121,7 @@ def translated(backends: Collection[str]) -> list[Flow]:
     asked = _nested(_ORIGINAL, _nested(_PORTS, attribute(_PROTOCOL, bytes([TCP]))))
     asked += _nested(_FILTER, attribute(_ORIGINAL, struct.pack("=I", _BY_PROTOCOL)))
     found = []
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         for answer in netlink.dump(message(_GET, 0, _FAMILY, asked)):
             length, address, number, _, reply_length, backend = _ENDS.unpack_from(answer, _ENDS_AT)
             if number != TCP or not length == reply_length == _ENDS_BYTES:
@@ -135,7 +135,7 @@ def translated(backends: Collection[str]) -> list[Flow]:
 def forget(flows: Iterable[Flow]) -> None:
     """Pass on nothing more of these connections. Raises OSError."""
     drops = [message(_DELETE, 0, _FAMILY, flow.key) for flow in flows]
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.ask(drops, but_for=(errno.ENOENT,))
 
 
@@ -158,7 +158,7 @@ def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
         attribute(_STATUS, struct.pack("!I", _IS_OPEN)),
         attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
     )
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.ask([_drop(own, peer), _drop(backend, own)], but_for=(errno.ENOENT,))
         (error,) = netlink.attempt([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
     if error is not None and error.errno not in (errno.ENOMEM, errno.EEXIST):
@@ -169,7 +169,7 @@ def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
 def disown(client: Ends) -> None:
     """Undo `adopt`. Raises OSError."""
     drop = _drop((client.host, client.port), (client.peer_host, client.peer_port))
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.ask([drop], but_for=(errno.ENOENT,))
 
 

@@ -11,13 +11,13 @@ import struct
 
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
+    NETLINK_NETFILTER,
     Netlink,
     attribute,
     attributes,
     message,
 )
 
-_NETFILTER = 12  # NETLINK_NETFILTER
 _GET_OBJECT = 10 << 8 | 19  # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETOBJ
 _FAMILY = struct.pack("=BBH", 2, 0, 0)  # IPv4
 _COUNTER = struct.pack("!I", 1)  # NFT_OBJECT_COUNTER
@@ -30,7 +30,7 @@ def packets(table: str, counter: str) -> int:
     no such counter. Raises OSError."""
     texts = ((_TABLE, table), (_NAME, counter))
     asked = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
-    netlink = Netlink(_NETFILTER)
+    netlink = Netlink(NETLINK_NETFILTER)
     try:
         answer = netlink.get(message(_GET_OBJECT, 0, _FAMILY, asked + attribute(_TYPE, _COUNTER)))
     finally:

@@ -10,10 +10,16 @@ import msgspec
 
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core.firewall import foreign_tables, rule_that_needs_all
-from skep.netproxy.linux.netlink import HEADER_BYTES, Netlink, attributes, message
+from skep.netproxy.linux.netlink import (
+    HEADER_BYTES,
+    NETLINK_NETFILTER,
+    Netlink,
+    attributes,
+    message,
+)
 
 # linux/netfilter/nf_tables.h: NFT_MSG_GETGEN and NFTA_GEN_ID
-_NETFILTER, _GET_GENERATION, _GENERATION = 12, 10 << 8 | 16, 1
+_GET_GENERATION, _GENERATION = 10 << 8 | 16, 1
 _FAMILY = struct.pack("=BBH", socket.AF_UNSPEC, 0, 0)
 _LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 
@@ -46,6 +52,6 @@ class Firewall:
 
 def _generation() -> bytes:
     """It changes with each transaction of nftables."""
-    with Netlink(_NETFILTER) as netlink:
+    with Netlink(NETLINK_NETFILTER) as netlink:
         answer = netlink.get(message(_GET_GENERATION, 0, _FAMILY)) or b""
     return dict(attributes(answer[HEADER_BYTES + len(_FAMILY) :]))[_GENERATION]

@@ -19,6 +19,7 @@ from skep.netproxy.kernel.nft.core.reader import Unfamiliar
 from skep.netproxy.kernel.nft.core.rotation import MAP_TYPES, Drawn, map_of, read_backends
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
+    NETLINK_NETFILTER,
     Netlink,
     attribute,
     attributes,
@@ -26,7 +27,6 @@ from skep.netproxy.linux.netlink import (
 )
 from skep.netproxy.linux.netns import run_in_new
 
-_NETFILTER = 12  # NETLINK_NETFILTER
 _GET_ELEMENTS = 10 << 8 | 13  # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETSETELEM
 _FAMILY = struct.pack("=BBH", 2, 0, 0)  # IPv4
 _TABLE, _SET, _ELEMENTS = 1, 2, 3  # NFTA_SET_ELEM_LIST_*
@@ -72,7 +72,7 @@ def _stored_keys() -> Iterator[bytes]:
     """The keys of the map, as the kernel compares them."""
     texts = ((_TABLE, _PROBE), (_SET, "backends"))
     asked = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
-    netlink = Netlink(_NETFILTER)
+    netlink = Netlink(NETLINK_NETFILTER)
     try:
         answers = netlink.dump(message(_GET_ELEMENTS, 0, _FAMILY, asked))
     finally:
