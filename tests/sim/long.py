@@ -73,6 +73,7 @@ SCENARIOS = {
     "lost-answers": "tests.sim.scenarios.lost_changes:lost_answers",
     "copies": "tests.sim.scenarios.copies:copies",
     "crowds": "tests.sim.scenarios.crowds:crowds",
+    "standby": "tests.sim.scenarios.standby:standby",
     "history": "tests.sim.scenarios.history:history",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
     "memberships": "tests.sim.scenarios.certificates:memberships",

@@ -129,6 +129,7 @@ STEPS = (
     "repaired-jobs",
     "restart-loop",
     "stacks",
+    "standby",
     "stolen-root",
     "taking-turns",
 )

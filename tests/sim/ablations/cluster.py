@@ -40,6 +40,7 @@ from skep.worker.core import neighbours, stopping
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.health import Health
 from skep.worker.core.state import Change
+from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import history, identity, jobs, networks, stacks, storage
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.disk import DiskView
@@ -179,6 +180,10 @@ def _kept_places(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scheduler, "place_instead", lambda placement, *_: placement)
 
 
+def _no_standby(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StandbyConnections, "keep", lambda self, addresses: None)
+
+
 def _parts_of_a_crowd(patch: pytest.MonkeyPatch) -> None:
     take = Usage.take
     patch.setattr(Usage, "take", lambda self, view, _: take(self, view, NEVER_NS))
@@ -292,6 +297,8 @@ ABLATIONS = {
         range(3),
         ("leadership has just changed", "no manager leads", "the leader has changed"),
     ),
+    # Workers of a large cluster keep connections to the managers that don't lead.
+    "standby": Ablation(_no_standby, "standby", range(1), ("after their leader was lost",)),
     # A task's health is checked soon after its start.
     "first test": Ablation(_first_test, "rare-tests", range(4), ("3 copies",)),
     # A service whose tasks fail again and again hasn't converged while one runs.

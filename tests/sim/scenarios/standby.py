@@ -1,0 +1,60 @@
+"""Workers of a large cluster come to the next leader by connections that they have made before."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+from skep.domain.rows.authority import NODE_LIFE_S
+from skep.manager.dispatcher.core import liveness
+from skep.runtime.env import Stream
+from skep.worker.session.actor import METHOD
+from skep.worker.session.standby import DEADLINE_S, FIRST_AFTER_S
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.environment import network
+from tests.sim.environment.identities import new_authority
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.updates import started
+
+BACK_WITHIN_S = 10.0
+
+
+async def standby(world: World) -> None:
+    """A few workers count as many. Their leader is killed once they have had time to prepare."""
+    world.send_datagrams()
+    assert world.datagrams is not None
+    world.datagrams.loss = 0.0
+    used: dict[network._SimChannel, float] = {}
+    opened = network._SimChannel.open
+
+    async def noted(self: network._SimChannel, method: str, *, deadline_s: float) -> Stream:
+        if method == METHOD:
+            used.setdefault(self, world.now())
+        return await opened(self, method, deadline_s=deadline_s)
+
+    with (
+        errors_are_problems(world),
+        mock.patch.object(network._SimChannel, "open", noted),
+        mock.patch.object(liveness, "FEW_WORKERS", 0),
+        mock.patch.object(liveness, "RETURN_OF_EACH_S", liveness.RETURN_LIMIT_S),
+    ):
+        cluster = SimCluster(world, authority=new_authority(NODE_LIFE_S))
+        await started(cluster)
+        await asyncio.sleep(max(FIRST_AFTER_S) + DEADLINE_S)
+        killed_at = world.now()
+        await _change_leader(world, cluster)
+    if late := sum(at >= killed_at for at in used.values()):
+        raise Violation(f"workers have made {late} connections after their leader was lost")
+
+
+async def _change_leader(world: World, cluster: SimCluster) -> None:
+    old = cluster.leader()
+    [name] = (name for name, manager in cluster.managers.items() if manager is old)
+    world.nodes[name].crash()
+
+    def are_back() -> bool:
+        leader = cluster.leader()
+        sessions = None if leader is None or leader is old else leader.leader.dispatcher
+        return sessions is not None and sessions.session_count == len(cluster.workers)
+
+    await world.eventually("all are back", are_back, within_s=BACK_WITHIN_S)
