@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import signal
+import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import msgspec
@@ -35,3 +39,34 @@ def test_every_row_can_be_measured(name: str, tmp_path: Path) -> None:
     assert rows, f"it has measured nothing: {said}"
     if lacking := [row.note for row in rows if row.skep is None]:
         pytest.skip("; ".join(dict.fromkeys(lacking)))
+
+
+def test_one_that_is_interrupted_takes_its_cluster_with_it() -> None:
+    # Programs in the background of a shell would ignore the signal.
+    command = ("env", "--default-signal=INT", sys.executable, "-m", "bench.rollout", "--once")
+    # Paths of sockets must be short, and those of pytest's folders are not.
+    with tempfile.TemporaryDirectory() as folder:
+        with subprocess.Popen(
+            (*command, "--json"),
+            cwd=forked.ROOT,
+            env={**os.environ, "TMPDIR": folder},
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            process_group=0,
+        ) as process:
+            assert process.stdout is not None
+            first = process.stdout.readline()
+            assert with_folder(folder), first + process.stdout.read()
+            os.killpg(process.pid, signal.SIGINT)
+            process.communicate()
+        assert process.returncode != 0
+        assert with_folder(folder) == []
+
+
+def with_folder(folder: str) -> list[bytes]:
+    """The command lines of the processes that name a folder."""
+    found = []
+    for each in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            found.append(each.read_bytes())
+    return [line for line in found if f"{folder}/".encode() in line]

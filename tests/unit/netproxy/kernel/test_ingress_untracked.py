@@ -128,6 +128,23 @@ def test_the_kernel_takes_over_one_that_stays_and_notices_a_narrower_way(echo: C
             echo.lab.lab.command(path, "ip", "route", "del", me)
 
 
+def test_after_many_handovers_the_rules_choose(
+    echo: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with open_untracked(echo):
+        monkeypatch.setattr(untracked, "HANDOVERS_LIMIT", 0)
+
+        def is_handed_over() -> bool:
+            echo.ingresses["n1"].look()
+            return known_to_bpf(echo) == 0
+
+        eventually(is_handed_over)
+    before = chosen(echo)
+    for _ in range(MANY):
+        connect(echo).close()
+    assert chosen(echo) == before
+
+
 def test_one_that_is_handed_over_half_closed_leaves_its_port_to_other_tasks(echo: Cluster) -> None:
     other = echo.add_task("b", "n3")
     hold = "table ip hold { chain o { type filter hook output priority 0; tcp flags fin drop; }; }"

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 import os
 import socket
 import struct
 import time
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
-from skep.netproxy.kernel.bpf.adapters import bpf
+from skep.netproxy.kernel.bpf.adapters import bpf, classifier
+from skep.netproxy.kernel.bpf.adapters.classifier import Way
 from skep.netproxy.kernel.ingress.adapters import means
+from skep.netproxy.kernel.ingress.adapters import untracked as handover
 from skep.netproxy.kernel.ingress.core import packets, untracked
 from skep.netproxy.kernel.ingress.core.shortcut import MAPS, Place, build, name, read_traffic
 from skep.netproxy.kernel.ingress.core.table import IngressPort
+from skep.netproxy.kernel.nft.adapters import conntrack
+from skep.netproxy.linux.netlink import Netlink
+from tests.support.netns import lab, needs_namespaces, run_in
+from tests.unit.netproxy.kernel.ingress_lab import eventually
 from tests.unit.netproxy.kernel.packets import run_on, tcp
 
 WHY_NOT = means.supported()
@@ -112,6 +120,23 @@ def test_what_opens_or_ends_a_connection_ends_its_shortcut(programs: Programs, f
     assert enter(programs, tcp(CLIENT, NODE))[0] == NEXT_FILTER
 
 
+@needs_namespaces()
+def test_headers_are_found_outside_of_a_packets_first_part(programs: Programs) -> None:
+    """Of a frame that is larger than a page, a packet socket puts only Ethernet's header there."""
+
+    def send() -> None:
+        with Netlink() as netlink:
+            classifier.attach(netlink, LOOPBACK, Way.IN, programs.loaded[Place.CLIENT_IN], "test")
+        with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as raw:
+            frame = tcp(CLIENT, NODE, flags=RST, text=bytes(2 * mmap.PAGESIZE))
+            raw.sendto(frame, ("lo", 0))
+
+    programs.note()
+    with lab(1) as made:
+        run_in(made.path("n1"), send)
+        eventually(lambda: programs.maps["skep_passing"].lookup(KEY) is None)
+
+
 def test_answers_are_translated_back(programs: Programs) -> None:
     key = b"".join(socket.inet_aton(host) for host, _ in (TASK, CLIENT))
     key += struct.pack("!HH", TASK[1], CLIENT[1])
@@ -164,6 +189,24 @@ def shake_hands(programs: Programs) -> None:
     assert from_client(programs, SYN, 0, 0) == REDIRECT
     assert from_task(programs, SYN | ACK, 0, 1) == REDIRECT
     assert from_client(programs, ACK, 1, 1) == REDIRECT
+
+
+def test_a_handshake_is_waited_for_before_the_programs_go(programs: Programs) -> None:
+    make_busy(programs)
+    from_client(programs, SYN, 0, 0)
+
+    def finish(_: float) -> None:
+        from_task(programs, SYN | ACK, 0, 1)
+        from_client(programs, ACK, 1, 1)
+
+    with (
+        mock.patch.object(untracked, "STOP_NS", FAR_NS),
+        mock.patch.object(time, "sleep", finish),
+        mock.patch.object(conntrack, "adopt", return_value=True) as adopt,
+    ):
+        handover._hand_over_all(programs.maps["skep_untracked"])
+    assert adopt.call_count == 1
+    assert connections(programs) == []
 
 
 def test_a_busy_client_gets_the_tasks_in_turn(programs: Programs) -> None:
