@@ -124,7 +124,7 @@ def with_greatest_ratio(row: Row, greatest: float | None) -> Row:
     """That row with an upper limit for its ratio, if there is one."""
     if greatest is None or row.ratio is None:
         return row
-    return replace(row, aim=f"<= {greatest:g}x", is_ok=row.ratio <= greatest)
+    return replace(row, aim=f"<= {greatest:.3g}x", is_ok=row.ratio <= greatest)
 
 
 def skipped(metric: str, why: str) -> Row:
