@@ -160,6 +160,10 @@ class IngressLab:
         self._ip("-n", self.path(task).name, "link", "set", "gateway", "up")
         self._ip("-n", self.path(task).name, "route", "add", "default", "via", ours)
         run_in(self.path(task), be_strict_about_sources)
+        # Connections of an earlier test have lost their routes, and send by the gateway. The node
+        # wouldn't answer ARP for their addresses, and new connections would fail along with them.
+        announce = Path("/proc/sys/net/ipv4/conf/gateway/arp_announce")
+        run_in(self.path(task), announce.write_text, "2")
         self.addresses[task] = address
         self._answerers.append(Answerer(task, self.path(task), port))
         return address
