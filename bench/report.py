@@ -8,6 +8,7 @@ import contextlib
 import enum
 import json
 import os
+import signal
 import statistics
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
@@ -178,6 +179,8 @@ def run(
         parser.add_argument(flag, dest="effort", action="store_const", const=effort, help=text)
     parser.add_argument("--json", action="store_true", help="one JSON object per row")
     arguments = parser.parse_args()
+    # In the background of a shell it is ignored, and this would be killed before it has cleaned up.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     if arguments.effort is not Effort.ONCE:
         os.environ[forked.UNWANTED] = "1"
     rows = measure(arguments.effort)

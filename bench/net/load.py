@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import shutil
 import socket
 import subprocess
@@ -225,8 +226,9 @@ def ever_longer(attempt: Callable[[float], T], span_s: float) -> T:
 
 def wrk_for(span_s: float) -> tuple[str, ...]:
     """The beginning of wrk's command line. It knows whole seconds only, and ends early by Ctrl-C's
-    signal."""
-    return ("timeout", "--signal=INT", f"{span_s:g}", "wrk", "-t1", f"-c{CONNECTIONS}", "-d1h")
+    signal, unless that comes while it starts."""
+    wrk = ("wrk", "-t1", f"-c{CONNECTIONS}", f"-d{math.ceil(span_s)}")
+    return ("timeout", "--signal=INT", f"{span_s:g}", *wrk) if span_s % 1 else wrk
 
 
 def _command(load: Load, target: Target, span_s: float) -> list[str]:

@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -110,8 +110,7 @@ class UnderLoad(Bench):
                 self._start(started, backend)
                 await self._set(backend, is_healthy=True)
                 changes += 2
-            load.send_signal(signal.SIGINT)
-            text, _ = await asyncio.to_thread(load.communicate)
+            text = await asyncio.to_thread(_interrupted, load)
         per_s, connections, failed = parse_wrk(text.decode(errors="replace"))
         return Outcome(
             case=case, changes=changes, connections=connections, per_s=per_s, failed=failed
@@ -174,6 +173,14 @@ class UnderLoad(Bench):
         ports = self._service().ports
         assert ports is not None
         return ports[0]
+
+
+def _interrupted(wrk: subprocess.Popen[bytes]) -> bytes:
+    """End it, and return its output. While it starts, it ignores the signal."""
+    while True:
+        wrk.send_signal(signal.SIGINT)
+        with suppress(subprocess.TimeoutExpired):
+            return wrk.communicate(timeout=1.0)[0]
 
 
 def main() -> None:

@@ -42,12 +42,11 @@ def test_every_row_can_be_measured(name: str, tmp_path: Path) -> None:
 
 
 def test_one_that_is_interrupted_takes_its_cluster_with_it() -> None:
-    # Programs in the background of a shell would ignore the signal.
-    command = ("env", "--default-signal=INT", sys.executable, "-m", "bench.rollout", "--once")
+    command = (sys.executable, "-m", "bench.rollout", "--once", "--json")
     # Paths of sockets must be short, and those of pytest's folders are not.
     with tempfile.TemporaryDirectory() as folder:
         with subprocess.Popen(
-            (*command, "--json"),
+            command,
             cwd=forked.ROOT,
             env={**os.environ, "TMPDIR": folder},
             stdout=subprocess.PIPE,
