@@ -116,7 +116,8 @@ async def _manager(effort: Effort) -> AsyncGenerator[Row, None]:
         file = HistoryFile(Path(name, "history.db"))
         history = History(env, Store(env), LeaderClient(env, is_here=True), "m1", file)
         running, calls = env.spawn("history", history.run()), history.handlers()
-        for _ in range(int(effort.of(HOUR_S, HOUR_S, 60) / PERIOD_S)):
+        # Answers have whole minutes only.
+        for _ in range(int(effort.of(HOUR_S, HOUR_S, 180) / PERIOD_S)):
             await clock.step(PERIOD_S)
             for node in range(NODES):
                 identity = Identity(cluster_id=ClusterId("c"), role=Role.WORKER, name=f"w{node}")

@@ -174,7 +174,7 @@ async def _victim(managers: tuple[str, ...], identity: str, span_s: float) -> li
     small = ConfigSpec(name=f"{VICTIM}_x", data=b"x")
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
         ends = time.monotonic() + span_s
-        while time.monotonic() < ends:
+        while time.monotonic() < ends or not times:
             for write in (
                 lambda: cluster.configs.create(small, stack=VICTIM),
                 lambda: cluster.configs.remove(small.name),

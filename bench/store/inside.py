@@ -55,7 +55,7 @@ async def write(store: Store, writers: int, per_write: int, span_s: float) -> Lo
     load, began, computed_s = Load(), time.perf_counter(), time.process_time()
 
     async def keep_writing() -> None:
-        while (asked := time.perf_counter()) < began + span_s:
+        while (asked := time.perf_counter()) < began + span_s or not load.times:
             await store.update(partial(_create, per_write, 200))
             load.times.append(time.perf_counter() - asked)
 

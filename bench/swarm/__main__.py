@@ -224,6 +224,8 @@ def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
     for kind, calls in found["calls"].items():
         times = [took for began, took in calls if not change.concerns(began, took)]
         during += [took for began, took in calls if change.concerns(began, took)]
+        if not times:
+            continue  # A short run may have had them only then.
         yield Row(f"API, {kind}: p50", "s", percentile(times, 0.5), note=f"{len(times)} calls")
         yield at_most(f"API, {kind}: p99", "s", percentile(times, 0.99), API_AIM_S)
     if during:
