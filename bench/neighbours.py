@@ -170,7 +170,7 @@ def _term(cluster: LocalCluster) -> int:
 
 async def _victim(managers: tuple[str, ...], identity: str, span_s: float) -> list[float]:
     """The times of one write after the other."""
-    times = []
+    times: list[float] = []
     small = ConfigSpec(name=f"{VICTIM}_x", data=b"x")
     async with connect(managers, identity=identity, deadline_s=DEADLINE_S) as cluster:
         ends = time.monotonic() + span_s
