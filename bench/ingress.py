@@ -79,9 +79,12 @@ class Router:
     def ask(self, seconds: float) -> tuple[float, str]:
         """Requests per second, and errors. Raises BadOutput."""
         request = ("-H", f"Host: {HOST}", f"http://{self.address}/")
-        rate, _, errors = ever_longer(
-            lambda span_s: parse_wrk(self.beside(*wrk_for(span_s), *request)), seconds
-        )
+
+        def attempt(span_s: float) -> tuple[float, float, str]:
+            return parse_wrk(self.beside(*wrk_for(span_s), *request))
+
+        # A whole second without an answer is a failure of the router, and isn't tried again.
+        rate, _, errors = ever_longer(attempt, seconds) if seconds < 1 else attempt(seconds)
         return rate, errors
 
     def is_ready(self) -> bool:
