@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.net.load import cpu_s
-from bench.report import Effort, Row, at_most, in_loop, percentile, run
+from bench.report import Effort, Row, at_most, in_loop, percentile, run, skipped
 from bench.swarm.board import Board, Slot
 from bench.swarm.processes import Size, Swarm, leader_of, memory_kb, pinned, spec_of, start, until
 from skep.client.cluster import Cluster, connect
@@ -225,7 +225,8 @@ def _calls(said: str, change: LeaderChange) -> Iterator[Row]:
         times = [took for began, took in calls if not change.concerns(began, took)]
         during += [took for began, took in calls if change.concerns(began, took)]
         if not times:
-            continue  # A short run may have had them only then.
+            yield skipped(f"API, {kind}", "all calls were made while the leader changed")
+            continue
         yield Row(f"API, {kind}: p50", "s", percentile(times, 0.5), note=f"{len(times)} calls")
         yield at_most(f"API, {kind}: p99", "s", percentile(times, 0.99), API_AIM_S)
     if during:
