@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import dataclasses
 import gc
 import logging
 import random
@@ -60,6 +61,7 @@ from skep.rpc.eventloop import read_all_events
 from skep.rpc.server import MESSAGE_LIMIT_BYTES
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
+from skep.runtime import fastloop
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import write_log
@@ -128,7 +130,7 @@ def main() -> None:
                 f"{', '.join(ENGINES)}"
             )
         disk = RealDisk(Path(config.data_dir))
-        with asyncio.Runner() as runner:
+        with fastloop.runner() as runner:
             code = runner.run(_run(config, disk))
         disk.close()
     except (OSError, DiskFailed) as error:
@@ -184,6 +186,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     identity, secret = Path(config.identity), keys.identity_secret
     credentials = Credentials(identity, partial(readable_key, secret=secret))
     env = real_env(config.name, GrpcTransport(SERVICES, credentials), disk, UdpSockets())
+    env = dataclasses.replace(env, clock=fastloop.PreciseClock())
     node = ManagerNode(
         env,
         TcpTransport(LINK_FRAME_BYTES, credentials),

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Callable
 
 import pytest
+import uvloop
 
 from skep.rpc import eventloop
 from skep.rpc.transport import GrpcTransport
@@ -40,7 +41,7 @@ def test_what_has_piled_up_is_handled_once() -> None:
             with pytest.raises(BlockingIOError):
                 reader.recv(1)
 
-    asyncio.run(body())
+    uvloop.run(body())
     assert handled == [b"4", b"5"]
 
 
@@ -66,5 +67,5 @@ def test_that_is_how_grpc_reads_its_events(monkeypatch: pytest.MonkeyPatch) -> N
         await channel.close()
         await listener.close()
 
-    asyncio.run(body())
+    uvloop.run(body())
     assert seen

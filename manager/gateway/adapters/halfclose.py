@@ -87,7 +87,7 @@ class HalfClosingTls(asyncio.Protocol, asyncio.Transport):
             self._plain.resume_writing()
 
     def _flush(self) -> None:
-        if self._outgoing.pending:
+        if self._outgoing.pending and not self._under.is_closing():
             self._under.write(self._outgoing.read())
 
     # --------------------------------------------------------------------------- the plain side

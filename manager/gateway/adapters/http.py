@@ -205,8 +205,12 @@ class _TooLarge(Exception):
 
 def _continue(http: web.BaseRequest) -> None:
     """Have the client send the body: until then, some wait for a second, and others forever."""
-    if http.headers.get("Expect", "").lower() == "100-continue" and http.transport is not None:
-        http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    is_expected, transport = (
+        http.headers.get("Expect", "").lower() == "100-continue",
+        http.transport,
+    )
+    if is_expected and transport is not None and not transport.is_closing():
+        transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 async def _body_of(http: web.BaseRequest) -> bytes:
@@ -306,7 +310,7 @@ class _Taken(asyncio.Protocol):
 
     async def send(self, frame: bytes) -> None:
         await self._is_writable.wait()
-        if self._is_lost:
+        if self._transport.is_closing():
             raise StreamBroken(f"{self.peer}: closed by the client")
         self._transport.write(frame)
 

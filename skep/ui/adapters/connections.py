@@ -6,7 +6,7 @@ A manager needs its files for its own work, and all who reach the page's port ca
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol
+from typing import Protocol, cast
 
 from skep.runtime.env import Clock
 
@@ -63,5 +63,4 @@ class Connections:
 
 class _Refusal(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        transport.abort()
+        cast(asyncio.Transport, transport).abort()

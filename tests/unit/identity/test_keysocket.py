@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from skep.domain.identity import Role
 from skep.errors import Locked
@@ -39,7 +40,7 @@ def test_a_running_manager_decrypts_its_key_for_other_programs(tmp_path: Path) -
         serving.cancel()
         await asyncio.wait((serving,))
 
-    asyncio.run(body())
+    uvloop.run(body())
     assert not (folder / KEY_SOCKET).exists()
     assert plain.key not in b"".join(path.read_bytes() for path in folder.iterdir())
     with pytest.raises(Locked):
@@ -51,5 +52,5 @@ def test_a_manager_runs_without_the_socket(
 ) -> None:
     manager = Identities(tmp_path).credentials(Role.MANAGER, "m1")
     (manager.folder / KEY_SOCKET / "in the way").mkdir(parents=True)
-    asyncio.run(serve_key(manager.folder, lambda: manager.present.key))
+    uvloop.run(serve_key(manager.folder, lambda: manager.present.key))
     assert "not served" in caplog.text

@@ -11,7 +11,9 @@ from skep.runtime.env import Clock, Monotonic, Timer
 from skep.ui.adapters.connections import CONNECTIONS_LIMIT, STRANGERS_S, Connections
 
 
-class Transport(asyncio.Transport):
+class Transport:
+    """Like uvloop's, no subclass of asyncio's."""
+
     is_open = True
 
     def abort(self) -> None:
@@ -66,5 +68,5 @@ def test_there_is_an_end_to_their_number() -> None:
     refusal = connections.accept()
     transport = Transport()
     assert isinstance(refusal, asyncio.Protocol)
-    refusal.connection_made(transport)
+    refusal.connection_made(cast("Any", transport))
     assert not transport.is_open

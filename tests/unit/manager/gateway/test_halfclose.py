@@ -8,6 +8,8 @@ import ssl
 from pathlib import Path
 from typing import Any
 
+import uvloop
+
 from skep.domain.identity import Role
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import server_context
@@ -79,4 +81,4 @@ def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> No
         finally:
             server.close()
 
-    assert asyncio.run(run()) == b"HELLO"
+    assert uvloop.run(run()) == b"HELLO"

@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 
 import pytest
+import uvloop
 
 from skep.domain.base import ClusterId
 from skep.domain.identity import Identity, Role, current_caller
@@ -50,7 +51,7 @@ def served(tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable
         await server.close()
         assert not path.exists()
 
-    asyncio.run(run())
+    uvloop.run(run())
 
 
 def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
@@ -220,7 +221,7 @@ def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
         client.writer.close()
         await server.close()
 
-    asyncio.run(asyncio.wait_for(run(), DEADLINE_S))
+    uvloop.run(asyncio.wait_for(run(), DEADLINE_S))
     assert seen == ["/program"]
 
 

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import uvloop
 
 from skep.api import codec
 from skep.domain import ingress
@@ -97,7 +98,7 @@ def visit(folder: Path, script: Callable[[Browser], Awaitable[None]]) -> None:
             finally:
                 await listener.close()
 
-    asyncio.run(run())
+    uvloop.run(run())
 
 
 def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
@@ -200,7 +201,7 @@ def test_browsers_see_the_cluster_s_certificate_or_the_users_own(tmp_path: Path)
             finally:
                 await listener.close()
 
-    asyncio.run(run())
+    uvloop.run(run())
 
 
 async def _add_certificate(stage: Stage, env: Env, by: Identities, host: str) -> None:

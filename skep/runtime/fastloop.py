@@ -1,0 +1,46 @@
+"""uvloop, and the clock that a process on it needs."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from typing import cast
+
+import uvloop
+
+from skep.runtime.env import Clock, Monotonic, Timer
+
+_TICKS_PER_S = 1000
+
+
+def runner() -> asyncio.Runner:
+    """Runs coroutines on uvloop.
+
+    Its transports are no instances of asyncio's classes, and raise RuntimeError for a write after
+    they have closed, which may be before their protocol is told: ask `is_closing` first.
+    """
+    return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+
+
+class PreciseClock(Clock):
+    """The system's monotonic clock, with timers that are never early by it.
+
+    uvloop counts whole milliseconds, and rounds: a sync would seem to take no time, and a timer
+    could fire more than a millisecond before its deadline.
+    """
+
+    now = staticmethod(cast(Callable[[], Monotonic], time.monotonic))
+
+    def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
+        return asyncio.get_running_loop().call_at(_next_tick(when), callback)
+
+    async def sleep(self, delay_s: float) -> None:
+        if 0 < delay_s < math.inf:
+            delay_s = _next_tick(self.now() + delay_s) - asyncio.get_running_loop().time()
+        await asyncio.sleep(delay_s)
+
+
+def _next_tick(when: float) -> float:
+    return math.ceil(when * _TICKS_PER_S) / _TICKS_PER_S if math.isfinite(when) else when
