@@ -90,7 +90,7 @@ class Replica:
         self._elections = Elections(context, self.engine, journal, send)
         self._reads = Reads(context, self.engine, journal, send)
         self.quota = DiskQuota(context, self.engine, journal)
-        self.leader = Leader(context, self.engine, self._reads, self.quota, self.wake)
+        self.leader = Leader(context, self.engine, self._reads, self.quota, self)
         self.membership = Membership(context, self.engine, journal, self.links, self.leader)
         self._snapshots = Snapshots(context, self.engine, journal, snapshots, self.links)
         self._receiver = Receiver(
@@ -105,21 +105,20 @@ class Replica:
         self._sent_index = self._sent_commit = 0
         self._send_commit_at = NEVER
 
-    def wake(self, *, at_once: bool = False) -> None:
-        """Have the next step made soon, or make it now."""
-        if not at_once:
-            self._woken.set()
-        elif not self._is_ended:
-            try:
-                self._step()
-            except Exception as error:
-                # The caller must not take the error for one of its own.
-                self._halt(error)
+    def wake(self) -> None:
+        """Have the next step made soon."""
+        self._woken.set()
+
+    def send_now(self) -> None:
+        """As the leader: send new commands, and begin to write them. Nothing else of a step can be
+        due for them, and it would be a sixth of the work for a lone write."""
+        self._at_once(self._replicate)
+        self._journal.kick()
 
     def synced(self) -> None:
         """The journal has written a batch."""
         if self.engine.can_commit:
-            self.wake(at_once=True)
+            self._at_once(self._step)
 
     def end(self, why: str) -> None:
         """Do nothing any more, and fail all callers. The tasks are cancelled by the caller."""
@@ -150,7 +149,7 @@ class Replica:
             return
         self._journal.kick()
         if self.engine.can_commit:
-            self.wake(at_once=True)
+            self._at_once(self._step)
         elif self._receiver.needs_step(frame):
             self.wake()
 
@@ -175,6 +174,14 @@ class Replica:
             await self._env.turn()
             if self._woken.is_set():
                 self._step()
+
+    def _at_once(self, work: Callable[[], None]) -> None:
+        if not self._is_ended:
+            try:
+                work()
+            except Exception as error:
+                # The caller must not take the error for one of its own.
+                self._halt(error)
 
     def _step(self) -> None:
         self._woken.clear()

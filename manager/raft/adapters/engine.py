@@ -23,6 +23,7 @@ from pysyncobj.node import Node
 from skep.manager.raft.adapters.engine_stubs import (
     JournalStub,
     MemberNodes,
+    NodeStub,
     PickleStub,
     PollerStub,
     SerializerStub,
@@ -115,26 +116,23 @@ class Engine:
     ) -> None:
         self_check()
         module: Any = private_copy()
-        module.monotonicTime = context.env.now
+        module.monotonicTime = self._clock = context.env.clock.now
         module.random = context.env.fork_rng("raft.engine")
         module.pickle = PickleStub()
         module.Serializer = lambda *_: SerializerStub(SERIALIZER_STATE.SERIALIZING)
         module.createPoller = lambda _kind: PollerStub()
         stub = JournalStub(journal, hooks.candidate, context.me, applied_index)
         module.createJournal = lambda _file: stub
-        self._clock = context.env.now
         self._journal = journal
         self._transport = EngineTransport(hooks.send, hooks.snapshot_wanted, lambda: self.term)
         self._states = module._RAFT_STATE
-        # Ids are integers: the order of a set of nodes then doesn't depend on a hash seed. There is
-        # one object per node, since identical objects are found much faster than equal ones.
-        self._node = functools.cache(Node)
-        nodes = MemberNodes(journal, context.me, self._node)
+        self._node = functools.cache(NodeStub)
+        nodes = MemberNodes(journal, context.me)
         self._raft = _engine_class(module, journal, hooks, nodes)(
             self._node(context.me),
             [],
             self._configuration(context.settings),
-            nodeClass=Node,
+            nodeClass=NodeStub,
             transport=self._transport,
         )
         assert self._raft._SyncObj__raftLog is stub
@@ -181,7 +179,7 @@ class Engine:
     @property
     def term(self) -> int:
         """The current term."""
-        return int(self._raft.raftCurrentTerm)
+        return int(self._raft._SyncObj__raftCurrentTerm)
 
     @property
     def leader(self) -> int | None:
@@ -192,12 +190,12 @@ class Engine:
     @property
     def is_leader(self) -> bool:
         """Whether this node leads, ready or not."""
-        return bool(self._raft._isLeader())
+        return bool(self._raft._SyncObj__raftState == self._states.LEADER)
 
     @property
     def commit_index(self) -> int:
         """The last committed entry."""
-        return int(self._raft.raftCommitIndex)
+        return int(self._raft._commit_index)
 
     @property
     def applied_index(self) -> int:

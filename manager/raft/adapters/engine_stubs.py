@@ -8,9 +8,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from pysyncobj.node import Node
+
 from skep.manager.raft.core.log import LogEntry
 from skep.manager.raft.core.members import NO_MEMBERS
 from skep.manager.raft.storage.journal import Journal
+
+
+class NodeStub(int, Node):  # type: ignore[misc]
+    """A node that is its raft id. The engine hashes nodes 40 times for each command, and its own
+    class does that in Python. The order of a set of integers doesn't depend on a hash seed."""
+
+    @property
+    def id(self) -> int:
+        return int(self)
 
 
 class JournalStub:
@@ -64,29 +75,28 @@ class MemberNodes:
     taken back.
     """
 
-    def __init__(self, journal: Journal, me: int, node: Callable[[int], Any]) -> None:
+    def __init__(self, journal: Journal, me: int) -> None:
         self._journal = journal
         self._me = me
-        self._node = node
         self._members = NO_MEMBERS
         self._voters: frozenset[Any] = frozenset()
         self._learners: frozenset[Any] = frozenset()
 
     def voters(self) -> frozenset[Any]:
-        self._update()
+        if self._journal.log.members is not self._members:
+            self._update()
         return self._voters
 
     def learners(self) -> frozenset[Any]:
-        self._update()
+        if self._journal.log.members is not self._members:
+            self._update()
         return self._learners
 
     def _update(self) -> None:
-        members = self._journal.log.members
-        if members is not self._members:
-            self._members = members
-            self._voters = frozenset(map(self._node, members.other_voters(self._me)))
-            learners = (learner for learner in members.learners() if learner != self._me)
-            self._learners = frozenset(map(self._node, learners))
+        members = self._members = self._journal.log.members
+        self._voters = frozenset(map(NodeStub, members.other_voters(self._me)))
+        learners = (learner for learner in members.learners() if learner != self._me)
+        self._learners = frozenset(map(NodeStub, learners))
 
 
 class PollerStub:

@@ -42,6 +42,8 @@ PRIVATE_METHODS = (
 )
 PRIVATE_ATTRIBUTES = (
     "_SyncObj__raftCommitIndex",  # overridden by a property: a leader's entries not yet synced
+    "_SyncObj__raftCurrentTerm",  # read
+    "_SyncObj__raftState",  # read
     "_SyncObj__raftLastApplied",  # written after a snapshot
     "_SyncObj__raftElectionDeadline",  # read and written: PreVote and the timer
     "_SyncObj__newAppendEntriesTime",  # read: the timer

@@ -25,15 +25,18 @@ POLL_S = 0.01
 ASK_AGAIN_S = 0.3
 
 
-class Wake(Protocol):
-    """See `Replica.wake`."""
+class Steps(Protocol):
+    """See `Replica`."""
 
-    def __call__(self, *, at_once: bool = False) -> None:
-        """Have the next step made soon, or make it now."""
+    def wake(self) -> None:
+        """Have the next step made soon."""
+
+    def send_now(self) -> None:
+        """Send new commands to the followers, and begin to write them."""
 
 
 class Leader:
-    """One node as the leader. `wake` has the node look for new work."""
+    """One node as the leader."""
 
     def __init__(
         self,
@@ -41,7 +44,7 @@ class Leader:
         engine: Engine,
         reads: Reads,
         quota: DiskQuota,
-        wake: Wake,
+        steps: Steps,
     ) -> None:
         self._env = context.env
         self._me = context.me
@@ -50,7 +53,7 @@ class Leader:
         self._engine = engine
         self._reads = reads
         self._quota = quota
-        self._wake = wake
+        self._steps = steps
         self._term: int | None = None
         self._ready_term: int | None = None
         self._is_transferring = False
@@ -152,7 +155,10 @@ class Leader:
         self._proposed.append((index, len(entry)))
         self._proposed_bytes += len(entry)
         # Those that come while one is under way share a frame and a sync.
-        self._wake(at_once=len(self._proposed) == 1)
+        if len(self._proposed) == 1 and entry[:1] == COMMAND:
+            self._steps.send_now()
+        else:
+            self._steps.wake()
         try:
             return await self._env.clock.within(deadline_s, caller)
         except TimeoutError:
@@ -161,7 +167,7 @@ class Leader:
     async def read_index(self, deadline_s: float) -> int:
         self.check(self._engine.term)
         read = self._reads.add()
-        self._wake()
+        self._steps.wake()
         try:
             return await self._env.clock.within(deadline_s, read)
         except TimeoutError:
