@@ -46,7 +46,8 @@ class _File:
     quick disk: to wake the thread, and then the loop, takes about as long as these."""
 
     def __init__(self, path: Path, executor: _DiskThread) -> None:
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        os.lseek(self._fd, 0, os.SEEK_END)
         self._executor = executor
         self._quick_syncs = 0
 
@@ -60,22 +61,23 @@ class _File:
         if self._fd < 0:
             raise OSError(errno.EBADF, os.strerror(errno.EBADF))
         if is_alone and self._quick_syncs >= QUICK_SYNCS and self._executor.is_idle:
-            self._write(self._fd, parts)
+            self._write(self._fd, parts, is_alone)
         else:
             loop = asyncio.get_running_loop()
-            await loop.run_in_executor(self._executor, self._write, self._fd, parts)
+            await loop.run_in_executor(self._executor, self._write, self._fd, parts, is_alone)
 
-    def _write(self, fd: int, parts: Iterable[bytes]) -> None:
+    def _write(self, fd: int, parts: Iterable[bytes], is_padded: bool) -> None:
         began = time.monotonic()
-        diskwork.append(fd, parts)
+        diskwork.append(fd, parts, is_padded=is_padded)
         is_quick = time.monotonic() - began < QUICK_SYNC_S
         self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
+        os.lseek(self._fd, size, os.SEEK_SET)
 
     def size(self) -> int:
-        return os.fstat(self._fd).st_size
+        return diskwork.position(self._fd)
 
     def close(self) -> None:
         # In the disk's thread, since a cancelled write may still use the descriptor.

@@ -8,6 +8,9 @@ from pathlib import Path
 
 # Written and synced at a time. Other work waits for these few milliseconds.
 SLICE_BYTES = 1024 * 1024
+# A file that keeps its size and its blocks needs no metadata written: a sync of a small write then
+# takes two thirds as long on ext4. Blocks from fallocate(2) would each need it once.
+PADDING_BYTES = 64 * 1024
 
 
 def slices(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -30,11 +33,19 @@ def write_all(fd: int, data: bytes) -> None:
         view = view[os.write(fd, view) :]
 
 
-def append(fd: int, parts: Iterable[bytes]) -> None:
-    """Write these parts and sync the file. Raises OSError."""
+def append(fd: int, parts: Iterable[bytes], *, is_padded: bool = False) -> None:
+    """Write these parts at the descriptor's offset, and sync the file. With `is_padded`, zeros
+    follow them if nothing else does. Raises OSError."""
     for data in slices(parts):
         write_all(fd, data)
+    if is_padded and not os.pread(fd, 1, end := position(fd)):
+        os.pwrite(fd, bytes(PADDING_BYTES), end)
     os.fdatasync(fd)
+
+
+def position(fd: int) -> int:
+    """The descriptor's offset."""
+    return os.lseek(fd, 0, os.SEEK_CUR)
 
 
 class Replacement:

@@ -235,14 +235,15 @@ class File(Protocol):
         file must not be used.
 
         `is_alone` says that the parts are small, and that the process likely has nothing else to do
-        meanwhile. A quick disk is then waited for in the caller's thread.
+        meanwhile. A quick disk is then waited for in the caller's thread. The file may also get
+        padding: zeros after its end, which readers see, and which later writes replace.
         """
 
     def truncate(self, size: int) -> None:
-        """Cut the file down to `size` bytes; durable after the next `sync`."""
+        """Cut the file down to `size` bytes, without padding; durable after the next `sync`."""
 
     def size(self) -> int:
-        """The size in bytes, durable or not."""
+        """The size in bytes, durable or not, without padding."""
 
     def close(self) -> None:
         """Idempotent; does not sync."""

@@ -1,4 +1,4 @@
-"""Which thread syncs a file of the real disk."""
+"""Lone writes to the real disk: which thread syncs them, and their padding."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import pytest
 
 from skep.runtime import disk as disk_module
 from skep.runtime.disk import QUICK_SYNC_S, QUICK_SYNCS, RealDisk
+from skep.runtime.diskwork import PADDING_BYTES
 
 
 class Device:
@@ -78,4 +79,19 @@ def test_no_write_passes_what_the_thread_has_still_to_do(device: Device) -> None
         assert await device.write() == [False]
 
     asyncio.run(body())
+    device.file.truncate(device.file.size())
     assert device.disk.read("log") == b"x" * QUICK_SYNCS + b"firstx"
+
+
+def test_lone_writes_replace_padding_so_that_the_file_seldom_grows(device: Device) -> None:
+    async def body() -> None:
+        await device.write(is_alone=False)
+        assert device.disk.read("log") == b"x"
+        await device.write(3)
+        assert device.disk.read("log") == b"xxxx" + bytes(PADDING_BYTES - 2)
+        assert device.file.size() == 4
+        await device.file.write((b"y" * PADDING_BYTES,))
+        await device.write()
+
+    asyncio.run(body())
+    assert device.disk.read("log") == b"xxxx" + b"y" * PADDING_BYTES + b"x" + bytes(PADDING_BYTES)

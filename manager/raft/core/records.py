@@ -9,7 +9,8 @@ the one before is durable: a damaged record that is followed by a sound one of a
 durable once, and is corruption. Damage within the last batch is an unfinished write and is cut off,
 since nothing was promised. So that damage to a last batch is noticed as well, the journal soon
 writes `Synced` after it. The first batch of a segment is put into place as a whole, and a segment
-begun only when the one before is durable: no crash damages these.
+begun only when the one before is durable: no crash damages these. The newest segment may end in
+zeros, which were written ahead of the records.
 
 The checksum covers the place in the file, so that a record within another's data (a journal that is
 stored as a config, say) isn't taken for one.

@@ -81,6 +81,7 @@ class Journal:
         self._file: File | None = None
         self._pending: list[bytes] = []
         self._lone_batches = 0
+        self._is_padded = False
         self._covered_index = 0
         self._writing_index = 1
         self._is_sealed = True
@@ -157,8 +158,7 @@ class Journal:
         except (records.JournalCorrupt, WrongKey) as error:
             where = f"{self._env.disk.folder}/{path}"
             raise records.JournalCorrupt(f"the journal {where} can't be used: {error}") from error
-        if size < len(data):
-            cut = len(data) - size
+        if cut := len(data[size:].rstrip(b"\0")):
             logger.warning("journal node=%s cut=%d why=unfinished write", self._env.node, cut)
 
     # ------------------------------------------------------------------------------ encryption
@@ -292,7 +292,9 @@ class Journal:
         is_lone = len(bodies) == 1 and len(bodies[0]) < LONE_BYTES
         self._lone_batches = self._lone_batches + 1 if is_lone else 0
         parts = records.batch(bodies, self._file.size(), self._cipher)
-        await self._file.write(parts, is_alone=self._lone_batches > LONE_BATCHES)
+        is_alone = self._lone_batches > LONE_BATCHES
+        self._is_padded |= is_alone
+        await self._file.write(parts, is_alone=is_alone)
         self._is_sealed = False
         await self._env.turn()
         self._stats.on_fsync_s(self._env.now() - started)
@@ -310,10 +312,19 @@ class Journal:
 
     async def _begin_next(self, hard_state: records.HardState, base: Base) -> None:
         """Begin a segment that continues from `base`."""
+        await self._remove_padding()
         number = self._segments[-1].number + 1 if self._segments else 1
         self._segments.append(Segment(number, base.index))
         bodies = records.encode_body(hard_state), records.encode_body(records.reset(base))
         await self._begin(self._segments[-1], self._opened, bodies)
+
+    async def _remove_padding(self) -> None:
+        """In any segment but the newest, zeros at the end count as damage."""
+        if self._is_padded:
+            assert self._file is not None
+            self._file.truncate(self._file.size())
+            await self._file.sync()
+            self._is_padded = False
 
     async def _begin(
         self, segment: Segment, opened: records.Opened, bodies: Iterable[bytes]

@@ -63,6 +63,12 @@ def covered_segments(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "_remove_covered", remove_more)
 
 
+def padding(patch: pytest.MonkeyPatch) -> None:
+    async def leave(self: Journal) -> None: ...
+
+    patch.setattr(Journal, "_remove_padding", leave)
+
+
 def errors_of_the_disk(patch: pytest.MonkeyPatch) -> None:
     write_batch = Journal._write_batch
 
@@ -190,6 +196,8 @@ DATABASE = {
     "covered segments": Ablation(
         covered_segments, only("kill", "power"), range(5), ("SnapshotMissing",)
     ),
+    # Only the newest segment ends in zeros.
+    "padding": Ablation(padding, only("kill", "power"), range(10), ("another segment follows",)),
     # An error of the disk ends the process.
     "errors of the disk": Ablation(
         errors_of_the_disk,
@@ -207,7 +215,7 @@ DATABASE = {
     ),
     # A snapshot without anything new replaces nothing.
     "covered snapshots": Ablation(
-        covered_snapshots, "raft-hard", range(53, 63), ("to a snapshot of",)
+        covered_snapshots, "raft-hard", range(70, 80), ("to a snapshot of",)
     ),
     "PreVote": Ablation(pre_vote, "raft-return", range(5), ("has deposed",)),
     # No vote is promised during contact with a leader.

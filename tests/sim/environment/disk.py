@@ -20,6 +20,7 @@ from tests.sim.environment.loop import Owner
 from tests.sim.environment.trace import Trace
 
 PLENTY_BYTES = 2**40
+PADDING = bytes(100)
 
 
 @dataclass
@@ -50,12 +51,15 @@ class _Write:
 
 @dataclass
 class _Content:
-    """A file: the durable content, pending writes, and what readers see."""
+    """A file: the durable content, pending writes, and what readers see. Padding counts as durable
+    at once."""
 
     durable: bytearray = field(default_factory=bytearray)
     pending: list[_Write] = field(default_factory=list)
     visible: bytearray = field(default_factory=bytearray)
     settled: int = 0
+    padding: bytes = b""
+    durable_padding: bytes = b""
 
     @property
     def written(self) -> int:
@@ -67,6 +71,8 @@ class _Content:
         count = max(0, upto - self.settled)
         for write in self.pending[:count]:
             _apply(self.durable, write)
+            if write.data is None:
+                self.durable_padding = self.padding
         del self.pending[:count]
         self.settled += count
 
@@ -127,7 +133,7 @@ class SimDisk:
         for path, content in sorted(self._files.items()):
             if content.pending:
                 self._tear(path, content)
-            content.visible = bytearray(content.durable)
+            content.visible, content.padding = bytearray(content.durable), content.durable_padding
 
     def flip(self, rng: Random, below: str) -> None:
         """Damage one byte in one of the files whose paths begin with this."""
@@ -296,7 +302,7 @@ class DiskView:
     def read(self, path: str) -> bytes | None:
         self._must_live()
         content = self._disk.content(path)
-        return None if content is None else bytes(content.visible)
+        return None if content is None else bytes(content.visible) + content.padding
 
     async def replace(self, path: str, data: bytes) -> None:
         self._must_live()
@@ -382,12 +388,14 @@ class SimFile:
 
     async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
         self.append(b"".join(parts))
+        if is_alone:
+            self._content.padding = self._content.durable_padding = PADDING
         await self.sync()
 
     def truncate(self, size: int) -> None:
         self._must_be_open()
         assert size <= len(self._content.visible), "truncating is for making a file shorter"
-        write = _Write(size=size)
+        write, self._content.padding = _Write(size=size), b""
         self._content.pending.append(write)
         _apply(self._content.visible, write)
 

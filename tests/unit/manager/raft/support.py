@@ -20,18 +20,19 @@ class SlowFile:
         self._disk.files[self._path] += data
 
     async def sync(self) -> None:
+        await self._disk.may_sync.wait()
+
+    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
+        self._disk.were_alone.append(is_alone)
+        self.append(b"".join(parts))
         self._disk.syncs += 1
         await self._disk.gate.acquire()
         if self._disk.error is not None:
             raise self._disk.error
 
-    async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
-        self._disk.were_alone.append(is_alone)
-        self.append(b"".join(parts))
-        await self.sync()
-
     def truncate(self, size: int) -> None:
-        raise AssertionError("a journal is never cut in place")
+        assert size == self.size(), "a journal's records are never cut in place"
+        self._disk.unpadded.append(self._path)
 
     def size(self) -> int:
         return len(self._disk.files[self._path])
@@ -55,15 +56,18 @@ class MemoryReader:
 
 
 class SlowDisk:
-    """An in-memory disk."""
+    """An in-memory disk. Each write passes `gate`; syncs without a write wait for `may_sync`."""
 
     folder = "/data"
 
     def __init__(self, files: dict[str, bytes] | None = None) -> None:
         self.files = dict(files or {})
         self.gate = asyncio.Semaphore(0)
+        self.may_sync = asyncio.Event()
+        self.may_sync.set()
         self.syncs = 0
         self.were_alone: list[bool] = []
+        self.unpadded: list[str] = []
         self.error: OSError | None = None
 
     def open(self, path: str) -> File:

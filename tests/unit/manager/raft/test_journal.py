@@ -386,3 +386,35 @@ def test_small_single_records_in_a_row_are_alone_until_more_comes(by: str) -> No
         assert desk.disk.were_alone[count + 1 :] == [False, False]
 
     with_desk(test)
+
+
+def test_the_next_segment_waits_until_this_one_has_lost_its_padding_for_good() -> None:
+    async def test(desk: Desk) -> None:
+        desk.disk.may_sync.clear()
+        index = 2
+        while not desk.disk.unpadded:
+            assert len(desk.segments) == 1
+            await desk.write(index)
+            index += 1
+        assert desk.disk.unpadded == desk.segments
+        desk.disk.may_sync.set()
+        await settle()
+        assert len(desk.segments) == 2
+
+    with_desk(test, segment_bytes=2_000)
+
+
+@pytest.mark.parametrize("torn", [b"", b"torn"])
+def test_padding_is_no_unfinished_write(torn: bytes, caplog: pytest.LogCaptureFixture) -> None:
+    async def test(desk: Desk) -> None:
+        await desk.write(2, 3)
+        disk = SlowDisk(desk.disk.files)
+        disk.files[desk.segments[-1]] += torn + bytes(1000)
+        again = Desk(disk).journal
+        await again.open()
+        assert again.log.last_index == 3
+        assert ("cut=4 why=unfinished write" in caplog.text, len(caplog.records)) == (
+            (True, 1) if torn else (False, 0)
+        )
+
+    with_desk(test)
