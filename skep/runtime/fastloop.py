@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 import uvloop
 
@@ -21,7 +21,21 @@ def runner() -> asyncio.Runner:
     Its transports are no instances of asyncio's classes, and raise RuntimeError for a write after
     they have closed, which may be before their protocol is told: ask `is_closing` first.
     """
-    return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    return asyncio.Runner(loop_factory=_new_loop)
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    loop = uvloop.new_event_loop()
+    loop.set_exception_handler(_report)
+    return loop
+
+
+def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """uvloop's own TLS runs into that RuntimeError when a peer resets a busy connection. The stream
+    then breaks as it should, which is no error of this process."""
+    transport, error = context.get("transport"), context.get("exception")
+    if not (transport and transport.is_closing() and "the handler is closed" in str(error)):
+        loop.default_exception_handler(context)
 
 
 class PreciseClock(Clock):

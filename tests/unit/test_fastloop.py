@@ -1,9 +1,12 @@
-"""The clock of a process on uvloop."""
+"""The clock and the log of a process on uvloop."""
 
 from __future__ import annotations
 
 import asyncio
 import math
+import socket
+
+import pytest
 
 from skep.runtime import fastloop
 
@@ -27,3 +30,23 @@ def test_no_timer_is_early() -> None:
 
     with fastloop.runner() as runner:
         runner.run(body())
+
+
+def test_only_writes_to_closed_connections_are_left_out_of_the_log(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def body() -> None:
+        loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+        transport, _ = await loop.create_unix_connection(asyncio.Protocol, sock=ours)
+        theirs.close()
+        transport.abort()
+        await asyncio.sleep(0)
+        with pytest.raises(RuntimeError) as closed:
+            transport.write(b"late")
+        for message, error in (("late", closed.value), ("other", RuntimeError("a fault"))):
+            context = {"message": message, "exception": error, "transport": transport}
+            loop.call_exception_handler(context)
+
+    with fastloop.runner() as runner:
+        runner.run(body())
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["other"]
