@@ -64,10 +64,6 @@ class Allocator(Reconciler):
         self._taken = Followed(store, Taken)
         self.indexes = (self._taken,)
 
-    async def started(self) -> None:
-        await self._taken.build(lambda: self.env.clock.sleep(0.0))
-        await super().started()
-
     def all_keys(self) -> tuple[Hashable, ...]:
         """Every service, and the shared ranges."""
         every = self.store.tables.all(Service)

@@ -12,12 +12,14 @@ longer has the changes.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import ClassVar, Generic, Protocol, TypeVar
 
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object
+from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
@@ -51,6 +53,8 @@ log = logging.getLogger(__name__)
 
 I = TypeVar("I", bound=Index)  # noqa: E741
 Key = tuple[type[Object], str]
+Step = tuple[Object | None, Object | None]
+"""A row before and after a change; None where there is none."""
 
 
 class Followed(Generic[I]):
@@ -71,20 +75,37 @@ class Followed(Generic[I]):
         # Rows that the index knows and the tables don't.
         self._ahead: dict[Key, Object | None] = {}
 
+    @property
+    def is_built(self) -> bool:
+        """Whether the next use costs only as much as what has changed."""
+        return self._index is not None
+
     async def build(self, pause: Callable[[], Awaitable[None]]) -> None:
-        """Build the index a little at a time, before it is needed: a new leader that did nothing
-        else for half a second would lose the lead again."""
+        """Build the index a little at a time, unless it is built: a leader that did nothing else
+        for half a second would lose the lead."""
+        while self._index is None:
+            await self._try_to_build(pause)
+
+    async def _try_to_build(self, pause: Callable[[], Awaitable[None]]) -> None:
+        """Commits go on meanwhile. They are taken from the store after each pause, since it may
+        keep fewer than come until the end; if it has lost some even so, nothing is built."""
         index, version, tables = self._make(), self._store.version, self._store.tables
-        rows = [row for kind in index.kinds for row in tables.all(kind)]
-        for start in range(0, len(rows), ROWS_AT_ONCE):
-            if start:
-                await pause()
-            for row in rows[start : start + ROWS_AT_ONCE]:
-                index.change(self._store.tables, None, row)
-        self._version = version
-        while not (index := self._follow(index, tables)).settle(tables, SETTLED_AT_ONCE):
+        backlog = deque[Step]((None, row) for kind in index.kinds for row in tables.all(kind))
+        at_once = ROWS_AT_ONCE
+        while True:
+            for _ in range(min(len(backlog), at_once)):
+                index.change(tables, *backlog.popleft())
+            if not backlog and index.settle(tables, SETTLED_AT_ONCE):
+                break
             await pause()
-        self._index = index
+            changes = self._store.window.since(version)
+            if changes is None:
+                return
+            version = self._store.version
+            backlog.extend(_step(each) for each in changes if type(each.row) in index.kinds)
+            at_once = ROWS_AT_ONCE + len(changes)
+        self._ahead.clear()
+        self._index, self._version, self._unread = index, version, 0
 
     def committed(self, changes: int) -> None:
         """So many changes were committed. Learn of them before the store forgets them: to build the
@@ -168,10 +189,14 @@ class Followed(Generic[I]):
         for change in changes:
             kind = type(change.row)
             if kind in index.kinds:
-                old = None if change.action is WatchAction.CREATE else change.old
+                old, new = _step(change)
                 if self._ahead:
                     old = self._ahead.pop((kind, change.row.id), old)
-                new = None if change.action is WatchAction.REMOVE else change.row
                 if old is not new:  # Both are None if the index knows of the removal.
                     index.change(view, old, new)
         return index
+
+
+def _step(change: Change) -> Step:
+    old = None if change.action is WatchAction.CREATE else change.old
+    return old, None if change.action is WatchAction.REMOVE else change.row

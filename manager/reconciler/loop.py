@@ -90,11 +90,12 @@ class Reconciler(Actor[Hashable]):
 
     async def started(self) -> None:
         """Queue every key, and from then on those that changes concern."""
+        await self._build_indexes()
         self._unsubscribe = (self.store.subscribe(self._changed, self.kinds),)
         if self.indexes:
             self._unsubscribe += (self.store.subscribe(self._committed),)
         if self.has_trigger:
-            self._remove_trigger = self.store.add_trigger(self.trigger, self.kinds, term=self.term)
+            self._remove_trigger = self.store.add_trigger(self._trigger, self.kinds, term=self.term)
         for key in self.all_keys():
             self.mailbox.send(key)
 
@@ -108,6 +109,7 @@ class Reconciler(Actor[Hashable]):
 
     async def handle(self, message: Hashable) -> None:
         """Reconcile a key, and others that wait."""
+        await self._build_indexes()
         others = self.mailbox.take_waiting(self.keys_at_once - 1)
         if others:
             works = [self._handle(key) for key in (message, *others)]
@@ -165,9 +167,19 @@ class Reconciler(Actor[Hashable]):
         self._timers.pop(key, None)
         self.mailbox.send(key)
 
+    async def _build_indexes(self) -> None:
+        """At first, and after a write has failed. Any other use would build them in one go."""
+        for index in self.indexes:
+            await index.build(lambda: self.env.clock.sleep(0.0))
+
+    def _trigger(self, tx: Transaction) -> None:
+        if all(index.is_built for index in self.indexes):
+            self.trigger(tx)
+
     def _committed(self, changes: list[Change]) -> None:
         for index in self.indexes:
-            index.committed(len(changes))
+            if index.is_built:
+                index.committed(len(changes))
 
     def _changed(self, changes: list[Change]) -> None:
         # Whatever a lost node ran comes first.

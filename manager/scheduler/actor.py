@@ -68,10 +68,6 @@ class Scheduler(Reconciler):
         self._usage = Followed(store, Usage)
         self.indexes = (self._usage,)
 
-    async def started(self) -> None:
-        await self._usage.build(lambda: self.env.clock.sleep(0.0))
-        await super().started()
-
     def all_keys(self) -> tuple[Hashable, ...]:
         """A single key for all pending tasks."""
         return _EVERYTHING

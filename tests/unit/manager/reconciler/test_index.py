@@ -6,6 +6,8 @@ are never committed.
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from typing import cast
 
 import pytest
@@ -126,3 +128,26 @@ def test_an_index_is_built_again_after(is_error: bool) -> None:
         store.commit(lambda tx: tx.create(node(NodeId("n2"))))
         store.window.reset(store.version)
     assert index.now() is not first
+
+
+@pytest.mark.parametrize("per_pause", [3, 9], ids=("more than it keeps in all", "or in one pause"))
+def test_an_index_is_built_in_parts_while_the_store_forgets_changes(
+    per_pause: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "ROWS_AT_ONCE", 10)
+    store, _ = followed(*(node(f"n{number}") for number in range(100)))
+    store.window = ChangeWindow(limit=5)
+    made: list[Names] = []
+    index = Followed(cast("Store", store), lambda: made.append(Names()) or made[-1])  # type: ignore[func-returns-value]
+    learned, removed = [0], iter(range(40))
+
+    async def pause() -> None:
+        learned.append(sum(each.changes for each in made))
+        for number in itertools.islice(removed, per_pause):
+            store.commit(lambda tx, number=number: tx.remove(Node, f"n{number}"))  # type: ignore[misc]
+
+    asyncio.run(index.build(pause))
+    assert index.now() is made[-1]
+    learned.append(sum(each.changes for each in made))
+    assert max(later - earlier for earlier, later in itertools.pairwise(learned)) <= 10 + per_pause
+    assert len(made) == (1 if per_pause == 3 else 5)

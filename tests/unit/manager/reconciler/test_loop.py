@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Hashable
 from typing import Any
 
@@ -11,6 +12,8 @@ import pytest
 from skep.domain.rows.nodes import Node
 from skep.errors import Fatal
 from skep.manager.raft.core.model import NotLeader
+from skep.manager.reconciler import index as index_module
+from skep.manager.reconciler.index import Followed
 from skep.manager.reconciler.loop import RETRY_S, Reconciler, key_queue
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
@@ -19,6 +22,7 @@ from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node
 from tests.unit.manager.fake_raft import FakeRaft
+from tests.unit.manager.reconciler.test_index import Names
 
 
 class Looking(Reconciler):
@@ -160,3 +164,38 @@ def test_a_fatal_error_ends_the_actor() -> None:
         assert isinstance(actor.exception(), Fatal)
 
     with_pass(body)
+
+
+def test_a_forgotten_index_is_built_before_the_next_key_and_by_nothing_else(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Anything else would build it in one go, which takes seconds in a large cluster."""
+    monkeypatch.setattr(index_module, "UNREAD_LIMIT", 1)
+
+    class Indexed(Looking):
+        has_trigger = True
+
+        def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+            return ()
+
+        def trigger(self, tx: Transaction) -> None:
+            self.indexes[0].at(tx)
+
+    async def run(env: Env) -> None:
+        store = Store(env)
+        FakeRaft(store)
+        indexed, index = Indexed(env, store), Followed(store, Names)
+        indexed.indexes = (index,)
+        actor = env.spawn("indexed", indexed.run())
+        await asyncio.sleep(0.5)
+        with contextlib.suppress(OutcomeUnknown), index.forgotten_on_error():
+            raise OutcomeUnknown("leadership is lost")
+        await store.update(write("n1"))
+        built = [index.is_built]
+        indexed.mailbox.send("key")
+        await asyncio.sleep(0.5)
+        assert [*built, index.is_built] == [False, True]
+        actor.cancel()
+        await asyncio.wait((actor,))
+
+    in_simulation(run)
