@@ -45,6 +45,8 @@ _EVERYTHING = ("everything",)
 LOOKED_AT_LIMIT = 2_000
 REFUSALS_LIMIT = 20_000
 CORRECTED_LIMIT = 100
+# Where services have tasks on all suitable nodes, each ranks all nodes: so many in a pass.
+RANKED_LIMIT = 20_000
 REST_NS = SECOND_NS // 10
 
 
@@ -127,6 +129,8 @@ def place_pending(
     changes = corrected = 0
     refused: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
+    order = usage.index.emptiest_first
+    ranked_limit = order.looked_at + RANKED_LIMIT
     decided = place(pending, loads, demand_of, places, usage.index)
     for placement in itertools.chain(decided, hopeless.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
@@ -151,7 +155,8 @@ def place_pending(
             followed.written(task)
             written.append(placement)
             changes += task_weight(task) + len(placement.volumes)
-        if changes >= CHANGES_LIMIT or len(refused) * len(loads) >= REFUSALS_LIMIT:
+        is_long = len(refused) * len(loads) >= REFUSALS_LIMIT or order.looked_at >= ranked_limit
+        if changes >= CHANGES_LIMIT or is_long:
             usage.put_back(left.values())
             break
     if usage.again and all(each.node_id is None for each in written):

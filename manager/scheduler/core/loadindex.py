@@ -6,23 +6,28 @@ import bisect
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import NodeId, ServiceId
-from skep.manager.scheduler.core.filters import NodeLoad
+from skep.manager.scheduler.core.filters import NodeLoad, takes_tasks
 
 _Entry = tuple[int, str, NodeId, NodeLoad]
 
 
 class EmptiestFirst:
-    """Nodes in the order of their ranks for a service that has no tasks there. It notices by itself
-    that a node has more tasks than before; other changes need `update`."""
+    """The nodes that take tasks, in the order of their ranks for a service that has none there. It
+    notices by itself that a node has more tasks than before; other changes need `update`.
+
+    Lost and drained nodes are left out: they are the emptiest, and may be thousands. `looked_at`
+    counts the nodes that it has ever yielded.
+    """
 
     def __init__(self, loads: Iterable[NodeLoad] = ()) -> None:
+        self.looked_at = 0
         self._sorted: list[_Entry] = []
         self._entries: dict[NodeId, _Entry] = {}
         # They are put in their places when the order is needed.
         self._changed = {load.node.id: load for load in loads}
 
     def update(self, load: NodeLoad) -> None:
-        """A node is new, or has another name or number of tasks."""
+        """A node is new, or has another row or number of tasks."""
         self._changed[load.node.id] = load
 
     def remove(self, node_id: NodeId) -> None:
@@ -37,6 +42,7 @@ class EmptiestFirst:
         while number < len(self._sorted):
             tasks, _, _, load = self._sorted[number]
             if load.tasks == tasks:
+                self.looked_at += 1
                 yield load
                 number += 1
             else:
@@ -45,8 +51,9 @@ class EmptiestFirst:
     def _put_in(self, load: NodeLoad) -> None:
         node = load.node
         self._take_out(node.id)
-        entry = self._entries[node.id] = load.tasks, node.name, node.id, load
-        bisect.insort(self._sorted, entry)
+        if takes_tasks(node):
+            entry = self._entries[node.id] = load.tasks, node.name, node.id, load
+            bisect.insort(self._sorted, entry)
 
     def _take_out(self, node_id: NodeId) -> None:
         if (entry := self._entries.pop(node_id, None)) is not None:

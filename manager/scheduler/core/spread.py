@@ -192,7 +192,7 @@ class Branch:
 
     def _first_ranked(self, demand: Demand, filters: tuple[Filter, ...]) -> NodeLoad | None:
         if self._heap is None:
-            self._heap = [(self._rank(load), load) for load in self._group.loads]
+            self._heap = [(self._rank(load), load) for load in self._group.emptiest_first]
             heapq.heapify(self._heap)
         while self._heap:
             known, load = self._heap[0]

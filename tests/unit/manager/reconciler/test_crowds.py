@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from unittest import mock
 
 from skep.domain.rows.states import TaskState
@@ -45,6 +46,20 @@ def test_a_crowd_that_fits_nowhere_is_looked_at_in_parts() -> None:
             stage.advance(0.1)
     assert stage.task("small.1").node_id == "n2"
     assert all("2 nodes" in task.status.error for task in stage.tasks("big"))
+
+
+def test_tasks_that_take_a_look_at_all_nodes_are_placed_in_parts() -> None:
+    stage = Stage()
+    for number in range(3):
+        stage.register(f"n{number}")
+    stage.create(spec(replicas=9))
+    with mock.patch("skep.manager.scheduler.actor.RANKED_LIMIT", 3):
+        while stage.step("orchestrator") or stage.step("allocator"):
+            pass
+        assert stage.step("scheduler")
+        assert 0 < sum(task.node_id is not None for task in stage.tasks()) < 9
+        stage.run()
+    assert Counter(task.node_id for task in stage.tasks()) == {"n0": 3, "n1": 3, "n2": 3}
 
 
 def test_without_a_free_address_every_task_says_so_and_the_allocator_rests() -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from skep.domain.base import NodeId, ServiceId
+from skep.domain.base import NodeId, ServiceId, replace
+from skep.domain.rows.nodes import NodeState
 from skep.domain.rows.objects import Task
 from skep.manager.scheduler.core.filters import Demand, NodeLoad, loads_by_node
 from skep.manager.scheduler.core.loadindex import EmptiestFirst, LoadIndex
@@ -77,3 +78,14 @@ def test_a_task_is_placed_without_a_look_at_nodes_that_are_fuller() -> None:
     [placed] = place(waiting("a", of="s2"), loads, demand_of, places, index)
     assert placed.node_id == "n0"
     assert len(looked_at) == 1
+
+
+def test_lost_nodes_are_not_looked_at_until_they_return() -> None:
+    loads = loaded(n1=0, n2=0, n3=1)
+    lost = loads[NodeId("n1")]
+    ready, lost.node = lost.node, replace(lost.node, state=NodeState.DOWN)
+    index = LoadIndex(loads.values())
+    assert names(index.emptiest_first) == ["n2", "n3"]
+    lost.node = ready
+    index.emptiest_first.update(lost)
+    assert names(index.emptiest_first) == ["n1", "n2", "n3"]
