@@ -10,7 +10,7 @@ from typing import TypeVar
 from skep.domain.base import NodeId
 from skep.domain.rows.nodes import Node, NodeState
 from skep.errors import CallError, Code, Retryable
-from skep.manager.dispatcher.core.liveness import Liveness, certainly_ended, mark_ended
+from skep.manager.dispatcher.core.liveness import Liveness, first_end_s, mark_ended
 from skep.manager.dispatcher.core.nodes import set_state
 from skep.manager.dispatcher.reports import REPORTS_AT_ONCE
 from skep.manager.dispatcher.session import Session
@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 
 # Nodes whose states are written at the same time.
 NODES_AT_ONCE = 100
+# The tasks of a lost node are looked at when one is due to have ended, and otherwise after so long:
+# thousands of nodes may be lost, and for days.
+LOOK_AGAIN_S = 30.0
 
 T = TypeVar("T")
 
@@ -40,6 +43,8 @@ class NodeStates:
         self.liveness = Liveness()
         # The nodes that the database has in another state than READY, in the order of their change.
         self._not_ready: dict[NodeId, None] = {}
+        # Until when nothing is to be written for a lost node, unless it returns.
+        self._quiet_until: dict[NodeId, float] = {}
 
     def follow(self, node: Node) -> None:
         """Wait for a node in the database to register."""
@@ -49,12 +54,14 @@ class NodeStates:
     def changed(self, node: Node) -> None:
         """A node was written."""
         self._not_ready.pop(node.id, None)
+        self._quiet_until.pop(node.id, None)
         if node.state is not NodeState.READY:
             self._not_ready[node.id] = None
 
     def forget(self, node_id: NodeId) -> None:
         """A node was removed."""
         self._not_ready.pop(node_id, None)
+        self._quiet_until.pop(node_id, None)
         self.liveness.forget(node_id)
 
     def manager_active(self, node_id: NodeId) -> None:
@@ -66,10 +73,16 @@ class NodeStates:
     async def record_all(self) -> None:
         """Write what has changed merely because time has passed."""
         # Nearly all nodes are up, and recorded as such.
-        silent = dict.fromkeys(self.liveness.not_up(self._env.now()))
-        rest = iter({**self._not_ready, **silent})
+        now = self._env.now()
+        silent = dict.fromkeys(self.liveness.down(now))
+        rest = (id_ for id_ in {**self._not_ready, **silent} if not self._is_quiet(now, id_))
         while some := tuple(itertools.islice(rest, NODES_AT_ONCE)):
             await all_done(self._env, "node", map(self._record, some))
+
+    def _is_quiet(self, now: float, node_id: NodeId) -> bool:
+        found = self.liveness.state_of(now, node_id)
+        has_returned = found is not None and found.state is NodeState.READY
+        return not has_returned and now < self._quiet_until.get(node_id, now)
 
     async def _record(self, node_id: NodeId) -> None:
         await self.record(node_id)
@@ -101,8 +114,10 @@ class NodeStates:
         """Record tasks of a lost node that its worker must have stopped by now."""
         view, node = self._store.tables, self._store.tables.get(Node, node_id)
         silent_s = self.liveness.silent_s(self._env.now(), node_id)
-        is_lost = node is not None and node.state is NodeState.DOWN
-        if not is_lost or not certainly_ended(view, node_id, silent_s):
+        if node is None or node.state is not NodeState.DOWN:
+            return
+        if (left_s := first_end_s(view, node_id) - silent_s) > 0.0:
+            self._quiet_until[node_id] = self._env.now() + min(left_s, LOOK_AGAIN_S)
             return
         write = self._store.update(
             lambda tx: mark_ended(tx, node_id, silent_s, REPORTS_AT_ONCE), term=self._term

@@ -62,7 +62,7 @@ class ServiceReconciler(Reconciler):
     def all_keys(self) -> tuple[Hashable, ...]:
         """All services, including removed ones that still have tasks."""
         ids = dict.fromkeys(service.id for service in self.store.tables.all(Service))
-        ids.update(dict.fromkeys(task.service_id for task in self.store.tables.all(Task)))
+        ids.update(dict.fromkeys(self.store.tables.services_with_tasks()))
         return tuple(ids)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:

@@ -9,6 +9,7 @@ Time in which the leader itself didn't run isn't silence of the nodes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -101,9 +102,10 @@ class Liveness:
         known = self._nodes.get(node_id)
         return 0.0 if known is None else max(now - self._paused_s - known.at, 0.0)
 
-    def not_up(self, now: float) -> Iterator[NodeId]:
-        """The nodes that haven't been active in this term, or not recently."""
-        return (id_ for id_, known in self._silent(now, GRACE_S))
+    def down(self, now: float) -> Iterator[NodeId]:
+        """The nodes whose grace period is over. Those that a new leader still waits for, which may
+        be thousands, are not among them."""
+        return (id_ for id_, _ in self._silent(now, GRACE_S) if self.silent_s(now, id_) >= GRACE_S)
 
     def suspicious(self, now: float) -> Iterator[NodeId]:
         """The nodes that may be lost: they have been silent for longer than live ones are."""
@@ -158,7 +160,7 @@ def certainly_ended(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
     return [
         task
         for task in view.tasks_of_node(node_id)
-        if not task.is_terminal and _is_over(view, task, silent_s)
+        if not task.is_terminal and silent_s >= _end_s(view, task)
     ]
 
 
@@ -171,11 +173,17 @@ def mark_ended(tx: Transaction, node_id: NodeId, silent_s: float, limit: int) ->
     return found
 
 
-def _is_over(view: View, task: Task, silent_s: float) -> bool:
+def first_end_s(view: View, node_id: NodeId) -> float:
+    """How long a node must be silent before a task there has certainly ended; may be infinite."""
+    tasks = view.tasks_of_node(node_id)
+    return min((_end_s(view, task) for task in tasks if not task.is_terminal), default=math.inf)
+
+
+def _end_s(view: View, task: Task) -> float:
     # The worker uses the newest spec that it has received, which may be any of these.
-    spans_s = [
+    spans_s = (
         ended_after_s(row.spec.task)
         for row in view.revisions_of(task.service_id)
         if (row.task_revision or row.number) == task.revision
-    ]
-    return bool(spans_s) and all(span_s is not None and silent_s >= span_s for span_s in spans_s)
+    )
+    return max((math.inf if span_s is None else span_s for span_s in spans_s), default=math.inf)

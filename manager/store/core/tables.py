@@ -138,6 +138,10 @@ class Tables:
     def tasks_of_service(self, service_id: str) -> ValuesView[Task]:
         return self._by_service.get(ServiceId(service_id), {}).values()
 
+    def services_with_tasks(self) -> Iterable[ServiceId]:
+        """The ids of all services that have tasks, whether or not they still exist."""
+        return self._by_service.keys()
+
     def tasks_of_node(self, node_id: str) -> ValuesView[Task]:
         return self._by_node.get(NodeId(node_id), {}).values()
 

@@ -103,7 +103,7 @@ def test_a_worker_is_not_lost_because_the_leader_registers_others_first() -> Non
         liveness.seeking(float(second), N1, has_to_wait=True)
         liveness.seeking(float(second), N2, has_to_wait=True)
     assert liveness.state_of(float(waited), N1) is None
-    assert list(liveness.not_up(float(waited))) == [N1]
+    assert list(liveness.down(float(waited))) == []
     for second in range(waited, waited + int(SEEKING_LIMIT_S + GRACE_S) + 3):
         liveness.seeking(float(second), N1)
     assert liveness.state_of(waited + SEEKING_LIMIT_S + GRACE_S + 3.0, N1) != UP
@@ -116,14 +116,15 @@ def test_looking_for_the_leader_brings_no_lost_node_back() -> None:
     assert liveness.state_of(100.0 + GRACE_S, N1) == DOWN
 
 
-def test_nodes_that_are_not_up_are_found_without_looking_at_the_others() -> None:
+def test_nodes_that_are_down_are_found_without_looking_at_the_others() -> None:
     liveness = Liveness()
     liveness.expect(0.0, N1)
     liveness.active(0.0, N2)
-    assert list(liveness.not_up(1.0)) == [N1]
+    assert list(liveness.down(1.0)) == []
+    assert list(liveness.down(8.0)) == [N1, N2]
     liveness.active(4.0, N1)
-    assert list(liveness.not_up(5.9)) == []
-    assert list(liveness.not_up(6.0)) == [N2]
+    assert list(liveness.down(5.9)) == []
+    assert list(liveness.down(6.0)) == [N2]
 
 
 def test_a_node_that_misses_a_heartbeat_is_suspicious() -> None:

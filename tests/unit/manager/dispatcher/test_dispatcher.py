@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -36,10 +37,11 @@ from skep.domain.rows.objects import Registry, Revision, Task, TaskStatus
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
+from skep.manager.dispatcher import nodestates
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.duplicates import GONE_S
 from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE
-from skep.manager.dispatcher.core.liveness import GRACE_S
+from skep.manager.dispatcher.core.liveness import GRACE_S, first_end_s
 from skep.manager.dispatcher.core.nodes import ManagerRow
 from skep.manager.dispatcher.datagrams import HeartbeatServer
 from skep.manager.endpoints.core.feed import EndpointFeed
@@ -427,6 +429,19 @@ def test_exclusive_tasks_have_certainly_ended_after_a_long_silence() -> None:
         await asyncio.sleep(0.8)
         assert states() == [TaskState.RUNNING, TaskState.ORPHANED]
         assert isinstance(served.exception(), CallError)
+
+    with_setup(body)
+
+
+def test_the_tasks_of_a_lost_node_are_seldom_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+    looks = mock.Mock(wraps=first_end_s)
+    monkeypatch.setattr(nodestates, "first_end_s", looks)
+
+    async def body(setup: Setup) -> None:
+        looks.reset_mock()
+        setup.open(hello())
+        await asyncio.sleep(2.5 * nodestates.LOOK_AGAIN_S)
+        assert [call.args[1] for call in looks.call_args_list].count("w1") == 3
 
     with_setup(body)
 
