@@ -4,7 +4,8 @@ The engine, the disk and gRPC's client are replaced. A task "runs" without a pro
 carries thousands of workers. Commands come as lines on standard input, and each is answered by a
 line:
 
-    lacking TERM   how many workers have no session with a leader of this term or a later one
+    lacking TERM   1 if a worker has no session with a leader of this term or a later one, else 0
+    compact        move the process's memory into huge pages
     lose NAME      end a worker as if its machine had lost power
 """
 
@@ -23,6 +24,7 @@ from pathlib import Path
 import uvloop
 
 from bench.swarm.machine import MemoryDisk, SimulatedEngine
+from bench.swarm.pages import use_huge_pages
 from bench.swarm.transport import LightTransport
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import NodeDescription
@@ -42,36 +44,39 @@ class Swarm:
     """All workers of this process, by name."""
 
     agents: dict[str, Agent] = field(default_factory=dict)
-    # By term: who had no session at the last look. To look at all would take a tenth of their core.
+    # By term: who wasn't seen with a session yet. To look at all would take a tenth of their core.
     _lacking: dict[int, list[str]] = field(default_factory=dict)
 
     async def start(self, identities: Iterable[Path], managers: tuple[str, ...]) -> None:
         """Start a worker for each identity, which is its name as well."""
+        starting: list[Agent] = []
         for folder in identities:
             agent = _agent(folder, managers)
             agent.start()
-            name = folder.name.partition("-")[2]
-            self.agents[name] = agent
-            self._lacking.setdefault(0, []).append(name)
-            while self._look(0) >= STARTING_AT_ONCE:  # noqa: ASYNC110 - agents give no sign
+            self.agents[folder.name.partition("-")[2]] = agent
+            starting.append(agent)
+            while len(starting) >= STARTING_AT_ONCE:
                 await asyncio.sleep(START_PERIOD_S)
+                starting = [each for each in starting if not _has_session(each, 0)]
 
-    def _look(self, term: int) -> int:
-        """How many of those that had no session of this term still have none."""
-        names = self._lacking.get(term) or self.agents
-        self._lacking[term] = [
-            name
-            for name in names
-            if name in self.agents and not _has_session(self.agents[name], term)
-        ]
-        return len(self._lacking[term])
+    def _lacks(self, term: int) -> bool:
+        """Whether one of those that had no session of this term still has none."""
+        names = self._lacking[term] = self._lacking.get(term) or list(self.agents)
+        while names and (
+            names[-1] not in self.agents or _has_session(self.agents[names[-1]], term)
+        ):
+            names.pop()
+        return bool(names)
 
     async def answer(self, command: str) -> str:
         """Carry out one command."""
         match command.split():
             case ["lacking", term]:
                 # The second look is at all: one may have lost its session again.
-                return str(self._look(int(term)) or self._look(int(term)))
+                return str(int(self._lacks(int(term)) or self._lacks(int(term))))
+            case ["compact"]:
+                await use_huge_pages()
+                return "compacted"
             case ["lose", name]:
                 if name in self.agents:
                     await self.agents.pop(name).stop()
