@@ -19,7 +19,7 @@ def runner() -> asyncio.Runner:
     """Runs coroutines on uvloop.
 
     Its transports are no instances of asyncio's classes, and raise RuntimeError for a write after
-    they have closed, which may be before their protocol is told: ask `is_closing` first.
+    they have closed, which may be before `connection_lost`: ask `is_closing` first.
     """
     return asyncio.Runner(loop_factory=_new_loop)
 

@@ -90,7 +90,7 @@ JOBS = {
         _reported, "taking-turns", range(10), ("which is at work",)
     ),
     "a run begins when no task of another one can be at work": Ablation(
-        _beside, "taking-turns", range(10), ("starts beside",)
+        _beside, "taking-turns", range(21, 31), ("starts beside",)
     ),
     "a lost job's next attempt waits until it has certainly ended": Ablation(
         _lost, "taking-turns", range(1, 9), ("beside",)

@@ -137,7 +137,8 @@ async def _change_one(rng: Random, caller: Caller, spec: ServiceSpec, number: in
         case "node":
             node = rng.choice(("w1", "w2"))
             change = _availability(request_id, node, drain=rng.random() < 0.5)
-            await insist(caller, "UpdateNode", change, Node)
+            with suppress(NotFound):  # The first change may come before it has registered.
+                await insist(caller, "UpdateNode", change, Node)
 
 
 def _availability(request_id: str, node: str, *, drain: bool) -> UpdateNodeRequest:
