@@ -107,7 +107,8 @@ class Change:
     script: str
     after: IngressTable
     touched: tuple[PortKey, ...] = ()
-    """The ports whose tasks it changes: their old flows must be dropped."""
+    """The ports whose old flows may now lead astray, and must be dropped. Those that only gain
+    tasks are left out, since the kernel goes through all flows to find them."""
 
 
 def table_of(node: str) -> str:
@@ -267,8 +268,20 @@ def change(
     lines += verdict_lines(table, "guard", _guards(before), _guards(after))
     lines += turned.removal_lines(table, chain_of)
     lines += _lines_without_counters(table, gone)
-    touched = tuple(sorted({*turned.touched, *gone, *new}))
+    lost = (
+        key
+        for key in turned.touched
+        if not _has_grown(before.rotations.target(key), targets.get(key))
+    )
+    touched = tuple(sorted({*lost, *gone, *new}))
     return Change("\n".join(lines) + "\n" if lines else "", after if lines else before, touched)
+
+
+def _has_grown(before: Target | None, after: Target | None) -> bool:
+    """Whether a port had backends, and still has all of them."""
+    if before is None or after is None:
+        return False
+    return before.port == after.port and set(before.backends) <= set(after.backends)
 
 
 def check_egress(egress: Egress) -> None:

@@ -81,6 +81,16 @@ dnat to numgen inc mod 1 offset 4096 map @backends : 80
     )
 
 
+def test_flows_are_looked_through_unless_a_port_with_tasks_only_gains_some() -> None:
+    now, more = change(EMPTY, WEB, DNS).after, (*WEB.backends, "10.255.0.13")
+    grown = change(now, IngressPort("tcp", 8000, 80, more), DNS)
+    assert "10.255.0.13" in grown.script
+    assert grown.touched == ()
+    assert change(now, IngressPort("tcp", 8000, 80, more[1:]), DNS).touched == ((6, 8000),)
+    assert change(now, IngressPort("tcp", 8000, 81, more), DNS).touched == ((6, 8000),)
+    assert change(now, WEB, IngressPort("udp", 53, 53, more)).touched == ((17, 53),)
+
+
 def test_a_port_loses_its_last_task() -> None:
     now = change(EMPTY, WEB).after
     assert (
