@@ -125,14 +125,18 @@ async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
     async with running(skep(folder)) as members, running(peer):
         for clients, aim in WRITE_AIMS.items():
             times: dict[str, list[float]] = {members.api.name: [], PEER: []}
+            bare = []
             for _ in range(1 + pairs):
                 for each in (members, peer):
                     written = await load.write(each, SIZES["200 B"], clients, span_s)
                     times[each.api.name].append(_p50(written))
+                bare.append(_p50(await load.status(members, clients, span_s)))
             row = Row(f"write, {clients} at a time, {pairs} pairs: p50", "ms", None, PEER)
             # The first pair warms up.
             ours, theirs = (each[1:] for each in times.values())
             rows.append(with_greatest_ratio(paired(row, ours, theirs), aim))
+            name = f"call that only reads memory, {clients} at a time: p50"
+            rows.append(paired(Row(name, "ms", None, f"{PEER}'s write"), bare[1:], theirs))
     return rows
 
 

@@ -50,6 +50,12 @@ async def read(members: Members, clients: int, span_s: float) -> Load:
     return await _unary(members, members.api.read_method, _reads(members), clients, span_s)
 
 
+async def status(members: Members, clients: int, span_s: float) -> Load:
+    """Unary calls that the leader answers from memory, without a word to the others."""
+    messages = itertools.repeat(members.api.status)
+    return await _unary(members, members.api.status_method, messages, clients, span_s)
+
+
 async def write_stream(members: Members, size_bytes: int, clients: int, span_s: float) -> Load:
     """New objects through `Control/Calls`, with `clients` calls always open."""
     messages = _writes(members, size_bytes)
