@@ -1,7 +1,7 @@
 """Huge pages for a process of simulated workers.
 
 Each worker's turn touches other parts of a gigabyte, which no real worker has. With pages of 4 KB,
-a fifth of the time goes into finding them, and the workers' core is slower than the leader.
+the workers' one core needed 20 s or more for 5,000 new sessions, and with huge ones 16 s at best.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 # A registration takes 5 to 10 ms of the leader's time. If all workers came at once, connections
 # would take longer than workers wait for them, and none would ever register. With few at a time,
-# a busy leader gives them little of its time: each waits for a dozen turns of the event loop.
+# a busy leader gives them little of its time: each waits for several turns of the event loop.
 INVITED_AT_ONCE = 128
 # A worker that was invited, and hasn't registered by then, may not have received the invitation.
 INVITED_FOR_S = 5.0
