@@ -25,7 +25,6 @@ from bench.swarm.processes import Size, Swarm, leader_of, memory_kb, pinned, spe
 from skep.client.cluster import Cluster, connect
 from skep.domain.base import replace
 from skep.domain.spec.service import ServiceSpec
-from tests.support import forked
 from tests.support.managers import Managers
 
 IDLE_S = 20.0
@@ -84,8 +83,6 @@ async def _phases(swarm: Swarm, cluster: Cluster, idle_s: float) -> AsyncGenerat
     async with board.following():
         async for row in _started(swarm, cluster, board, pid):
             yield row
-        if not forked.are_wanted():
-            await asyncio.to_thread(swarm.ask, "compact")
         os.environ["SKEP_IDENTITY"] = swarm.managers.admin
         clients = start(
             "bench.swarm.clients",

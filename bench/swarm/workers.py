@@ -5,7 +5,6 @@ carries thousands of workers. Commands come as lines on standard input, and each
 line:
 
     lacking TERM   1 if a worker has no session with a leader of this term or a later one, else 0
-    compact        move the process's memory into huge pages
     lose NAME      end a worker as if its machine had lost power
 """
 
@@ -24,7 +23,6 @@ from pathlib import Path
 import uvloop
 
 from bench.swarm.machine import MemoryDisk, SimulatedEngine
-from bench.swarm.pages import use_huge_pages
 from bench.swarm.transport import LightTransport
 from skep.domain.base import SECOND_NS, NodeId
 from skep.domain.rows.nodes import NodeDescription
@@ -74,9 +72,6 @@ class Swarm:
             case ["lacking", term]:
                 # The second look is at all: one may have lost its session again.
                 return str(int(self._lacks(int(term)) or self._lacks(int(term))))
-            case ["compact"]:
-                await use_huge_pages()
-                return "compacted"
             case ["lose", name]:
                 if name in self.agents:
                     await self.agents.pop(name).stop()

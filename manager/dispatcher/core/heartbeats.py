@@ -24,9 +24,8 @@ from skep.manager.store.core.tables import View
 T = TypeVar("T")
 
 # A registration takes 5 to 10 ms of the leader's time. If all workers came at once, connections
-# would take longer than workers wait for them, and none would ever register. With few at a time,
-# a busy leader gives them little of its time: each waits for several turns of the event loop.
-INVITED_AT_ONCE = 128
+# would take longer than workers wait for them, and none would ever register.
+INVITED_AT_ONCE = 32
 # A worker that was invited, and hasn't registered by then, may not have received the invitation.
 INVITED_FOR_S = 5.0
 # The first heartbeat of a worker that has to wait is answered, and then one in so many.
