@@ -205,12 +205,9 @@ class _TooLarge(Exception):
 
 def _continue(http: web.BaseRequest) -> None:
     """Have the client send the body: until then, some wait for a second, and others forever."""
-    is_expected, transport = (
-        http.headers.get("Expect", "").lower() == "100-continue",
-        http.transport,
-    )
-    if is_expected and transport is not None and not transport.is_closing():
-        transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    is_expected = http.headers.get("Expect", "").lower() == "100-continue"
+    if is_expected and http.transport is not None and not http.transport.is_closing():
+        http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 async def _body_of(http: web.BaseRequest) -> bytes:
