@@ -39,6 +39,7 @@ from skep.domain.options.types import (
     RATIO,
     SIGNAL,
     TEXT,
+    TRUTH,
     amount,
     choice,
     cpus,
@@ -366,6 +367,12 @@ SERVICE = (
         "on-disconnect",
         help="what a task does when its node loses the leader; with stop-after it never runs twice",
         default="keep",
+    )
+    .for_all(),
+    Option("task.scratch_volumes", TRUTH, "x-scratch-volumes")
+    .by(
+        "scratch-volumes",
+        help="delete anonymous volumes with each task, even with a single replica",
     )
     .for_all(),
 )

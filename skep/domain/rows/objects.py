@@ -231,6 +231,9 @@ class TaskStatus(Struct, frozen=True, kw_only=True):
     container_id: bytes = b""
     memory_kills: int = 0
     memory_killed_ns: int = 0
+    volumes: Pairs = ()
+    """The anonymous volumes that its container mounts, including those that the image declares, as
+    (target, volume name). Known once the task is prepared."""
 
 
 class Task(Object, frozen=True, kw_only=True):
@@ -270,6 +273,11 @@ class Task(Object, frozen=True, kw_only=True):
     run: int = 0
     uid: int = 0
     steady_after_ns: int = 0
+    retains_volumes: bool = False
+    """Whether its anonymous volumes are retained. If so, the worker does not start the task before
+    they are all in `volumes`, and does not delete them with its container."""
+    volumes: Pairs = ()
+    """The retained anonymous volumes of its slot, as (target, volume name)."""
 
     @property
     def name(self) -> str:

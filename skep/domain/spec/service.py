@@ -321,6 +321,8 @@ class TaskSpec(Struct, frozen=True, kw_only=True):
     force_update: int = 0
     networks: tuple[NetworkUse, ...] = ()
     stop_after_disconnect_ns: int | None = None
+    scratch_volumes: bool = False
+    """Delete anonymous volumes with each task even if the service has a single replica."""
 
     @property
     def is_exclusive(self) -> bool:

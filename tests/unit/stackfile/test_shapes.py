@@ -34,6 +34,7 @@ SCALARS = {
     "logging.options.max-size": "1m",
     "logging.options.max-file": "1",
     "x-on-disconnect": "keep",
+    "x-scratch-volumes": "true",
     "x-template": "true",
     "deploy.x-on-disconnect": "stop-after 30s",
     "deploy.mode": "replicated",

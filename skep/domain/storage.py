@@ -1,0 +1,161 @@
+"""The storage model: which data a task holds that outlives it, and where that data is.
+
+Every decision to start, move, replace or remove a task uses these functions, so that all code paths
+agree on what counts as storage. docs/storage.md describes the resulting behavior.
+"""
+
+from __future__ import annotations
+
+import enum
+import posixpath
+from collections.abc import Iterable
+
+from skep.domain.base import Struct
+from skep.domain.rows.objects import Task
+from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.volumes import is_node_local
+
+SYSTEM_PATHS = (
+    *("/run", "/var/run", "/proc", "/sys", "/dev", "/tmp/.X11-unix"),
+    *("/etc/localtime", "/etc/timezone", "/etc/hostname"),
+)
+"""Bind mounts at or below these paths give access to the node; they hold no data."""
+
+_SOCKET_SUFFIXES = (".sock", ".socket")
+# A source with one of these templates is different for every task.
+_PER_TASK_TEMPLATES = (".Task.ID", ".Task.Name", ".Task.Address")
+
+
+class StorageKind(enum.Enum):
+    """Where the data of a mount is stored."""
+
+    LOCAL = "local"
+    """A named volume on one node."""
+    SHARED = "shared"
+    """A named volume that every node can mount: `driver: shared`, NFS, or a volume plugin."""
+    ANONYMOUS = "anonymous"
+    """An anonymous volume that is retained when its task is replaced."""
+    BIND = "bind"
+    """A directory or file of the node."""
+
+
+class Storage(Struct, frozen=True):
+    """A mount with data that outlives the task."""
+
+    kind: StorageKind
+    name: str
+    """Volume name or normalized host path; may contain templates. Empty for an anonymous volume,
+    which is named when its first task is prepared."""
+    mount: Mount
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether tasks can change the data."""
+        return not self.mount.is_read_only
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the data is on one node and the mount is not marked `x-movable`. A bind mount may
+        still be on a network file system, which only the node can tell."""
+        return self.kind is not StorageKind.SHARED and not self.mount.is_movable
+
+    def overlaps(self, other: Storage) -> bool:
+        """Whether two mounts on one node reach the same files: they name the same volume, or one
+        host path contains the other. A mount of the root directory overlaps only with another."""
+        if not self.name or not other.name:
+            return False
+        if StorageKind.BIND in (self.kind, other.kind):
+            shorter, longer = sorted((self.name, other.name), key=len)
+            return self.kind is other.kind and f"{longer}/".startswith(f"{shorter}/")
+        subpaths = (self.mount.subpath, other.mount.subpath)
+        return self.name == other.name and (not all(subpaths) or _are_nested(*subpaths))
+
+
+def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
+    """Return the mounts of a service that hold data, including read-only mounts.
+
+    Volumes that only the image declares are not in the spec; see `Task.volumes`.
+    """
+    mounts = spec.task.run.mounts
+    if not mounts:
+        return ()
+    classified = (_classify(spec, mount) for mount in mounts)
+    return tuple(storage for storage in classified if storage is not None)
+
+
+def writable_storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
+    """Return the mounts of a service that hold data and that its tasks can write to."""
+    return tuple(storage for storage in storage_of(spec) if storage.is_writable)
+
+
+def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
+    """Whether a service writes data that outlives its tasks.
+
+    Args:
+        spec: The service's spec.
+        tasks: Tasks of the service. They reveal retained volumes that only the image declares.
+    """
+    return bool(writable_storage_of(spec)) or any(task.volumes for task in tasks)
+
+
+def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
+    """Whether a task must have exited before the next task of its slot starts, whatever the reason
+    for the replacement.
+
+    An explicit update order decides. Without one, writable storage forbids overlap. `tasks` are as
+    in `has_writable_storage`.
+    """
+    if spec.update.order is not None:
+        return spec.update.order is UpdateOrder.STOP_FIRST
+    return has_writable_storage(spec, tasks)
+
+
+def is_single_replica(spec: ServiceSpec) -> bool:
+    """Whether a service is replicated and has at most one replica. A service that is scaled to zero
+    counts, so that stopping it changes none of its guarantees."""
+    return spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1
+
+
+def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:
+    """Whether a service's anonymous volumes are retained while it has a single replica. Otherwise
+    they are scratch space that is deleted with each task."""
+    task = spec.task
+    return (
+        spec.mode is ServiceMode.REPLICATED and task.engine == DOCKER and not task.scratch_volumes
+    )
+
+
+def is_anonymous(mount: Mount) -> bool:
+    """Whether a mount is an anonymous volume on the node's own disk."""
+    is_unnamed = mount.kind is MountKind.VOLUME and not mount.source
+    return is_unnamed and mount.driver in ("", "local") and not mount.driver_options
+
+
+def normalize_path(path: str) -> str:
+    """Return an absolute path without '.', '..', and repeated or trailing slashes."""
+    return posixpath.normpath(f"/{path.lstrip('/')}")
+
+
+def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
+    if any(template in mount.source for template in _PER_TASK_TEMPLATES):
+        return None
+    if mount.kind is MountKind.BIND:
+        path = normalize_path(mount.source)
+        return None if _is_system_path(path) else Storage(StorageKind.BIND, path, mount)
+    if mount.kind is MountKind.VOLUME and mount.source:
+        kind = StorageKind.LOCAL if is_node_local(mount) else StorageKind.SHARED
+        return Storage(kind, mount.source, mount)
+    if is_anonymous(mount) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
+        return Storage(StorageKind.ANONYMOUS, "", mount)
+    return None
+
+
+def _is_system_path(path: str) -> bool:
+    is_below = any(f"{path}/".startswith(f"{system}/") for system in SYSTEM_PATHS)
+    return is_below or path.endswith(_SOCKET_SUFFIXES)
+
+
+def _are_nested(first: str, second: str) -> bool:
+    shorter, longer = sorted((normalize_path(first), normalize_path(second)), key=len)
+    return f"{longer}/".startswith(f"{shorter}/")

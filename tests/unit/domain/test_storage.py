@@ -1,0 +1,111 @@
+"""The storage model: which mounts hold data, and which tasks must not overlap."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import ServiceId, TaskId, replace
+from skep.domain.rows.objects import Task
+from skep.domain.spec.service import (
+    DOCKER,
+    RunSpec,
+    ServiceMode,
+    ServiceSpec,
+    TaskSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import SHARED, Mount, MountKind
+from skep.domain.storage import StorageKind, forbids_overlap, has_writable_storage, storage_of
+
+
+def volume(source: str = "", **fields: Any) -> Mount:
+    return Mount(kind=MountKind.VOLUME, source=source, target="/data", **fields)
+
+
+def bind(source: str, **fields: Any) -> Mount:
+    return Mount(kind=MountKind.BIND, source=source, target="/data", **fields)
+
+
+def service(*mounts: Mount, **fields: Any) -> ServiceSpec:
+    task = TaskSpec(run=RunSpec(image="postgres", mounts=mounts), engine=DOCKER)
+    return ServiceSpec(name="db", task=task, **fields)
+
+
+def kinds(spec: ServiceSpec) -> list[StorageKind]:
+    return [storage.kind for storage in storage_of(spec)]
+
+
+@pytest.mark.parametrize(
+    ("mount", "kind"),
+    [
+        (volume("data"), StorageKind.LOCAL),
+        (volume("data-{{.Task.Slot}}"), StorageKind.LOCAL),
+        (volume("data", driver=SHARED), StorageKind.SHARED),
+        (volume("data", driver_options=(("type", "nfs"),)), StorageKind.SHARED),
+        (volume("data", driver="rexray"), StorageKind.SHARED),
+        (volume(), StorageKind.ANONYMOUS),
+        (bind("/srv/pg"), StorageKind.BIND),
+        (bind("/runner/data"), StorageKind.BIND),
+        (bind("/run/../srv/pg"), StorageKind.BIND),
+    ],
+)
+def test_mounts_that_hold_data(mount: Mount, kind: StorageKind) -> None:
+    assert kinds(service(mount)) == [kind]
+
+
+@pytest.mark.parametrize(
+    "mount",
+    [
+        *map(bind, ("/var/run/docker.sock", "//run/", "/proc", "/sys/fs", "/dev/ttyUSB0")),
+        *map(bind, ("/etc/localtime", "/etc/hostname", "/home/me/agent.sock")),
+        volume("cache-{{.Task.ID}}"),
+        volume(driver_options=(("type", "tmpfs"),)),
+        Mount(kind=MountKind.TMPFS, target="/tmp"),
+    ],
+)
+def test_mounts_that_hold_no_data(mount: Mount) -> None:
+    assert kinds(service(mount)) == []
+
+
+def test_anonymous_volumes_are_storage_only_for_a_single_replica() -> None:
+    single = service(volume())
+    assert kinds(replace(single, replicas=0)) == [StorageKind.ANONYMOUS]
+    assert kinds(replace(single, replicas=2)) == []
+    assert kinds(replace(single, mode=ServiceMode.GLOBAL)) == []
+    assert kinds(replace(single, mode=ServiceMode.REPLICATED_JOB)) == []
+    assert kinds(replace(single, task=replace(single.task, scratch_volumes=True))) == []
+
+
+def test_tasks_reveal_volumes_that_only_the_image_declares() -> None:
+    task = Task(id=TaskId("t"), service_id=ServiceId("s"), service_name="db", revision=1, slot=1)
+    assert not has_writable_storage(service(), [task])
+    assert has_writable_storage(service(), [replace(task, volumes=(("/data", "db_data"),))])
+
+
+def test_an_explicit_order_decides_about_overlap() -> None:
+    start_first = UpdatePolicy(order=UpdateOrder.START_FIRST)
+    assert forbids_overlap(service(volume("data")))
+    assert not forbids_overlap(service(volume("data"), update=start_first))
+    assert not forbids_overlap(service(volume("data", is_read_only=True)))
+    assert forbids_overlap(service(update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "overlaps"),
+    [
+        (volume("a"), volume("a"), True),
+        (volume("a"), volume("b"), False),
+        (volume("a"), volume("a", subpath="x"), True),
+        (volume("a", subpath="x"), volume("a", subpath="y"), False),
+        (volume(), volume(), False),
+        (bind("/srv/pg/"), bind("/srv"), True),
+        (bind("/srv/pg"), bind("/srv/pg2"), False),
+        (bind("/"), bind("/srv"), False),
+    ],
+)
+def test_overlap_of_two_mounts(first: Mount, second: Mount, overlaps: bool) -> None:
+    one, other = storage_of(service(first, second))
+    assert one.overlaps(other) is other.overlaps(one) is overlaps
