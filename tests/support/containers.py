@@ -54,23 +54,23 @@ ALIVE = f"busybox nc -w 1 127.0.0.1 {TARGET} < /dev/null"
 class Containers:
     """Assigns unique names and ports, so that tests don't collide."""
 
-    def __init__(self, project: str) -> None:
+    def __init__(self, project: str, directory: Path) -> None:
         self._project = project
         self._ports = itertools.count(8100)
         self._numbers = itertools.count(1)
         self.started: list[str] = []
         # The client receives it from the first manager.
-        self._identity = tempfile.TemporaryDirectory()
+        self._identity = directory / "identity"
         eventually(self._is_invited, READY_S, "the first manager lets others in")
         self.sdk = sync.connect(
             [f"{address}:7410" for address in MANAGERS.values()],
-            identity=f"{self._identity.name}/identity",
+            identity=str(self._identity),
         )
 
     def _is_invited(self) -> bool:
         source = f"{self.container('client')}:/shared/identity"
-        self.docker("cp", source, self._identity.name, is_checked=False)
-        return Path(self._identity.name, "identity/identity.json").exists()
+        self.docker("cp", source, str(self._identity.parent), is_checked=False)
+        return (self._identity / "identity.json").exists()
 
     # ------------------------------------------------------------------------------ machines
 
@@ -311,12 +311,13 @@ class Containers:
 @contextlib.contextmanager
 def container_cluster() -> Iterator[Containers]:
     """The cluster that deploy/test-cluster has started."""
-    cluster = Containers(os.environ["SKEP_TEST_CLUSTER"])
-    try:
-        cluster.are_ready()
-        yield cluster
-    finally:
-        cluster.sdk.close()
+    with tempfile.TemporaryDirectory() as directory:
+        cluster = Containers(os.environ["SKEP_TEST_CLUSTER"], Path(directory))
+        try:
+            cluster.are_ready()
+            yield cluster
+        finally:
+            cluster.sdk.close()
 
 
 def load_image(cluster: Containers) -> None:
