@@ -4,8 +4,11 @@
 # Each worker has a Docker engine of its own, in its container. The host's would not do: a task's container
 # is put into a network namespace that the worker's netproxy has made, which is a file in the worker's own
 # mounts, by a runtime that is in the worker's own file system; and a worker that is killed must take its
-# containers along, as a machine does that loses power. That is why workers are privileged. Their
-# /var/lib/docker is a volume, since overlay file systems can't be stacked.
+# containers along, as a machine does that loses power. A worker's /var/lib/docker is a volume,
+# since overlay file systems can't be stacked.
+#
+# Managers run an agent and a netproxy too, as they do on machines, so all six nodes are privileged.
+# Managers are drained and have no Docker engine.
 #
 # A node's addresses are fixed, so that it has them again when it comes back.
 
@@ -21,12 +24,7 @@ x-environment: &environment
   SKEP_ADDRESS: 172.30.250.11:7410,172.30.250.12:7410,172.30.250.13:7410
   SKEP_IDENTITY: /shared/identity
 
-x-manager: &manager
-  <<: *node
-  # What a manager must not forget, even when its container is replaced.
-  volumes: [/etc/skep, /var/lib/skep-manager, /var/lib/skep-agent, "shared:/shared"]
-
-x-worker: &worker
+x-machine: &machine
   <<: *node
   privileged: true
   # Of memory, as on a machine: what was there before a start would be taken for what is.
@@ -35,37 +33,37 @@ x-worker: &worker
 
 services:
   m1:
-    <<: *manager
+    <<: *machine
     hostname: m1
     environment: {<<: *environment, SKEP_NODE_ROLE: manager, SKEP_NODE_NAME: m1, SKEP_NODE_ADDRESS: 172.30.250.11}
     networks: {nodes: {ipv4_address: 172.30.250.11}}
 
   m2:
-    <<: *manager
+    <<: *machine
     hostname: m2
     environment: {<<: *environment, SKEP_NODE_ROLE: manager, SKEP_NODE_NAME: m2, SKEP_NODE_ADDRESS: 172.30.250.12}
     networks: {nodes: {ipv4_address: 172.30.250.12}}
 
   m3:
-    <<: *manager
+    <<: *machine
     hostname: m3
     environment: {<<: *environment, SKEP_NODE_ROLE: manager, SKEP_NODE_NAME: m3, SKEP_NODE_ADDRESS: 172.30.250.13}
     networks: {nodes: {ipv4_address: 172.30.250.13}}
 
   w1:
-    <<: *worker
+    <<: *machine
     hostname: w1
     environment: {<<: *environment, SKEP_NODE_ROLE: worker, SKEP_NODE_NAME: w1, SKEP_NODE_ADDRESS: 172.30.250.21}
     networks: {nodes: {ipv4_address: 172.30.250.21}}
 
   w2:
-    <<: *worker
+    <<: *machine
     hostname: w2
     environment: {<<: *environment, SKEP_NODE_ROLE: worker, SKEP_NODE_NAME: w2, SKEP_NODE_ADDRESS: 172.30.250.22}
     networks: {nodes: {ipv4_address: 172.30.250.22}}
 
   w3:
-    <<: *worker
+    <<: *machine
     hostname: w3
     environment: {<<: *environment, SKEP_NODE_ROLE: worker, SKEP_NODE_NAME: w3, SKEP_NODE_ADDRESS: 172.30.250.23}
     networks: {nodes: {ipv4_address: 172.30.250.23}}

@@ -8,11 +8,12 @@ The environment says which node this is:
     SKEP_NODE_NAME      the node's name
     SKEP_NODE_ADDRESS   its own IPv4 address
     SKEP_NODE_FOUNDER   the address of the manager that creates the cluster
-    SKEP_NODE_VIP       how a worker implements virtual addresses: auto, bpf, nft
+    SKEP_NODE_VIP       how the node implements virtual addresses: auto, bpf, nft
 
-The founder puts join tokens for the others into /shared, and its identity for the client. Managers
-run no tasks, because they have no privileges. Each worker has its own engine. Standard output goes
-to the container's log, except for the engine's, which goes to /var/log/skep.
+The founder puts join tokens for the others into /shared, and its identity for the client. As on a
+machine, every node runs an agent and a netproxy. Managers are drained, so only workers need a
+Docker engine. Standard output goes to the container's log, except for the engine's, which goes to
+/var/log/skep.
 """
 
 from __future__ import annotations
@@ -108,21 +109,27 @@ class Node:
             skep("init", *places)
             return
         token = SHARED / self.role
+        availability = ("--availability", "drain" if self.role == MANAGER else "active")
         while not (ETC / "agent.json").exists():
-            if token.exists() and skep("join", *places, token.read_text(), self.founder):
+            if token.exists() and skep(
+                "join", *places, *availability, token.read_text(), self.founder
+            ):
                 return
             time.sleep(LOOK_PERIOD_S)
 
     def invite(self) -> None:
-        """Provide the join tokens to the other nodes, and the founder's identity to the client."""
+        """Drain the founder, then publish the join tokens and, for the client, its identity."""
+        # Without systemd, `skep init --availability` only prints this command.
+        run_until_success("skep", "node", "update", "--availability", "drain", self.name)
         for role in (MANAGER, WORKER):
-            while not (text := output("skep", "join-token", role, "--quiet")):
-                time.sleep(LOOK_PERIOD_S)
             new = SHARED / f".{role}"
-            new.write_text(text.strip())
+            new.write_text(run_until_success("skep", "join-token", role, "--quiet").strip())
             new.replace(SHARED / role)
         no_sockets = shutil.ignore_patterns("*.sock")
-        shutil.copytree(IDENTITY, SHARED / "identity", dirs_exist_ok=True, ignore=no_sockets)
+        # The client must never see a partial copy.
+        new = shutil.copytree(IDENTITY, SHARED / ".identity", dirs_exist_ok=True, ignore=no_sockets)
+        shutil.rmtree(SHARED / "identity", ignore_errors=True)
+        new.replace(SHARED / "identity")
 
     def engine(self) -> list[Process]:
         """The programs of a worker's Docker engine."""
@@ -135,11 +142,8 @@ class Node:
 
     def processes(self) -> list[Process]:
         """The node's programs in the order of their start; they stop in reverse order."""
-        manager = ours("manager", "skep.manager.main")
-        if self.role == MANAGER:
-            return [manager]
         return [
-            manager,
+            ours("manager", "skep.manager.main"),
             ours("netproxy", "skep.netproxy.main", "--vip", self.vip),
             ours("agent", "skep.worker.main"),
         ]
@@ -160,18 +164,15 @@ def skep(*words: str) -> bool:
     return done.returncode == 0
 
 
-def output(*command: str) -> str:
-    """The output of a command with this node's identity; empty if it fails."""
+def run_until_success(*command: str) -> str:
+    """Retry a command with this node's identity until it succeeds, and return its output."""
     environ = {key: value for key, value in os.environ.items() if not key.startswith("SKEP_")}
-    done = subprocess.run(
-        command,
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        env=environ,
-        check=False,
-    )
-    return done.stdout if done.returncode == 0 else ""
+    while True:
+        with contextlib.suppress(subprocess.CalledProcessError):
+            return subprocess.check_output(
+                command, stdin=subprocess.DEVNULL, text=True, env=environ
+            )
+        time.sleep(LOOK_PERIOD_S)
 
 
 def engine_config() -> dict[str, Any]:
@@ -275,11 +276,10 @@ def main() -> None:
         sys.exit(2)
     if node.role == CLIENT:
         os.execvp("sleep", ("sleep", "infinity"))
-    if node.role == WORKER:
-        if INSIDE not in sys.argv:
-            enter_own_cgroup()
-        elif not (CGROUP / "unified").is_mount():
-            mount_cgroup2(CGROUP / "unified")
+    if INSIDE not in sys.argv:
+        enter_own_cgroup()
+    elif not (CGROUP / "unified").is_mount():
+        mount_cgroup2(CGROUP / "unified")
     # Only blocked signals can be waited for; the handler prevents them from being ignored.
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)

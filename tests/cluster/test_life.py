@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain.base import SECOND_NS, pairs, replace
-from skep.domain.rows.nodes import NodeRole
+from skep.domain.rows.nodes import Availability, NodeRole
 from skep.domain.spec.service import (
     HealthCheck,
     NetworkSpec,
@@ -32,8 +32,9 @@ def test_it_has_formed(cluster: Containers) -> None:
     assert {name: node.description.address for name, node in nodes.items()} == ADDRESSES
     assert {n for n, node in nodes.items() if node.role is NodeRole.MANAGER} == set(MANAGERS)
     assert cluster.leader() in MANAGERS
-    for name in WORKERS:
-        assert nodes[name].description.plane == "kernel"
+    for name, node in nodes.items():
+        assert node.description.plane == "kernel"
+        assert node.availability is (Availability.ACTIVE if name in WORKERS else Availability.DRAIN)
 
 
 def test_the_command_works_beside_it(cluster: Containers) -> None:

@@ -67,7 +67,8 @@ def test_a_node_runs_what_its_role_takes(monkeypatch: pytest.MonkeyPatch) -> Non
         name: [process.name for process in (*each.engine(), *each.processes())]
         for name, each in running.items()
     }
-    assert names["m1"] == ["manager"]
+    # A node without an agent sends no heartbeats and is reported as down.
+    assert names["m1"] == ["manager", "netproxy", "agent"]
     # Its role may change: then there is a manager.json.
     assert names["w1"] == ["containerd", "dockerd", "manager", "netproxy", "agent"]
 
