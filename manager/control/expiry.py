@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 
 # Tasks end within seconds, as a rule.
 RECHECK_S = 5.0
+# A user has to change the other stack first.
+IN_USE_RECHECK_S = 60.0
 
 DeleteFiles = Callable[[Volume], Awaitable[None]]
 """Deletes the files of a shared volume. Raises CallError, StreamBroken."""
@@ -83,7 +85,13 @@ class Expiry(Reconciler):
             if row is not None:
                 previews.expire(tx, row)
 
-        await self.update_if_due(write)
+        try:
+            await self.update_if_due(write)
+        except CallError as error:
+            # Another stack uses one of its networks, configs or secrets.
+            log.info("stack=%s not removed yet why=%s", stack.name, error)
+            self.requeue_after(stack.id, IN_USE_RECHECK_S)
+            return
         log.info("stack=%s removed, since its time is over", stack.name)
 
     async def _remove(self, volume: Volume) -> None:

@@ -11,7 +11,7 @@ from skep.domain.rows.nodes import SUBNETS_NOTE, Node
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.service import StackSpec
+from skep.domain.spec.service import NetworkSpec, NetworkUse, StackSpec
 from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.domain.volumes import STORAGE_NOTE
 from skep.errors import CallError
@@ -121,6 +121,18 @@ def test_a_volume_that_is_used_again_stays(stage: Stage) -> None:
     stage.run()
     stage.advance(10)
     assert "shop-pr1_data" in volumes(stage)
+
+
+def test_expiry_waits_while_another_stack_uses_the_previews_network(stage: Stage) -> None:
+    stage.deploy(shop(networks=(NetworkSpec(name="shop-pr1_net"),)), lifetime_ns=LIFETIME_NS)
+    stage.create(spec("probe", networks=(NetworkUse(network="shop-pr1_net"),)))
+    stage.run()
+    stage.advance(3 * DAY_S)
+    assert "shop-pr1" in left(stage)
+    stage.remove("probe")
+    stage.advance(60)
+    stage.run()
+    assert left(stage) == []
 
 
 def test_a_stack_that_is_to_stay_never_becomes_a_preview(stage: Stage) -> None:
