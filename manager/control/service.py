@@ -30,6 +30,7 @@ from skep.manager.control.core import (
     nodes,
     ownimages,
     people,
+    previews,
     quotas,
     rights,
     services,
@@ -162,6 +163,7 @@ class Control:
                     if user is not None and had is not None and change is not people.renew_user:
                         rights.check_writes(tx, user)
                         quotas.check_quota(tx, user, had)
+                    previews.check_writes(tx)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     if isinstance(answer, DeployStackResponse) and not request.is_rollback:
                         stack = tx.get(Stack, answer.stack.id)
@@ -207,6 +209,7 @@ class Control:
             if user is not None and had is not None:
                 rights.check_writes(tx, user)
                 quotas.check_quota(tx, user, had)
+            previews.check_writes(tx)
         return codec.encode(answer)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:

@@ -27,6 +27,7 @@ from skep.domain.spec.stacklabel import labelled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference
 from skep.domain.updates import decided, obstacle
+from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
@@ -34,7 +35,7 @@ from skep.manager.store.core.transaction import Transaction
 
 def first(tx: Transaction, service: Service) -> None:
     """Write a new service with its first revision."""
-    service = with_new_spec(None, service, tx.now_ns)
+    service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
     _add_revision(tx, service, "created")
 
@@ -55,6 +56,7 @@ def change(
     changed = replace(changed, update=_status_after(tx, service, changed))
     tasks = tx.tasks_of_service(service.id)
     changed = with_new_spec(service, changed, tx.now_ns, tasks, begins_run=begins_run)
+    changed = pause_new_schedule(tx, service, changed)
     tx.update(changed)
     _add_revision(tx, changed, _note(service, changed))
     return changed

@@ -16,11 +16,12 @@ from skep.client.errors import (
     OutcomeUnknown,
     Refused,
     Unavailable,
+    Unsupported,
 )
 from skep.client.objects import Nodes, Services
 from skep.client.stackwaiting import StackWaiting
 from skep.client.storage import write_files
-from skep.domain.base import SECOND_NS
+from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
@@ -37,6 +38,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.releases import with_release
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
@@ -83,6 +85,7 @@ class Stacks(Part):
         is_kept: bool = False,
         is_rollback: bool = False,
         lifetime_s: float | None = None,
+        preview: PreviewSpec | None = None,
     ) -> DeployStackResponse:
         """Create or update this stack as a whole. Services that it no longer has are kept and
         listed in the answer, unless `is_prune` removes them. The answer also lists services whose
@@ -96,8 +99,9 @@ class Stacks(Part):
         If a service fails, all of them return to the last complete revision, unless the update
         `is_kept`. A deploy that `is_rollback` waits for no dependencies and runs no jobs. A
         new stack with a `lifetime_s` is removed so long after its last such deploy, with its
-        volumes."""
-        spec = await write_files(self._caller, spec, configs, secrets)
+        volumes. With `preview`, managers also isolate it from other stacks, and describe how in
+        the response's `preview_notes`. Raises Refused if it needs an allowance that it does not
+        have, and Unsupported if the managers are too old to isolate it."""
         request = DeployStackRequest(
             request_id=self._caller.ids.new_id(),
             spec=spec,
@@ -106,8 +110,32 @@ class Stacks(Part):
             is_kept=is_kept,
             is_rollback=is_rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
+            preview=preview,
         )
-        return await self._caller.call("DeployStack", request, DeployStackResponse)
+        if preview is not None and (configs or secrets or _may_share_data_or_traffic(spec)):
+            await self._check_preview(request, configs, secrets)
+        request = replace(request, spec=await write_files(self._caller, spec, configs, secrets))
+        response = await self._caller.call("DeployStack", request, DeployStackResponse)
+        if preview is not None and response.stack.preview is None:
+            note = "the managers are too old to check that the preview is isolated; upgrade them"
+            return replace(response, preview_notes=(note,))
+        return response
+
+    async def _check_preview(
+        self,
+        deploy: DeployStackRequest,
+        configs: Sequence[ConfigSpec],
+        secrets: Sequence[SecretSpec],
+    ) -> None:
+        """Dry-run a preview. A rejected preview must leave no configs or secrets behind, and
+        managers of Skep 0.2.0 would deploy it without isolation."""
+        deploy = replace(deploy, resolve_image=ResolveImage.NEVER)
+        request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
+        plan = await self._caller.call("PlanStack", request, PlanStackResponse)
+        if not plan.is_isolated:
+            raise Unsupported(
+                "the managers are too old to isolate a preview from production; upgrade them first"
+            )
 
     async def deploy_file(  # noqa: PLR0913 - each is a choice of its own
         self,
@@ -118,13 +146,16 @@ class Stacks(Part):
         is_prune: bool = False,
         preview: str = "",
         lifetime_s: float = PREVIEW_S,
+        allow: Sequence[str] = (),
     ) -> DeployStackResponse:
         """Deploy the stack in these files, of which later ones are merged over earlier ones, as
         `skep stack deploy` does. `env` has variables for them, before those of the environment and
         of `.env` beside the first file. The default `name` is the files' own. Warnings are logged.
 
         With `preview`, such as "pr-12", it is a copy beside the stack, with names, volumes, ports
-        and host names of its own, which is removed `lifetime_s` after its last deploy.
+        and host names of its own, which is removed `lifetime_s` after its last deploy. `allow`
+        lists what the preview may use outside itself, such as "network:proxy"; see
+        docs/previews.md.
 
         Raises as `deploy`; errors about the files name the line."""
         # Few programs need what reads them.
@@ -133,6 +164,8 @@ class Stacks(Part):
         from skep.client.adapters.stackfiles import read as read_loaded
         from skep.explain.stackerrors import placed
 
+        if allow and not preview:
+            raise InvalidArgument("allow: this applies only to previews; also pass 'preview'")
         sources = Sources([str(path) for path in paths], name, (), profiles, env or {}, preview)
         found = await self._caller.call("GetCluster", GetClusterRequest(), GetClusterResponse)
         default = found.cluster.default_engine
@@ -147,15 +180,19 @@ class Stacks(Part):
             others = error.others if isinstance(error, stackfile.StackFileError) else ()
             raise InvalidArgument("; ".join((str(error), *others))) from None
         try:
-            return await self.deploy(
+            response = await self.deploy(
                 read.spec,
                 configs=read.configs,
                 secrets=read.secrets,
                 is_prune=is_prune,
                 lifetime_s=lifetime_s if preview else None,
+                preview=identify_preview(read.spec.name, preview, allow),
             )
         except ClientError as error:
             raise type(error)(placed(error.message, read), error.details) from None
+        for note in response.preview_notes:
+            log.warning("preview: %s", note)
+        return response
 
     async def release(
         self, ref: str, spec: ServiceSpec, resolve_image: ResolveImage = ResolveImage.CHANGED
@@ -264,3 +301,12 @@ class Stacks(Part):
     async def remove(self, ref: str) -> RemoveResponse:
         """Remove the stack with its services. Raises NotFound."""
         return await self._remove("RemoveStack", ref)
+
+
+def _may_share_data_or_traffic(spec: StackSpec) -> bool:
+    """Whether a stack has a mount or an external network."""
+    declared = {network.name for network in spec.networks}
+    return any(
+        service.task.run.mounts or any(use.network not in declared for use in service.task.networks)
+        for service in spec.services
+    )

@@ -40,7 +40,8 @@ class ImageBuild(NamedTuple):
     `build`, with absolute paths. `image` is the name that the file gives the image, if it does;
     in the cluster it is `repository` with `tag`. `platform` is the service's own, such as
     "linux/arm64". `secrets` are those of the file that the build may read, and `place` is where the
-    file says all this.
+    file says all this. Unless `tags_image` is set, the build machine does not tag the result as
+    `image`.
     """
 
     service: str
@@ -52,6 +53,7 @@ class ImageBuild(NamedTuple):
     tag: str = DEFAULT_TAG
     platform: str = ""
     secrets: Mapping[str, BuildSecret] = {}
+    tags_image: bool = True
 
     @property
     def own_image(self) -> str:

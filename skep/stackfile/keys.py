@@ -81,9 +81,10 @@ def of_items(name: str, of: Type, path: str = "") -> Section:
 
 TOP = Section(
     "the file",
-    supported=_set("version name services networks volumes configs secrets x-engine"),
+    supported=_set("version name services networks volumes configs secrets x-engine x-previews"),
     unsupported=_unsupported("models"),
 )
+PREVIEWS = Section("x-previews", supported=_set("allow"))
 # These two are replaced by what they name before the file is read.
 INCLUDE = Section("an included file", supported=_set("path project_directory env_file"))
 EXTENDS = Section("extends", supported=_set("service file"))
@@ -196,7 +197,9 @@ UNSET_IF_EMPTY = _set(
 
 # Variables are only replaced in Skep's own extension fields; others belong to other programs.
 EXTENSIONS = (
-    SERVICE.extensions | VOLUME.extensions | _set("x-healthy-deadline x-balance x-proxy-protocol")
+    SERVICE.extensions
+    | VOLUME.extensions
+    | _set("x-healthy-deadline x-balance x-proxy-protocol x-previews")
 )
 
 

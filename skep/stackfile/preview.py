@@ -1,7 +1,8 @@
 """Previews: a stack beside the one of its files, to look at a change before it is released.
 
 A preview has its own name, so that most of it is apart by itself. What the files name or number for
-the whole cluster is changed here.
+the whole cluster is changed here. Managers isolate or reject everything else that reaches outside
+the stack: see `skep.manager.control.core.previews`.
 """
 
 from __future__ import annotations
@@ -11,13 +12,18 @@ import re
 from collections.abc import Callable, Collection, Sequence
 
 from skep.domain.base import Pairs, pairs, replace
+from skep.domain.ingress import INGRESS_LABELS
 from skep.domain.spec.routing import LABEL_PREFIX
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, SecretSpec
+from skep.stackfile.build import ImageBuild
 from skep.stackfile.stack import Reading, ReadStack, StackText, name_of, read
 
 VARIABLE = "SKEP_PREVIEW"
 """The variable that has the preview's name in its files."""
+
+BUILD_OUTPUTS = frozenset(("tags", "cache_to"))
+"""Keys of `build` that write outside the preview, and are ignored in it."""
 
 # It begins host names.
 _NAME = re.compile("[a-z0-9](?:[a-z0-9-]{0,30}[a-z0-9])?")
@@ -53,14 +59,6 @@ def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> Rea
         *(("secret", each.name) for each in stack.secrets),
     }
 
-    mounts = (mount for each in stack.spec.services for mount in each.task.run.mounts)
-    for source in {mount.source for mount in mounts if mount.driver_options}:
-        if place := stack.places.get(("volume", source)):
-            reading.warn(
-                f"{place}: the preview may write to the files of the stack itself, since "
-                "'driver_opts' say where they are"
-            )
-
     def file(spec: ConfigSpec | SecretSpec, kind: str) -> str:
         return _own_name(stack.spec.name, own, kind, spec.name)
 
@@ -71,8 +69,24 @@ def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> Rea
             for (kind, each), place in stack.places.items()
         },
         configs=tuple(replace(each, name=file(each, "config")) for each in stack.configs),
-        secrets=tuple(replace(each, name=file(each, "secret")) for each in stack.secrets),
+        secrets=tuple(
+            _without_ingress_labels(replace(each, name=file(each, "secret")))
+            for each in stack.secrets
+        ),
+        builds=tuple(map(_isolate_build, stack.builds)),
     )
+
+
+def _without_ingress_labels(secret: SecretSpec) -> SecretSpec:
+    """The ingress router would serve a labeled secret as the certificate of production's host."""
+    labels = tuple(label for label in secret.labels if not label[0].startswith(INGRESS_LABELS))
+    return replace(secret, labels=labels)
+
+
+def _isolate_build(build: ImageBuild) -> ImageBuild:
+    """A build that moves none of the tags, and writes none of the caches, that production uses."""
+    options = {key: value for key, value in build.options.items() if key not in BUILD_OUTPUTS}
+    return build._replace(options=options, tags_image=False)
 
 
 def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:

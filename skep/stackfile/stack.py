@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from skep.domain.base import replace
 from skep.domain.checks.service import collide, overlap
 from skep.domain.options import values
 from skep.domain.releases import step_jobs, with_steps
+from skep.domain.spec.preview import allowance_problem
 from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol, RunSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, MountKind, SecretSpec
 from skep.stackfile import keys, nodes
@@ -233,7 +235,21 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     _check_clashes(services)
     _check_steps(services, {f"{stack_name}_{key.text}": place for key, place in wanted})
     warn_of_unchecked(order, [service.spec for service in services])
-    return _whole(services, places, parts, order)
+    stack = _whole(services, places, parts, order)
+    allowances = fields.read("x-previews", _read_allowances, none)
+    return stack._replace(spec=replace(stack.spec, preview_allow=allowances))
+
+
+def _read_allowances(place: Place) -> tuple[str, ...]:
+    """Read `x-previews`: what the stack's previews may use outside themselves."""
+
+    def read_item(item: Place) -> str:
+        if problem := allowance_problem(item.text()):
+            raise item.error(problem)
+        return item.text()
+
+    allow = place.fields(keys.PREVIEWS).get("allow")
+    return () if allow is None else tuple(map(read_item, allow.items()))
 
 
 def _whole(

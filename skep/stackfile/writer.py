@@ -98,6 +98,7 @@ def stack_values(
         {
             "name": spec.name,
             "x-engine": engines.pop() if len(engines) == 1 and is_engine_named else None,
+            "x-previews": _said({"allow": list(spec.preview_allow)}),
             "services": services,
             "networks": _networks(spec, defined("network", names.networks)),
             "volumes": {

@@ -111,6 +111,58 @@ def test_a_stack_has_its_files_names_and_ports(shop: Shop) -> None:
     assert names == {"shop_web.1", "shop_web.2", "shop_web.3"}
 
 
+PREVIEWED = """
+name: store
+services:
+  api:
+    image: skep-test/busybox:1
+    command: [sh, -c, "echo $COMPOSE_PROJECT_NAME | tee -a /data/log >/tmp/index.html;
+      exec httpd -f -h /tmp"]
+    stop_grace_period: 0s
+    networks: {proxy: {aliases: [store-api]}}
+    volumes: ["DIRECTORY:/data"]
+networks: {proxy: {external: true}}
+x-previews: {allow: [ALLOWED]}
+"""
+
+
+def test_a_preview_gets_neither_productions_alias_nor_its_directory(
+    shop: Shop, tmp_path: Path
+) -> None:
+    skep, file, data = shop.cluster.skep, tmp_path / "store.yml", tmp_path / "pg"
+    data.mkdir()
+
+    def deploy(allowed: str, *flags: str) -> None:
+        file.write_text(PREVIEWED.replace("DIRECTORY", str(data)).replace("ALLOWED", allowed))
+        skep("deploy", "-c", str(file), *flags, within_s=WITHIN_S)
+
+    def request(task: str, host: str) -> list[str]:
+        return shop.inside(task, f"for i in $(seq 10); do wget -qO- http://{host}/; done").split()
+
+    skep("network", "create", "proxy")
+    create = ("service", "create", "--name", "client", "--stop-grace-period", "0s")
+    skep(*create, "--network", "proxy", BUSYBOX, "--", "sleep", "10000", within_s=WITHIN_S)
+    deploy("")
+    # The preview's own file cannot opt in.
+    deploy("all", "--preview", "pr-7")
+    deploy("", "--preview", "pr-8", "--allow", "network:proxy")
+    for host in ("store-api", "api"):
+        assert request("client.1", host) == ["store"] * 10
+    assert request("client.1", "store-pr-8_api") == ["store-pr-8"] * 10
+    assert shop.inside("store-pr-7_api.1", "nslookup store_api >/dev/null || echo no") == "no\n"
+    for preview in ("store-pr-7", "store-pr-8"):
+        assert request(f"{preview}_api.1", "store-api") == [preview] * 10
+        assert shop.inside(f"{preview}_api.1", "cat /data/log") == f"{preview}\n"
+    mount = f"type=bind,source={data},target=/pg"
+    rejected = shop.cluster.run("service", "update", "--mount-add", mount, "store-pr-7_api")
+    assert rejected.returncode != 0
+    assert f"--allow bind:{data}" in rejected.stderr
+    stacks = ("store-pr-7", "store-pr-8", "store")
+    skep("stack", "rm", "--volumes", "--force", *stacks, within_s=WITHIN_S)
+    skep("service", "rm", "client", within_s=WITHIN_S)
+    assert (data / "log").read_text() == "store\n"
+
+
 def test_dockers_tools_find_a_container_by_its_engines_id(shop: Shop) -> None:
     docker = shop.docker_command()
     ids = {each["Id"] for each in shop.containers("shop_web")}

@@ -63,6 +63,7 @@ SCENARIOS = {
     "drained-jobs": "tests.sim.scenarios.jobs:drained_jobs",
     "repaired-jobs": "tests.sim.scenarios.jobs:repaired_jobs",
     "clocks-set-back": "tests.sim.scenarios.jobs:clocks_set_back",
+    "previews": "tests.sim.scenarios.previews:previews",
     "stacks": "tests.sim.scenarios.stacks:releases",
     "taking-turns": "tests.sim.scenarios.turns:taking_turns",
     "cut-off": "tests.sim.scenarios.returning_nodes:cut_off",

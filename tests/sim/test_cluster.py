@@ -125,6 +125,7 @@ STEPS = (
     "lost-volumes",
     "removed-volumes",
     "outages",
+    "previews",
     "rare-tests",
     "repaired-jobs",
     "restart-loop",

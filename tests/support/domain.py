@@ -36,7 +36,7 @@ from skep.domain.messages import (
 )
 from skep.domain.rows import images as imagerows
 from skep.domain.rows import nodes, objects, people, pool, problems, stacks, updates
-from skep.domain.spec import container, hooks, jobs, order, rules, service, storage
+from skep.domain.spec import container, hooks, jobs, order, preview, rules, service, storage
 
 MODULES = (
     planning,
@@ -70,6 +70,7 @@ MODULES = (
     managers,
     people,
     rules,
+    preview,
     autolock,
 )
 BYTES_LIMIT = 20

@@ -62,6 +62,7 @@ def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> Pla
         networks_created=answer.networks_created,
         files_created=tuple(sorted(created)),
         kept=answer.kept,
+        is_isolated=deploy.preview is not None,
         is_changed=any(old != after for old, after in tx.rows() if isinstance(after, Stack))
         or any(each.change is not PlannedChange.NONE for each in services),
     )

@@ -47,7 +47,9 @@ def deploy_stack(
     This writes all specs at once, so that everything about them is checked. `hold_back` is for
     services that have to wait for others."""
     check_stack(request.spec)
+    request, preview_notes = previews.isolate(tx, request)
     old = dockerstacks.adopted(tx, request.spec.name, new_id)
+    previews.check(tx, old, request)
     request = replace(request, spec=_completed(tx, request.spec))
     specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
     gone = _no_longer_named(tx, request.spec)
@@ -55,7 +57,6 @@ def deploy_stack(
     check_published(tx, specs, besides=[each.name for each in gone if request.is_prune])
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
-    previews.check(old, request)
     stack = _write_stack(tx, old, request, new_id)
     is_changed = stack is not old
     stack = previews.prolonged(tx, stack, request)
@@ -83,6 +84,7 @@ def deploy_stack(
         networks_created=tuple(networks_created),
         scaled_down=tuple(found.scaled_down),
         jobs_kept=tuple(found.jobs_kept),
+        preview_notes=preview_notes,
     )
 
 
@@ -159,6 +161,7 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """Remove a stack with its services, configs and secrets, and its networks once their tasks have
     ended. Services that others depend on stop after these."""
     stack = find(tx, Stack, request.ref)
+    previews.mark_volumes(tx, stack)
     removal.remove(tx, stack)
     return RemoveResponse(id=stack.id, name=stack.name)
 

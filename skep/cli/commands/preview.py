@@ -7,11 +7,12 @@ from collections.abc import Iterator
 
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
-from skep.client import Cluster
+from skep.client import Cluster, NotFound
 from skep.client.stacks import PREVIEW_S
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import PreviewSpec, allowance_problem, identify_preview
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.service import PortMode, Protocol
 from skep.explain.text import clock
@@ -25,6 +26,32 @@ def lifetime_s(options: argparse.Namespace) -> float | None:
     if expires is not None:
         raise Failure("--expires is for previews: give --preview NAME as well", Exit.USAGE)
     return None
+
+
+def check_options(options: argparse.Namespace) -> None:
+    """Validate --expires and --allow. Raises Failure."""
+    lifetime_s(options)
+    for allowance in getattr(options, "allow", ()):
+        if not options.preview:
+            raise Failure("--allow is for previews: give --preview NAME as well", Exit.USAGE)
+        if problem := allowance_problem(allowance):
+            raise Failure(f"--allow: {problem}", Exit.USAGE)
+
+
+def identify(stack: str, options: argparse.Namespace) -> PreviewSpec | None:
+    """Return the preview that the options deploy as `stack`; None for a regular deploy."""
+    return identify_preview(stack, getattr(options, "preview", ""), getattr(options, "allow", ()))
+
+
+async def check_name(cluster: Cluster, stack: str, options: argparse.Namespace) -> None:
+    """Fail if a preview has the name of another stack, before it pushes images under that name."""
+    try:
+        existing = await cluster.stacks.get(stack)
+    except NotFound:
+        return
+    conflict = existing.find_preview_conflict(identify(stack, options))
+    if conflict and existing.name == stack:
+        raise Failure(f"{conflict}; choose another name for the preview", Exit.USAGE)
 
 
 async def report(cluster: Cluster, stack: Stack) -> None:

@@ -36,7 +36,7 @@ NEW_SERVICE_S = 1.0
 def deploy(options: argparse.Namespace) -> None:
     """Create or update a stack, and wait until it runs."""
     # Wrong options and a missing file are reported before an unreachable cluster.
-    preview.lifetime_s(options)
+    preview.check_options(options)
     if options.build_only and options.no_build:
         raise Failure("--build-only and --no-build exclude each other", Exit.USAGE)
     sources = sources_of(options)
@@ -48,13 +48,15 @@ def deploy(options: argparse.Namespace) -> None:
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
         if not options.preview:
             check_name(stack, sources.paths)
+        elif stack.builds:
+            await preview.check_name(cluster, stack.spec.name, options)
         if options.build_only:
             from skep.cli.images.releasing import build_only
 
             await build_only(cluster, stack, options)
             return
         answer = await deploy_and_wait(cluster, stack, options)
-        if options.preview:
+        if answer.stack.expires_ns is not None:
             await preview.report(cluster, answer.stack)
 
     session.run(options, script)
@@ -104,11 +106,13 @@ async def deploy_and_wait(
             resolve_image=how,
             is_kept=bool(getattr(options, "keep", False)),
             lifetime_s=preview.lifetime_s(options),
+            preview=preview.identify(spec.name, options),
         )
     except client.ClientError as error:
         found = as_failure(error)
         assert found is not None
         raise Failure(placed(str(found), stack), found.code) from None
+    _note(f"preview: {note}" for note in answer.preview_notes)
     after = await _files(cluster, stack)
     _note(f"created {name}" for name in sorted(after - before))
     _note(f"removed {name}" for name in sorted(before - after))

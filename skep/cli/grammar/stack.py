@@ -103,6 +103,11 @@ def deploy(deploy: Parser) -> None:
     deploy.value("--preview", "NAME", text, default="")
     text = "remove the preview so long after its last deploy, with its volumes (default: 3d)"
     deploy.value("--expires", "DURATION", text, type=seconds)
+    text = (
+        "let the preview use something outside itself, such as network:proxy or bind:/srv/media:ro;"
+        " may be repeated"
+    )
+    deploy.values("--allow", "KIND:VALUE", text)
     _builds(deploy)
     _chooses(deploy)
 

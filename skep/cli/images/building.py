@@ -32,7 +32,9 @@ _APART = {"context", "dockerfile", "dockerfile_inline", "platforms", "extra_host
 
 def local_name(build: ImageBuild, stack: str) -> str:
     """The image's name on the machine that builds it: the file's, or the one that Compose gives."""
-    return build.image or f"{stack}-{build.repository.partition('/')[2]}"
+    if build.image and build.tags_image:
+        return build.image
+    return f"{stack}-{build.repository.partition('/')[2]}"
 
 
 def check_folders(builds: Sequence[ImageBuild]) -> None:

@@ -21,6 +21,7 @@ from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 from skep.domain.spec.modes import check_mode
+from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
 from skep.domain.spec.service import (
     ENGINES,
     PROCESS,
@@ -78,6 +79,16 @@ def check_stack(spec: StackSpec, field: str = "spec") -> None:
         if network.name in networks:
             raise refuse(f"{where}.name", f"two networks are called {network.name!r}")
         networks.add(network.name)
+    check_allowances(spec.preview_allow, f"{field}.preview_allow")
+
+
+def check_allowances(allowances: tuple[str, ...], field: str) -> None:
+    """Validate the allowances for a preview. Raises Rejected."""
+    if len(allowances) > ALLOWANCES_LIMIT:
+        raise refuse(field, f"{len(allowances)} allowances, the limit is {ALLOWANCES_LIMIT}")
+    for index, allowance in enumerate(allowances):
+        if problem := allowance_problem(allowance):
+            raise refuse(f"{field}[{index}]", problem)
 
 
 def check_service(spec: ServiceSpec, field: str = "spec") -> None:

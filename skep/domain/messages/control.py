@@ -17,6 +17,7 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Cluster, Config, Network, ProcessUse, Revision, Service, Task
 from skep.domain.rows.problems import Phase, Problem
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 
 # Sizes are checked at the API, with the limit in the message.
@@ -294,7 +295,8 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     A failure takes all services back to the last complete revision, unless `is_kept`. A rollback,
     which `is_rollback`, waits for no dependencies and runs no jobs. A new stack with a
     `lifetime_ns` is a preview, which is removed so long after its last such deploy, with its
-    volumes."""
+    volumes. With `preview`, managers replace what it would share with other stacks; without
+    `preview`, they reject it."""
 
     request_id: str
     spec: StackSpec
@@ -303,6 +305,7 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     is_kept: bool = False
     is_rollback: bool = False
     lifetime_ns: int | None = None
+    preview: PreviewSpec | None = None
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -330,7 +333,8 @@ class ScaledDown(Struct, frozen=True, kw_only=True):
 class DeployStackResponse(Struct, frozen=True, kw_only=True):
     """The changes of the deploy, by service name. `kept` are running services that the stack no
     longer names; they are removed only with `is_prune`. `image_problems` are those of the services
-    that have one; see `Service`. `jobs_kept` are those that a rollback doesn't run again."""
+    that have one; see `Service`. `jobs_kept` are those that a rollback doesn't run again.
+    `preview_notes` describe how a preview differs from its spec in order to be isolated."""
 
     stack: Stack
     created: tuple[str, ...] = ()
@@ -342,6 +346,7 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     image_problems: Pairs = ()
     scaled_down: tuple[ScaledDown, ...] = ()
     jobs_kept: tuple[str, ...] = ()
+    preview_notes: tuple[str, ...] = ()
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

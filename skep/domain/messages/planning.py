@@ -51,10 +51,12 @@ class PlannedService(Struct, frozen=True, kw_only=True):
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):
     """The effects of a deploy: its services in the order in which they change, and the names of
-    networks, configs and secrets. `kept` are services that the stack no longer names."""
+    networks, configs and secrets. `kept` are services that the stack no longer names.
+    `is_isolated` confirms that the managers isolate the preview in the request."""
 
     services: tuple[PlannedService, ...] = ()
     networks_created: tuple[str, ...] = ()
     files_created: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
     is_changed: bool = False
+    is_isolated: bool = False

@@ -391,7 +391,8 @@ class Volume(Object, frozen=True, kw_only=True):
     still there; `lost` are the slots that have lost theirs. `driver` and its options
     are those of shared volumes, and of volumes that were created before a task used them; services
     that only name the volume take them from here. One that `is_expired` is removed with its files
-    once nothing uses it: its stack was a preview."""
+    once nothing uses it: its stack was a preview. `is_from_preview` marks a volume that a
+    removed preview left behind, which a later preview may reuse."""
 
     id: VolumeId
     name: str
@@ -404,6 +405,7 @@ class Volume(Object, frozen=True, kw_only=True):
     owner: str = ""
     former_places: tuple[VolumePlace, ...] = ()
     is_expired: bool = False
+    is_from_preview: bool = False
 
 
 class Registry(Object, frozen=True, kw_only=True):

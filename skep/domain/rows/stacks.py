@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.base import StackId
 from skep.domain.rows.objects import Object
 from skep.domain.rows.updates import StackUpdate
+from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
 
 
@@ -12,7 +13,8 @@ class Stack(Object, frozen=True, kw_only=True):
     """A named set of services and networks, deployed as one. `update` is the newest change of the
     whole; `complete_revision` is the last one that all services ran, 0 if there was none. One that
     is being removed is marked first, if some of its services have to stop before others. A preview
-    is removed at the wall time `expires_ns`, with its volumes."""
+    is removed at the wall time `expires_ns`, with its volumes. `preview` is from its last deploy;
+    previews that were deployed by Skep 0.2.0 do not have it."""
 
     id: StackId
     name: str
@@ -23,6 +25,15 @@ class Stack(Object, frozen=True, kw_only=True):
     complete_revision: int = 0
     is_removing: bool = False
     expires_ns: int | None = None
+    preview: PreviewSpec | None = None
+
+    def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
+        """Return why `preview` may not be deployed over this stack, or "" if it may."""
+        if self.expires_ns is None:
+            return f"stack {self.name!r} exists and is no preview"
+        if self.preview and preview and self.preview.stack != preview.stack:
+            return f"stack {self.name!r} is a preview of stack {self.preview.stack!r}"
+        return ""
 
 
 class StackRevision(Object, frozen=True, kw_only=True):

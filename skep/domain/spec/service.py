@@ -393,10 +393,13 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     it. Networks that services use and that aren't listed must exist.
 
     The services named in `replicas_kept` keep the number of replicas that they have; their specs'
-    is for new ones. `dependencies` say which services wait for others, by the services' names."""
+    is for new ones. `dependencies` say which services wait for others, by the services' names.
+    `preview_allow` lists what the previews of this stack may use outside themselves (see
+    `skep.domain.spec.preview`). It takes effect once deployed, and is ignored in a preview."""
 
     name: str
     services: tuple[ServiceSpec, ...] = ()
     networks: tuple[NetworkSpec, ...] = ()
     replicas_kept: tuple[str, ...] = ()
     dependencies: tuple[Dependency, ...] = ()
+    preview_allow: tuple[str, ...] = ()

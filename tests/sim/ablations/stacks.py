@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.control.core import gates, stackupdates
+from skep.manager.control.core import gates, previews, stackupdates
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -18,7 +18,15 @@ def _mixed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(stackupdates, "_taken_back", lambda *_: None)
 
 
+def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
+    """Writes to a preview are not checked."""
+    patch.setattr(previews, "check_writes", lambda _: None)
+
+
 STACKS = {
+    "previews cannot reach production": Ablation(
+        _unchecked_previews, "previews", range(1), ("has production's alias",)
+    ),
     "services wait for what they need": Ablation(
         _open, "stacks", range(1), ("is released before",)
     ),

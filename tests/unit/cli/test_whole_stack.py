@@ -10,6 +10,7 @@ import pytest
 from skep import client
 from skep.domain.base import ServiceId, StackId, TaskId, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
@@ -391,6 +392,23 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     for options, words in (
         ("--preview A/B", "can't be a preview's name, which begins its host names"),
         ("--expires 2d", "--expires is for previews"),
+        ("--allow network:proxy", "--allow is for previews"),
+        ("--preview pr-1 --allow proxy", "'proxy' is not an allowance"),
     ):
         assert shell.skep(f"deploy -c {file} {options}") == 2
         assert words in shell.err
+
+
+def test_old_managers_get_no_preview_that_needs_isolation(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def plan(q: PlanStackRequest) -> PlanStackResponse:
+        return PlanStackResponse()
+
+    monkeypatch.setattr(shell.control, "on_PlanStack", plan, raising=False)
+    file = shell.file(
+        "services: {web: {command: serve, networks: [proxy]}}\nnetworks: {proxy: {external: true}}"
+    )
+    assert shell.skep(f"deploy -c {file} --preview pr-1") != 0
+    assert "too old to isolate a preview" in shell.err
+    assert shell.rows("stack ls") == []

@@ -583,7 +583,7 @@ class FakeControl:
                 )
             )
         if q.lifetime_ns is not None:
-            row = replace(row, expires_ns=1_000_000_000 + q.lifetime_ns)
+            row = replace(row, expires_ns=1_000_000_000 + q.lifetime_ns, preview=q.preview)
         row = self.stacks[row.id] = self.stamped(row)
         created, updated, unchanged = [], [], []
         for place, spec in enumerate(q.spec.services):

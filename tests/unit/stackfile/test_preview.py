@@ -6,9 +6,10 @@ import dataclasses
 
 import pytest
 
+from skep.cli.images.building import local_name
 from skep.domain.spec.service import HttpRoute
 from skep.domain.spec.storage import MountKind
-from skep.stackfile import Reading, StackText, read, read_preview
+from skep.stackfile import Reading, StackFileError, StackText, read, read_preview, stack_values
 from skep.stackfile.preview import name_problem, preview
 
 FILE = """\
@@ -112,16 +113,30 @@ def test_hosts_in_labels_for_traefik_get_its_name() -> None:
     }
 
 
-def test_files_that_a_preview_shares_with_the_stack_are_named() -> None:
+def test_a_preview_moves_no_image_tag_and_supplies_no_certificate() -> None:
     text = """\
-services: {db: {image: db, volumes: [data:/data]}}
-volumes: {data: {driver_opts: {type: nfs, o: addr=10.0.0.9, device: ":/data"}}}
+services:
+  web:
+    image: shop/web:latest
+    build: {context: ., tags: [shop/web:stable], cache_to: [shop/web:cache]}
+    secrets: [tls]
+secrets: {tls: {content: x, labels: {skep.ingress.host: shop.org, team: a}}}
 """
-    warnings: list[str] = []
-    reading = dataclasses.replace(READING, name="shop", warn=warnings.append)
-    read_preview([StackText("a.yml", text)], reading, "x")
-    (warning,) = warnings
-    assert warning.startswith("a.yml:2:11: the preview may write to the files of the stack itself")
+    reading = dataclasses.replace(READING, name="shop", folder="/src", can_build=True)
+    stack = read_preview([StackText("a.yml", text)], reading, "x")
+    (build,) = stack.builds
+    assert (build.repository, local_name(build, "shop-x")) == ("shop-x/web", "shop-x-web")
+    assert list(build.options) == ["context"]
+    assert stack.secrets[0].labels == (("team", "a"),)
+
+
+def test_allowances_for_previews_are_read_validated_and_written() -> None:
+    text = "name: shop\nservices: {web: {image: web}}\nx-previews: {allow: ['network:proxy']}"
+    spec = read([StackText("a.yml", text)], READING).spec
+    assert spec.preview_allow == ("network:proxy",)
+    assert stack_values(spec)["x-previews"] == {"allow": ["network:proxy"]}
+    with pytest.raises(StackFileError, match=r"a\.yml:3:.*'proxy' is not an allowance"):
+        read([StackText("a.yml", text.replace("network:", ""))], READING)
 
 
 def test_a_stack_without_a_name_has_that_of_its_file() -> None:

@@ -1,0 +1,142 @@
+"""Decides what belongs to a preview, and which allowance it needs for everything else."""
+
+from __future__ import annotations
+
+import posixpath
+from functools import cached_property
+
+from skep.domain.base import lookup
+from skep.domain.claims import hosts_of
+from skep.domain.options.confinement import mounted_of_node
+from skep.domain.options.templates import may_become
+from skep.domain.rows.objects import Cluster, Network, Service, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import READ_ONLY, PreviewSpec, is_allowed
+from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.manager.services.previews import find_allowances
+from skep.manager.services.revisions import stack_name
+from skep.manager.store.core.tables import View
+
+TIME_ZONE_FILES = frozenset(("/etc/localtime", "/etc/timezone"))
+"""Files of the node that any preview may mount read-only."""
+PROCESSES = "option:x-engine"
+RESERVATIONS = "option:deploy.resources.reservations"
+# A hostname that starts with one of these templates is unique in the cluster.
+_UNIQUE_TEMPLATES = ("{{.Service.Name}}", "{{.Stack.Name}}", "{{.Task.Name}}", "{{.Task.ID}}")
+
+
+class Boundary:
+    """The boundary of the preview stack `name` in the cluster state `view`.
+
+    `preview` is None for a preview that was deployed by Skep 0.2.0.
+    """
+
+    def __init__(self, view: View, name: str, preview: PreviewSpec | None) -> None:
+        self.view = view
+        self.name = name
+        self.preview = preview
+        self.prefix = f"{name}_"
+        self._allowances = find_allowances(view, preview)
+
+    def allows(self, allowance: str) -> bool:
+        """Whether the caller or the deployed production stack has granted an allowance."""
+        return is_allowed(allowance, self._allowances)
+
+    @property
+    def runs_processes_by_default(self) -> bool:
+        """Whether the cluster was set up without containers. No task is confined there."""
+        return all(cluster.default_engine == PROCESS for cluster in self.view.all(Cluster))
+
+    def owns_network(self, name: str) -> bool:
+        """Whether the network exists and belongs to the preview."""
+        network = self.view.named(Network, name)
+        return network is not None and find_network_stack(self.view, network) == self.name
+
+    def owns_hostname(self, hostname: str) -> bool:
+        """Whether no task of another stack is expected to have this container hostname."""
+        prefixes = (f"{self.name}-", self.prefix, *_UNIQUE_TEMPLATES)
+        return not hostname or hostname.startswith(prefixes)
+
+    def owns_host(self, host: str) -> bool:
+        """Whether an HTTP host starts with the preview's name, and production does not serve it."""
+        first = host.partition(".")[0]
+        if self.preview is None:
+            is_prefixed = self.name.endswith(f"-{first}")
+        else:
+            is_prefixed = first == self.preview.name
+        return is_prefixed and host not in self._production_hosts
+
+    def owns_volume(self, service: ServiceSpec, source: str) -> bool:
+        """Whether every volume that `source` can expand to belongs to the preview alone."""
+        source = source.replace("{{.Stack.Name}}", self.name)
+        source = source.replace("{{.Service.Name}}", service.name)
+        if not source.startswith(self.prefix):
+            return False
+        volumes = [row for row in self.view.all(Volume) if may_become(source, row.name)]
+        if any(volume.stack not in ("", self.name) for volume in volumes):
+            return False
+        return not any(
+            may_become(source, used) or may_become(used, source) for used in self._used_by_others
+        )
+
+    def find_mount_allowance(self, service: ServiceSpec, mount: Mount) -> str:
+        """Return the allowance that a mount needs for its data; "" if the data is the preview's."""
+        suffix = READ_ONLY if mount.is_read_only else ""
+        if mount.kind is MountKind.BIND:
+            is_harmless = mount.is_read_only and posixpath.normpath(mount.source) in TIME_ZONE_FILES
+            return "" if is_harmless else f"bind:{mount.source}{suffix}"
+        if mount.kind is not MountKind.VOLUME:
+            return ""
+        if mount.source and not self.owns_volume(service, mount.source):
+            return f"volume:{mount.source}{suffix}"
+        if _has_external_storage(mount):
+            return f"driver:{lookup(mount.driver_options, 'device') or mount.driver or LOCAL}"
+        return ""
+
+    @cached_property
+    def _other_services(self) -> list[Service]:
+        # A service that is being removed may have outlived its stack, and with it its name.
+        return [
+            service
+            for service in self.view.all(Service)
+            if not service.is_removing and stack_name(self.view, service) != self.name
+        ]
+
+    @cached_property
+    def _used_by_others(self) -> set[str]:
+        """Sources of other stacks' mounts that are named like the preview's volumes."""
+        return {
+            mount.source
+            for service in self._other_services
+            for mount in service.spec.task.run.mounts
+            if mount.source.startswith(self.prefix)
+        }
+
+    @cached_property
+    def _production_hosts(self) -> frozenset[str]:
+        previews = {stack.name for stack in self.view.all(Stack) if stack.expires_ns is not None}
+        return frozenset(
+            host
+            for service in self._other_services
+            if stack_name(self.view, service) not in previews
+            for host in hosts_of(service.spec)
+        )
+
+
+def find_network_stack(view: View, network: Network) -> str:
+    """Return the name of the stack that a network belongs to; "" if there is none."""
+    if network.stack_id is None:
+        return labelled_stack(network.spec.labels)
+    stack = view.get(Stack, network.stack_id)
+    return "" if stack is None else stack.name
+
+
+def _has_external_storage(mount: Mount) -> bool:
+    """Whether a volume's driver or options, rather than its name, determine where its data is."""
+    if mount.driver not in ("", LOCAL, SHARED):
+        return True
+    options = dict(mount.driver_options)
+    is_memory = options.get("type") == "tmpfs" and options.get("device", "tmpfs") == "tmpfs"
+    return bool(options) and not (is_memory and not mounted_of_node(mount))

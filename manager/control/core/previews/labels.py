@@ -1,0 +1,78 @@
+"""Keeps a preview's labels from changing how production is routed.
+
+The built-in ingress router scopes the names in Traefik labels by itself. A Traefik that runs as a
+user's service reads the same labels through Docker's API, and would merge a preview's routers and
+load balancers with those of the same name in production.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Set
+
+from skep.domain.base import Pairs, pairs
+from skep.domain.ingress import INGRESS_LABELS
+from skep.domain.options.confinement import router_label
+from skep.domain.spec.routing import LABEL_PREFIX
+from skep.domain.spec.stacklabel import STACK_LABEL
+
+_DEFINITION = re.compile(
+    r"(?P<section>traefik\.http\.(?P<kind>routers|services|middlewares)\.)(?P<name>[^.]+)"
+    r"(?P<field>\..+)",
+    re.IGNORECASE,
+)
+# Settings that apply only to the service that has the label.
+_LOCAL_SETTINGS = ("traefik.enable", "traefik.docker.", "traefik.swarm.")
+_REFERENCES = {"service": "services", "middlewares": "middlewares"}
+
+Definitions = Set[tuple[str, str]]
+"""Traefik objects by kind and name, such as ("routers", "web")."""
+
+
+def is_reserved(stack: str, key: str, value: str) -> bool:
+    """Whether a label configures the ingress router itself, or claims another stack."""
+    return key.startswith(INGRESS_LABELS) or (key == STACK_LABEL and value != stack)
+
+
+def is_traefik(key: str) -> bool:
+    """Whether Traefik reads a label."""
+    return key.lower().startswith(LABEL_PREFIX)
+
+
+def is_unscoped(key: str) -> bool:
+    """Whether a Traefik label cannot be limited to a preview, as for a TCP or UDP router."""
+    is_local = key.lower().startswith(_LOCAL_SETTINGS)
+    return is_traefik(key) and not is_local and not _DEFINITION.fullmatch(key)
+
+
+def reaches_outside(stack: str, key: str, value: str) -> bool:
+    """Whether a service label of the preview `stack` can affect other stacks."""
+    definition = _DEFINITION.fullmatch(key)
+    if definition and not definition["name"].startswith(f"{stack}_"):
+        return True
+    return is_reserved(stack, key, value) or is_unscoped(key) or bool(router_label((key, value)))
+
+
+def find_definitions(keys: Iterable[str]) -> Definitions:
+    """Return the Traefik objects that these label keys define."""
+    matches = filter(None, map(_DEFINITION.fullmatch, keys))
+    return {(match["kind"].lower(), match["name"]) for match in matches}
+
+
+def prefix_names(labels: Pairs, prefix: str, definitions: Definitions) -> Pairs:
+    """Add `prefix` to the names of the Traefik objects in `definitions`, and to references."""
+
+    def rename(kind: str, reference: str) -> str:
+        name, _, provider = reference.partition("@")
+        is_defined = (kind, name) in definitions and provider in ("", "swarm", "docker")
+        return f"{prefix}{reference}" if is_defined and not name.startswith(prefix) else reference
+
+    renamed = {}
+    for key, value in labels:
+        if match := _DEFINITION.fullmatch(key):
+            name = rename(match["kind"].lower(), match["name"])
+            key = f"{match['section']}{name}{match['field']}"
+            if kind := _REFERENCES.get(key.rpartition(".")[2].lower()):
+                value = ",".join(rename(kind, part.strip()) for part in value.split(","))
+        renamed[key] = value
+    return pairs(renamed)

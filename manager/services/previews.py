@@ -1,0 +1,39 @@
+"""Looks up what a preview is allowed to use, and pauses its schedules."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import SCHEDULES, PreviewSpec, is_allowed
+from skep.manager.store.core.tables import View
+
+
+def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
+    """Return the allowances of the preview's last deploy and of the deployed production stack.
+
+    `preview` is None for a preview that was deployed by Skep 0.2.0, which has no allowances.
+    """
+    if preview is None:
+        return ()
+    production = view.named(Stack, preview.stack)
+    # One preview must not be able to grant anything to another.
+    if production is None or production.expires_ns is not None:
+        return preview.allow
+    return (*preview.allow, *production.spec.preview_allow)
+
+
+def pause_new_schedule(view: View, old: Service | None, service: Service) -> Service:
+    """Return `service`, paused if it belongs to a preview and has just been given a schedule.
+
+    A second copy of a nightly job would send the same mail or overwrite the same backup.
+    """
+    had_schedule = old is not None and old.spec.schedule is not None
+    if service.job is None or service.spec.schedule is None or had_schedule:
+        return service
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    if stack is None or stack.expires_ns is None:
+        return service
+    if is_allowed(SCHEDULES, find_allowances(view, stack.preview)):
+        return service
+    return replace(service, job=replace(service.job, is_paused=True))

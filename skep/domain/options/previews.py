@@ -1,0 +1,120 @@
+"""Classifies every field of a stack by its effect outside a preview.
+
+A new field must be added to exactly one of the three sets, or
+tests/unit/manager/control/test_preview_options.py fails. If it can affect anything outside the
+stack, also add it to the table in docs/previews.md. A path such as "ports.published" is a field of
+the items of a list. A path that ends in ".*" covers all fields below it, including future fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from skep.domain.options.option import said
+from skep.domain.options.service import PLAIN, SERVICE, for_admins
+from skep.domain.spec.service import ServiceSpec
+
+
+def _paths(prefix: str, names: str) -> frozenset[str]:
+    return frozenset(f"{prefix}{name}" for name in names.split())
+
+
+_RUN, _CONTAINER = "services.task.run.", "services.task.run.container."
+_HOOKS = ("pre_start", "post_start", "pre_stop")
+
+CONTAINED = frozenset[str]().union(
+    _paths("", "replicas_kept dependencies.*"),
+    _paths("networks.", "driver is_internal is_attachable is_encrypted options"),
+    _paths("configs.", "data labels is_template"),
+    _paths("secrets.", "data is_template"),
+    _paths(
+        "services.",
+        """mode replicas update.* rollback.* endpoint_mode exposed.* max_concurrent
+        written_defaults routes.path routes.port routes.tls""",
+    ),
+    _paths(
+        "services.ports.",
+        "target protocol balance name mode proxy_protocol accepts_proxy_protocol host_ip "
+        "app_protocol",
+    ),
+    _paths(
+        "services.task.",
+        """limits.* restart.* placement.* force_update stop_after_disconnect_ns
+        scratch_volumes networks.driver_options""",
+    ),
+    _paths(
+        _RUN,
+        """image image_digest command args env working_dir user stop_signal stop_grace_ns
+        drain_timeout_ns health.* log.*""",
+    ),
+    _paths(
+        f"{_RUN}mounts.",
+        """target is_movable propagation creates_host_path is_no_copy subpath labels size_bytes
+        mode image_subpath""",
+    ),
+    *(_paths(f"{_RUN}{files}.", "target uid gid mode") for files in ("configs", "secrets")),
+    *(
+        _paths(f"{_RUN}{hook}.", "command user working_dir env image is_per_replica")
+        for hook in _HOOKS
+    ),
+    _paths(
+        _CONTAINER,
+        """domainname mac_address dns dns_search dns_options extra_hosts init is_read_only is_tty
+        is_stdin_open cap_add cap_drop group_add security_opt sysctls ulimits.* shm_bytes
+        memory_swap_bytes memory_swappiness oom_score_adj cpu_shares cpu_period cpu_quota cpuset
+        block_weight block_limits.* cgroupns_mode ipc isolation pull_policy log_driver
+        log_options""",
+    ),
+)
+"""Fields that affect only the preview. Values that are reserved for admins, such as `ipc: host`,
+still need an allowance."""
+
+CHECKED = frozenset[str]().union(
+    _paths("", "name preview_allow configs.name secrets.name secrets.labels"),
+    _paths("networks.", "name subnet gateway labels"),
+    _paths("services.", "name labels ports.published routes.host schedule.*"),
+    _paths("services.task.", "engine reservations.* networks.network networks.aliases"),
+    _paths(f"{_RUN}mounts.", "kind source is_read_only driver driver_options"),
+    _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
+    _paths(_CONTAINER, "hostname labels network_mode"),
+)
+"""Fields with a dedicated rule in `skep.manager.control.core.previews`."""
+
+OPT_IN = frozenset[str]().union(
+    _paths(_RUN, " ".join(f"{hook}.is_privileged" for hook in _HOOKS)),
+    _paths(
+        _CONTAINER,
+        """annotations is_privileged devices.* device_requests.* device_cgroup_rules
+        is_oom_kill_disabled cpu_realtime_period cpu_realtime_runtime cgroup_parent pid uts
+        userns_mode runtime storage_options""",
+    ),
+)
+"""Fields that need the allowance "option:KEY" for any value except the default."""
+
+# Their rules cover the values that are reserved for admins.
+_WITH_OWN_ALLOWANCES = ("labels", "task.run.mounts", "task.run.user", "task.run.container.network_")
+_OPT_IN_OPTIONS = tuple(
+    option
+    for option in SERVICE
+    if not OPT_IN.isdisjoint((f"services.{option.field}", f"services.{option.field}.*"))
+)
+
+
+def find_restricted_options(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """Yield the stack file key and a description of each option that a preview may use only with
+    the allowance "option:KEY"."""
+    for option, _ in said(spec, _OPT_IN_OPTIONS, PLAIN):
+        yield option.key, f"the option {option.key!r}"
+    for path, description in for_admins(spec):
+        if path.endswith(".is_privileged"):
+            yield "privileged", "the option 'privileged'"
+        elif not path.startswith(_WITH_OWN_ALLOWANCES):
+            yield _find_key(path), description
+
+
+def _find_key(path: str) -> str:
+    """The stack file key of the option that contains a path such as "task.run.x.cap_add[0]"."""
+    for option in SERVICE:
+        if f"{path}.".startswith((f"{option.field}.", f"{option.field}[")):
+            return option.key or option.field
+    return path

@@ -1,0 +1,74 @@
+"""What identifies a preview, and the allowances that let it use something outside itself.
+
+An allowance is a string of the form KIND:VALUE, such as "network:proxy". `KIND:*` covers every
+value of a kind, and "all" covers everything. docs/previews.md lists what each kind permits.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Iterable
+
+from skep.domain.base import Struct
+
+ALL = "all"
+READ_ONLY = ":ro"
+"""Suffix of a `bind` or `volume` allowance that covers only read-only mounts."""
+
+KINDS = (
+    *("alias", "bind", "config", "driver", "host", "label"),
+    *("name", "network", "option", "port", "secret", "volume"),
+)
+SCHEDULES = "option:x-schedule"
+# Allowances are stored with every revision of a stack.
+ALLOWANCES_LIMIT, ALLOWANCE_LENGTH_LIMIT = 256, 1024
+
+
+class PreviewSpec(Struct, frozen=True, kw_only=True):
+    """Identifies a preview. Its stack is named "<stack>-<name>"."""
+
+    stack: str
+    """Name of the production stack, such as "shop". It does not have to be deployed."""
+    name: str
+    """Name of the preview, such as "pr-12"."""
+    allow: tuple[str, ...] = ()
+    """Allowances from the caller. They must never be read from the preview's stack file."""
+
+
+def identify_preview(stack: str, name: str, allow: Iterable[str] = ()) -> PreviewSpec | None:
+    """Return the preview `name` with the full stack name `stack`, or None if `name` is empty."""
+    if not name:
+        return None
+    return PreviewSpec(stack=stack.removesuffix(f"-{name}"), name=name, allow=tuple(allow))
+
+
+def allowance_problem(allowance: str) -> str:
+    """Return why `allowance` is invalid, or "" if it is valid."""
+    kind, _, value = allowance.partition(":")
+    if len(allowance) > ALLOWANCE_LENGTH_LIMIT:
+        return f"an allowance has at most {ALLOWANCE_LENGTH_LIMIT} characters"
+    if allowance != ALL and (kind not in KINDS or not value):
+        return (
+            f"{allowance[:80]!r} is not an allowance; use KIND:VALUE, such as network:proxy, where "
+            f"KIND is one of {', '.join(KINDS)}"
+        )
+    if "*" in value and value != "*":
+        return f"{allowance[:80]!r}: patterns are not supported; use an exact value or '{kind}:*'"
+    return ""
+
+
+def is_allowed(needed: str, allowances: Collection[str]) -> bool:
+    """Return whether `allowances` cover the allowance `needed`."""
+    kind = needed.partition(":")[0]
+    sufficient = {ALL, f"{kind}:*", _normalize(needed)}
+    if kind in ("bind", "volume"):
+        sufficient.add(_normalize(needed.removesuffix(READ_ONLY)))
+    return any(_normalize(allowance) in sufficient for allowance in allowances)
+
+
+def _normalize(allowance: str) -> str:
+    """Make "bind:/srv/pg/" equal to "bind:/srv/pg". A ".." may follow a symlink, so it stays."""
+    if not allowance.startswith("bind:/") or ".." in allowance:
+        return allowance
+    suffix = READ_ONLY if allowance.endswith(READ_ONLY) else ""
+    return posixpath.normpath(allowance.removesuffix(suffix)) + suffix
