@@ -23,8 +23,12 @@ def deploy(cluster: sync.Cluster, path: str, timeout_s: float = 300) -> bool:
             for finding in service.findings:
                 print("; ".join(filter(None, (f"  {finding.what}", finding.advice))))
         if stack.revision > 1 and not isinstance(error, client.RolledBack):
-            back = cluster.stacks.rollback(stack.name, stack.revision - 1).stack
-            print(f"{stack.name}: revision {back.revision} is as {stack.revision - 1} was")
+            try:
+                back = cluster.stacks.rollback(stack.name, stack.revision - 1).stack
+                print(f"{stack.name}: revision {back.revision} is as {stack.revision - 1} was")
+            except client.Refused as refusal:
+                # Whether an earlier version can read the data is for a user to decide.
+                print(refusal)
         return False
     print(f"{stack.name}: runs")
     return True

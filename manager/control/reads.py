@@ -30,6 +30,7 @@ from skep.manager.control.core import (
     volumes,
 )
 from skep.manager.control.core.find import find
+from skep.manager.control.core.partial_rollback import downgraded_services
 from skep.manager.control.core.quotas import Owners
 from skep.manager.control.core.service_views import ServiceViews
 from skep.manager.control.core.stackrevisions import revisions_of
@@ -224,8 +225,14 @@ class Reads:
     def _list_stack_revisions(
         self, request: control.ListStackRevisionsRequest
     ) -> control.ListStackRevisionsResponse:
-        rows = revisions_of(self._tables, find(self._tables, Stack, request.stack))
-        return control.ListStackRevisionsResponse(revisions=tuple(rows), version=self._version)
+        stack = find(self._tables, Stack, request.stack)
+        rows = revisions_of(self._tables, stack)
+        target = next((row.spec for row in rows if row.number == request.rollback_to), None)
+        return control.ListStackRevisionsResponse(
+            revisions=tuple(rows),
+            version=self._version,
+            downgrades=() if target is None else downgraded_services(self._tables, stack, target),
+        )
 
     # --------------------------------------------------------------------- what tasks use
 

@@ -18,6 +18,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Revision, Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
+from skep.manager.orchestrator.core import downgrades
 from skep.manager.orchestrator.core.jobs import reconcile_job
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.reaper import reapable
@@ -219,6 +220,8 @@ class Reaper(ServiceReconciler):
 
         limit = cluster.task_history_limit
         gone = reapable(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
+        if service is not None:
+            service = downgrades.record_starts(tx, service, gone)
         for task in gone:
             tx.remove(Task, task.id)
         left = tuple(tx.tasks_of_service(service_id))
@@ -236,7 +239,7 @@ class Reaper(ServiceReconciler):
     ) -> None:
         needed = {task.revision for task in left}
         if service is not None:
-            needed.add(service.task_revision)
+            needed.update((service.task_revision, service.started_revision))
             needed.update(range(service.revision - REVISIONS_KEPT + 1, service.revision + 1))
             if service.previous_revision is not None:
                 needed.add(service.previous_revision)
@@ -263,10 +266,19 @@ def _is_updating(service: Service | None) -> bool:
 
 
 def _roll_back(tx: Transaction, service: Service, why: str) -> None:
-    """Return to the spec from before the update. If that is impossible, pause the update."""
+    """Return to the spec from before the update. If that is impossible, or would downgrade the
+    service's data, pause the update."""
     base = base_of(tx, service)
-    problem = "there is no earlier spec" if base is None else _obstacle(tx, base.spec)
+    if base is not None and not downgrades.allows_downgrade(service.spec):
+        base = downgrades.protected_revision(tx, service, base) or base
+    if base is None:
+        problem = "there is no earlier spec"
+    elif base.task_revision == service.task_revision:
+        problem = "the new version has started with writable storage"
+    else:
+        problem = _obstacle(tx, base.spec)
     if base is not None and not problem:
+        downgrades.cancel_unstarted(tx, service)
         roll_back(tx, service, base, why, is_automatic=True)
         return
     assert service.update is not None, service

@@ -37,7 +37,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.releases import with_release
-from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.stacks import Stack, StackRevision, default_rollback_target
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
@@ -97,9 +97,12 @@ class Stacks(Part):
         has these names.
 
         If a service fails, all of them return to the last complete revision, unless the update
-        `is_kept`. A deploy that `is_rollback` waits for no dependencies and runs no jobs. A
-        new stack with a `lifetime_s` is removed so long after its last such deploy, with its
-        volumes. With `preview`, managers also isolate it from other stacks, and describe how in
+        `is_kept`. A service with writable storage stays on its new version once that has started,
+        unless it sets `failure_action: rollback`.
+
+        A deploy that `is_rollback` waits for no dependencies and runs no jobs. A new stack with a
+        `lifetime_s` is removed so long after its last such deploy, with its volumes.
+        With `preview`, managers also isolate it from other stacks, and describe how in
         the response's `preview_notes`. Raises Refused if it needs an allowance that it does not
         have, and Unsupported if the managers are too old to isolate it."""
         request = DeployStackRequest(
@@ -234,23 +237,51 @@ class Stacks(Part):
         answer = await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
         return answer.revisions
 
-    async def rollback(self, ref: str, revision: int | None = None) -> DeployStackResponse:
-        """Deploy an earlier revision again, by default the one before the present: all services
-        together, without those that it doesn't name. Raises NotFound."""
+    async def rollback(
+        self, ref: str, revision: int | None = None, *, force: bool = False
+    ) -> DeployStackResponse:
+        """Deploy an earlier revision again, and remove the services that it doesn't have.
+
+        Args:
+            ref: Name or ID of the stack.
+            revision: Defaults to the revision before the current one or, after a partial automatic
+                rollback, to the revision from before the failed deploy.
+            force: Roll back even if that starts an earlier version of a service on data that a
+                later version may have changed.
+
+        Raises:
+            NotFound: The stack or the revision does not exist.
+            Refused: The rollback needs `force`. Nothing was changed, and `details["downgrades"]`
+                lists the affected services, separated by commas.
+        """
         kept = await self.history(ref)
-        wanted = (kept[0].number if kept else 1) - 1 if revision is None else revision
+        if revision is None:
+            revision = default_rollback_target(kept[0]) if kept else 0
         for row in kept:
-            if row.number == wanted:
-                # What a tag meant then is in the spec.
-                return await self.deploy(
-                    row.spec,
+            if row.number == revision:
+                request = DeployStackRequest(
+                    request_id=self._caller.ids.new_id(),
+                    spec=row.spec,
                     is_prune=True,
+                    # What a tag meant then is in the spec.
                     resolve_image=ResolveImage.NEVER,
                     is_kept=True,
                     is_rollback=True,
+                    reject_downgrade=not force,
                 )
+                return await self._caller.call("DeployStack", request, DeployStackResponse)
         numbers = ", ".join(str(row.number) for row in kept) or "none"
-        raise NotFound(f"stack {ref!r} has no revision {wanted}; kept are {numbers}")
+        raise NotFound(f"stack {ref!r} has no revision {revision}; kept are {numbers}")
+
+    async def list_downgrades(self, ref: str, revision: int) -> tuple[str, ...]:
+        """Return the names of the services for which a rollback to `revision` needs `force`.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
+        request = ListStackRevisionsRequest(stack=ref, rollback_to=revision)
+        answer = await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
+        return answer.downgrades
 
     async def whole(
         self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None

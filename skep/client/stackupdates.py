@@ -41,8 +41,9 @@ async def wait_updated(
     `progress` is called with the stack and its services each time they are read.
 
     Raises, each with the services as last seen: RolledBack when all services are back at their
-    earlier specs; UpdatePaused; GivenUp when a job, or a service that isn't restarted, has failed;
-    Superseded by a newer deploy; NotConverged after `timeout_s`."""
+    earlier specs, except those that stay on a new version to protect their data; UpdatePaused, also
+    when such a service has failed; GivenUp when a job, or a service that isn't restarted, has
+    failed; Superseded by a newer deploy; NotConverged after `timeout_s`."""
     wanted = stack.update
     if wanted is None or not wanted.state.is_active:
         # The deploy has changed nothing.
@@ -91,7 +92,9 @@ def failure(stack: Stack, update: StackUpdate, views: tuple[ServiceView, ...]) -
     """The error that the end of an update means."""
     failed = tuple(view for view in views if view.service.name == update.failed)
     is_job = any(view.service.spec.mode.is_job for view in failed)
-    kind: type[WaitError] = RolledBack if update.state.is_rollback else UpdatePaused
+    # RolledBack tells scripts that the stack works again, which a failed retained service doesn't.
+    is_restored = update.state.is_rollback and not (update.partial and update.partial.failed)
+    kind: type[WaitError] = RolledBack if is_restored else UpdatePaused
     # A first deploy has no update that could go on, or be taken back.
     is_first = update.base_revision is None
     if is_job or is_first or any(view.phase is Phase.GAVE_UP for view in failed):

@@ -172,6 +172,7 @@ class Stacks(Blocking[stacks.Stacks]):
     deploy_file = blocking(stacks.Stacks.deploy_file)
     history = blocking(stacks.Stacks.history)
     rollback = blocking(stacks.Stacks.rollback)
+    list_downgrades = blocking(stacks.Stacks.list_downgrades)
     whole = blocking(stacks.Stacks.whole)
     why = blocking(stacks.Stacks.why)
     wait = blocking(stacks.Stacks.wait, callback="progress")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.problems import Phase
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.spec.order import Condition
 from skep.explain import state
@@ -76,7 +76,8 @@ class WholeStack:
         if not self.services:
             return "", "No services"
         if update is not None and is_given_up(update):
-            return "busy", joined("Converged, rolled back", failure(update))
+            how = "rolled back" if update.partial is None else "partially rolled back"
+            return "busy", joined(f"Converged, {how}", failure(update))
         back = [
             view.service.name
             for view in self.services
@@ -141,6 +142,21 @@ def failure(update: StackUpdate) -> str:
     if not update.failed or update.reason.startswith(update.failed):
         return update.reason
     return joined(update.failed, update.reason)
+
+
+def downgrade_warning(names: Sequence[str]) -> str:
+    """Explain the risk of manually rolling back these services, which have writable storage."""
+    return (
+        f"this rollback starts an earlier version of {', '.join(names)} on data that a later "
+        "version may have changed, and the earlier version may be unable to read it"
+    )
+
+
+def partial_note(revision: StackRevision) -> str:
+    """Name the services that an automatic rollback left on their new version; "" if none."""
+    if revision.partial is None:
+        return ""
+    return f"not rolled back to protect data: {', '.join(revision.partial.services)}"
 
 
 def joined(what: str, why: str) -> str:

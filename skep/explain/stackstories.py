@@ -32,6 +32,7 @@ def explain(
     stack = whole.stack
     findings = [] if stack.update is None else _update(stack, stack.update, now_ns)
     is_back = stack.update is not None and is_given_up(stack.update)
+    retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     findings += [Finding(about=name, what=what) for name, what in sorted(whole.waiting.items())]
     shown = [
         each
@@ -39,7 +40,11 @@ def explain(
         if not each.is_well
         and each.service not in whole.waiting
         # The stack's update has taken it back.
-        and not (is_back and all(finding.about == "update" for finding in each.findings))
+        and not (
+            is_back
+            and each.service not in retained
+            and all(finding.about == "update" for finding in each.findings)
+        )
     ]
     summary = f"{stack.name}: revision {stack.revision}, {_counts(whole)}"
     if whole.waiting and whole.causes:
@@ -73,7 +78,8 @@ def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Finding]:
     name, why = stack.name, joined("", failure(update))
     ago = f"{span(now_ns - (update.ended_ns or update.started_ns))} ago"
     lasts = span(now_ns - update.started_ns)
-    base = update.base_revision
+    partial = update.partial
+    base = update.base_revision if partial is None else partial.rollback_to
     back = f"; to go back: skep stack rollback {name} --to {base}" if base else ""
     differs = f"what has changed: skep stack diff {name}"
     output = f"; its output: skep service logs {update.failed}" if update.failed else ""
@@ -96,11 +102,18 @@ def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Finding]:
             advice = f"deploy a stack that works; its revisions: skep stack history {name}"
         case UpdateState.ROLLBACK_COMPLETED if is_given_up(update):
             what = f"revision {update.revision} was given up {ago}{why}"
-            what += f"; revision {base} runs again" if base else ""
+            if partial is not None:
+                what += f"; the other services run revision {update.base_revision} again"
+            elif base:
+                what += f"; revision {base} runs again"
             advice = f"deploy the stack again, with what was wrong corrected; {differs}{output}"
         case _:
             return []
-    return [Finding(about="update", what=what, advice=advice)]
+    findings = [Finding(about="update", what=what, advice=advice)]
+    if partial is not None:
+        advice = f"if the earlier version can read the data: skep stack rollback {name} --to {base}"
+        findings.append(Finding(about="storage", what=partial.message, advice=advice))
+    return findings
 
 
 def _to(revision: int | None) -> str:

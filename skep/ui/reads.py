@@ -17,6 +17,7 @@ from skep.explain import diagnosis
 from skep.explain import diff as differ
 from skep.explain.jobs import explain_any
 from skep.explain.services import Finding
+from skep.explain.stacks import partial_note
 from skep.explain.stackstories import StackStory
 from skep.ui import output, past, stacks
 from skep.ui.calls import Calls, Given, Wrong, number, text
@@ -180,7 +181,7 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
                 number=row.number,
                 created=shown.seconds(row.created_ns),
                 image="",
-                what=row.note or _changed(older.get(row.number), row),
+                what=_describe(older.get(row.number), row),
                 is_present=row.number == found.revision,
                 can_return=row.number != found.revision and not rights.refusal,
             )
@@ -192,8 +193,9 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
     )
 
 
-def _changed(before: StackRevision | None, after: StackRevision) -> str:
-    return "" if before is None else differ.stack_summary(before.spec, after.spec)
+def _describe(before: StackRevision | None, after: StackRevision) -> str:
+    changes = "" if before is None else differ.stack_summary(before.spec, after.spec)
+    return "; ".join(filter(None, (after.note or changes, partial_note(after))))
 
 
 async def network(cluster: Cluster, given: Given) -> dict[str, object]:

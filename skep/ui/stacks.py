@@ -16,11 +16,13 @@ from skep.client import Cluster
 from skep.domain.base import Struct, replace
 from skep.domain.checks.service import check_stack
 from skep.domain.releases import with_kept
+from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.stackerrors import placed
+from skep.explain.stacks import downgrade_warning
 from skep.explain.text import counted, listed
 from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
@@ -298,8 +300,9 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
     stack = await cluster.stacks.get(text(given, "ref"))
     if refusal := (await cluster.people.rights(stack=stack.name)).refusal:
         raise Wrong(refusal)
-    kept = {row.number: row.spec for row in await cluster.stacks.history(stack.id)}
-    revision = number(given, "revision") or stack.revision - 1
+    history = await cluster.stacks.history(stack.id)
+    kept = {row.number: row.spec for row in history}
+    revision = number(given, "revision") or (default_rollback_target(history[0]) if history else 0)
     spec = kept.get(revision)
     if spec is None:
         raise Wrong(f"revision {revision} isn't kept; there are {', '.join(map(str, kept))}")
@@ -309,15 +312,18 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
     gone = sorted((own & present.keys()) - {each.name for each in spec.services})
     services += [ServiceChange(name=at, what="removed") for at in gone]
     networks = {view.network.name for view in await cluster.networks.list()}
+    downgrades = await cluster.stacks.list_downgrades(stack.id, revision)
     return Plan(
         effects=(
+            *([downgrade_warning(downgrades)] if downgrades else []),
             f"{stack.name} will be as revision {revision} was; data in volumes stays as it is",
             *_effects(ReadStack(spec, {}), services, networks),
             *(line for each in services if each.lines for line in (f"{each.name}:", *each.lines)),
         ),
         command=f"skep stack rollback {stack.name} --to {revision}",
-        is_dangerous=bool(gone),
-        act=lambda: cluster.stacks.rollback(stack.id, revision),
+        is_dangerous=bool(gone or downgrades),
+        # The user confirms the effects above, including the warning.
+        act=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
     )
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.pages import text
 from tests.pages.player import Player, Scene
-from tests.pages.shell import Shell
+from tests.pages.shell import Shell, Typed
 from tests.support.local_cluster import ROOT, eventually
 from tests.support.pebble import IS_THERE, WHY_NOT, pebble
 from tests.support.testmachines import ADDRESSES, FOLDER, HERE, PROGRAM, clean, inside
@@ -39,6 +39,7 @@ def scene(directory: str) -> Scene:
                 skep deploy
             """
         },
+        answers={"skep stack rollback git": (Typed("?", "y\n"),)},
         elsewhere={"apt-get install *": SERVERS, "skep join *": SERVERS[1:]},
     )
 

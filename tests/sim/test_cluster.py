@@ -118,6 +118,7 @@ STEPS = (
     "hanging",
     "history",
     "lost-machine",
+    "migrated-data",
     "misspelt",
     "one-is-full",
     "one-refuses",

@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass
 
 from skep.domain.rows.problems import Cause
-from skep.domain.rows.states import TaskState, order
+from skep.domain.rows.states import NEVER_STARTED_MESSAGE, TaskState, order
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.protocol import Exit
@@ -58,7 +58,7 @@ class Ending:
 
 # Explains to users why an update took so long.
 FORCED = "killed: it had not ended by its stop signal within its stop grace period"
-NEVER_STARTED = Ending(TaskState.SHUTDOWN, "wanted stopped", "never started")
+NEVER_STARTED = Ending(TaskState.SHUTDOWN, "wanted stopped", NEVER_STARTED_MESSAGE)
 
 
 def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = "") -> Ending:

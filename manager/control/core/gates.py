@@ -82,7 +82,13 @@ class Progress:
             return True
         if self._is_well(found):
             return self._proven_ns(change, found) <= self._now_ns
-        return self.is_optional(change.name) and bool(self._why_failed(change, found))
+        may_fail = change.is_retained or self.is_optional(change.name)
+        return may_fail and bool(self._why_failed(change, found))
+
+    def retained_failure(self, change: ServiceChange) -> str:
+        """Why a service that the rollback leaves on its new version has failed; "" if it hasn't."""
+        found = self.service(change.name)
+        return self._why_failed(change, found) if change.is_retained and found else ""
 
     def _proven_ns(self, change: ServiceChange, found: ServiceView) -> int:
         """When a new service has run for long enough to count as well; 0 for others."""

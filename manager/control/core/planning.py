@@ -20,6 +20,7 @@ from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
 from skep.manager.control.core.files import create_config, create_secret
+from skep.manager.control.core.partial_rollback import with_rollback_notes
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.scheduler.core.demands import Demands
@@ -37,6 +38,7 @@ def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> Pla
     as `deploy_stack` does."""
     before = {service.name: service for service in tx.all(Service)}
     deploy = replace(request.deploy, spec=_with_files(tx, request, new_id))
+    old = tx.named(Stack, deploy.spec.name)
     answer = deploy_stack(tx, deploy, new_id)
     update = None if tx.is_empty else answer.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
@@ -50,6 +52,7 @@ def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> Pla
     found = [planned.get(name) or _unchanged(tx, name) for name in order]
     unplaced = _unplaced(tx, [each.name for each in found if each.change in _WITH_TASKS])
     services = [replace(each, **unplaced.get(each.name, {})) for each in found]
+    services = [with_rollback_notes(tx, old, each) for each in services]
     services += [
         PlannedService(name=name, change=PlannedChange.REMOVE, old=before[name].spec)
         for name in answer.removed

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import PartialRollback
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 REVISIONS_KEPT = 10
 
 
-def add_revision(tx: Transaction, stack: Stack, note: str = "") -> None:
+def add_revision(
+    tx: Transaction, stack: Stack, note: str = "", partial: PartialRollback | None = None
+) -> None:
     """Keep the present spec of a stack, and as many before it as `REVISIONS_KEPT` says."""
     row_id = stack_revision_id(stack.id, stack.revision)
     tx.create(
         StackRevision(
-            id=row_id, stack_id=stack.id, number=stack.revision, spec=stack.spec, note=note
+            id=row_id,
+            stack_id=stack.id,
+            number=stack.revision,
+            spec=stack.spec,
+            note=note,
+            partial=partial,
         )
     )
     for row in revisions_of(tx, stack)[REVISIONS_KEPT:]:

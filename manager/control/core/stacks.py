@@ -16,7 +16,13 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.manager.control.core import dockerstacks, previews, removal, stackupdates
+from skep.manager.control.core import (
+    dockerstacks,
+    partial_rollback,
+    previews,
+    removal,
+    stackupdates,
+)
 from skep.manager.control.core.checks import check_of_stack
 from skep.manager.control.core.files import with_ids
 from skep.manager.control.core.find import find
@@ -50,6 +56,8 @@ def deploy_stack(
     request, preview_notes = previews.isolate(tx, request)
     old = dockerstacks.adopted(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
+    if request.reject_downgrade:
+        partial_rollback.reject_downgrades(tx, old, request.spec)
     request = replace(request, spec=_completed(tx, request.spec))
     specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
     gone = _no_longer_named(tx, request.spec)

@@ -4,7 +4,8 @@ A deploy first writes the new specs of all services, so that everything about th
 once. `hold_back` then returns those to their earlier specs that have to wait for others. `advance`
 does the rest, on the leader, whenever one of the stack's services has changed: it gives a service
 its new spec once its gates are open (see `gates`), and ends the update, or takes it back, all
-services together. Jobs are never taken back: what a migration has done stays done.
+services together. Jobs are never taken back: what a migration has done stays done. Nor are
+services that have started a new version on their data (see `partial_rollback`).
 """
 
 from __future__ import annotations
@@ -17,13 +18,15 @@ from skep.domain.messages.control import DeployStackRequest
 from skep.domain.releases import with_kept
 from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate, UpdateState
 from skep.domain.spec.service import FailureAction, ServiceSpec
+from skep.manager.control.core import partial_rollback
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
 from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
 from skep.manager.control.core.stackrevisions import add_revision
+from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -40,7 +43,7 @@ def begun(
 ) -> StackUpdate:
     """The update that a deploy begins. `before` has the revisions from which its services come,
     None for new ones. What an earlier update has left unfinished becomes part of it."""
-    old = stack.update
+    old, removed = stack.update, tuple(removed)
     is_unfinished = old is not None and old.state in (UpdateState.UPDATING, UpdateState.PAUSED)
     earlier = {
         change.name: change
@@ -68,7 +71,8 @@ def begun(
         revision=stack.revision,
         base_revision=stack.complete_revision or None,
         services=tuple(changes),
-        removed=tuple(removed),
+        removed=removed,
+        removed_writers=partial_rollback.started_writers(tx, stack, removed),
         started_ns=tx.now_ns,
         is_kept=request.is_kept,
         is_prune=request.is_prune,
@@ -294,12 +298,36 @@ def _fail(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: st
         paused = replace(update, state=UpdateState.PAUSED, message=message)
         tx.update(replace(stack, update=paused))
         return
-    message = f"rolled back to revision {base.number}, since {name} has failed: {why}"
+    _start_rollback(tx, stack, update, base)
+
+
+def _start_rollback(
+    tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision
+) -> None:
+    """Roll a failed update back, except for services that must stay on their new version."""
+    name, cause = update.failed, f"since {update.failed} has failed: {update.reason}"
+    plan = partial_rollback.plan_rollback(tx, stack, update, base)
+    for superseded in plan.superseded:
+        if (service := tx.named(Service, superseded)) is not None:
+            mark_removed(tx, service)
+    partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
+    if partial is not None and _restores_nothing(tx, update, plan):
+        message = f"paused, {cause}; {partial.message}"
+        update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
+        tx.update(replace(stack, update=update))
+        _record_partial(tx, stack, partial)
+        return
+    message = f"rolled back to revision {base.number}, {cause}"
     # An earlier update, which this one has replaced, may have changed those that wait.
-    taken_back = (_taken_back(tx, change, name, message) for change in update.services)
+    taken_back = (
+        _retain(tx, change, plan.retained[change.name], name, message)
+        if change.name in plan.retained
+        else _taken_back(tx, change, name, message)
+        for change in update.services
+    )
     changes = tuple(change for change in taken_back if change is not None)
     # A job that is gone would run once more.
-    services = {each.name for each in base.spec.services if not each.mode.is_job}
+    services = {each.name for each in plan.spec.services if not each.mode.is_job}
     changes += tuple(
         ServiceChange(name=gone, message="comes back")
         for gone in update.removed
@@ -312,11 +340,48 @@ def _fail(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: st
         removed=(),
         started_ns=tx.now_ns,
         ended_ns=None,
-        message=message,
+        message=message if partial is None else f"partially {message}; {partial.message}",
+        partial=partial,
+        removed_writers=(),
     )
-    stack = replace(stack, spec=base.spec, revision=stack.revision + 1, update=update)
+    stack = replace(stack, spec=plan.spec, revision=stack.revision + 1, update=update)
+    if partial is not None:
+        # A deploy that interrupts this rollback must not fall back to the previous base either.
+        stack = replace(stack, complete_revision=stack.revision)
     tx.update(stack)
-    add_revision(tx, stack, f"automatic rollback to {base.number}")
+    add_revision(tx, stack, f"automatic rollback to {base.number}", partial)
+
+
+def _restores_nothing(
+    tx: Transaction, update: StackUpdate, plan: partial_rollback.RollbackPlan
+) -> bool:
+    """Whether every service of an update stays as it is, so that there is nothing to roll back."""
+    for change in update.services:
+        service, row = tx.named(Service, change.name), plan.retained.get(change.name)
+        if service is None or row is None or row.number != service.revision:
+            return False
+    return set(update.removed) <= set(plan.superseded)
+
+
+def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> None:
+    """Show a partial rollback in the history, at the stack's current revision."""
+    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if row is not None:
+        tx.update(replace(row, partial=partial))
+
+
+def _retain(
+    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, why: str
+) -> ServiceChange | None:
+    """Leave a service on the `retained` revision, or return it there from a later version that has
+    not started. Returns the change that the rollback waits for, if any."""
+    service = tx.named(Service, change.name)
+    assert service is not None, change
+    if retained.number != service.revision:
+        return _taken_back(tx, replace(change, before=retained.number), failed, why)
+    if change.name == failed:
+        return None
+    return replace(change, is_waiting=False, is_retained=True, message="")
 
 
 def _taken_back(
@@ -333,11 +398,14 @@ def _taken_back(
             return replace(change, since_ns=tx.now_ns, message="ends its run")
         if service.job is None or change.name != failed:
             # The output of a job that has failed says why.
+            cancel_unstarted(tx, service)
             mark_removed(tx, service)
         return None
     row = tx.get(Revision, revision_id(service.id, change.before))
     if row is not None and row.spec != service.spec:
         since = tx.get(Revision, revision_id(service.id, change.before + 1))
+        if revisions.needs_new_tasks(row.spec, service.spec):
+            cancel_unstarted(tx, service)
         revisions.roll_back(tx, service, row, why, is_automatic=True, since=since)
     elif service.job is not None:
         return None  # Only its run has failed.
@@ -351,7 +419,11 @@ def _continue_rollback(
     changes: list[ServiceChange] = []
     for change in update.services:
         service = tx.named(Service, change.name)
-        if change.before is None and not change.is_waiting and service is not None:
+        if why := progress.retained_failure(change):
+            update = _with_retained_failure(tx, stack, update, change.name, why)
+            continue
+        is_new = change.before is None and not change.is_retained
+        if is_new and not change.is_waiting and service is not None:
             if service.job is not None and not service.job.active:
                 mark_removed(tx, service)
                 continue
@@ -373,6 +445,17 @@ def _continue_rollback(
         message = f"{update.message}; {name} isn't back: {why}"
         state = UpdateState.ROLLBACK_PAUSED
         changed = replace(changed, state=state, ended_ns=tx.now_ns, message=message)
-    if changed != update:
+    if changed != stack.update:
         tx.update(replace(stack, update=changed))
     return progress.next_ns(changes)
+
+
+def _with_retained_failure(
+    tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str
+) -> StackUpdate:
+    """Report that a service has failed after the rollback left it on its new version."""
+    assert update.partial is not None, update
+    partial = partial_rollback.with_failure(tx, update.partial, name, why)
+    _record_partial(tx, stack, partial)
+    message = update.message.removesuffix(update.partial.message) + partial.message
+    return replace(update, partial=partial, message=message)

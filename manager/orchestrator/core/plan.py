@@ -31,6 +31,8 @@ class Decision:
         """Change a task's desired state. Stopping a task that has no node ends it immediately."""
         changed = replace(task, desired_state=desired)
         is_stopped = desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
+        if is_stopped and task.desired_state is DesiredState.READY:
+            changed = replace(changed, is_canceled=True)
         if is_stopped and task.status.state in (TaskState.NEW, TaskState.PENDING):
             check_move(task.id, task.status.state, TaskState.SHUTDOWN, Writer.ORCHESTRATOR)
             status = replace(

@@ -18,13 +18,14 @@ from skep.domain.rows.objects import Volume
 from skep.domain.spec.storage import LOCAL, SHARED
 
 
-def confirm(question: str) -> None:
-    """Ask at the terminal. Raises Failure unless the answer is yes."""
+def confirm(question: str, declined: str = "nothing was deleted") -> None:
+    """Ask at the terminal. Raises Failure, with the message `declined`, unless the answer is
+    yes."""
     if not sys.stdin.isatty():
         raise Failure(f"{question} No terminal to ask at; give --force", Exit.USAGE)
     output.note(f"{question} [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-        raise Failure("nothing was deleted", Exit.REFUSED)
+        raise Failure(declined, Exit.REFUSED)
 
 
 async def files_of(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:

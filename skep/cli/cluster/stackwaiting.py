@@ -37,7 +37,16 @@ def _of_stack(failure: Failure, stack: Stack, base: int) -> Failure:
     """The failure with steps for the stack. One that was taken back has its earlier specs again;
     one that wasn't can be, to its last complete revision or else to `base`, unless that is 0."""
     update = stack.update
-    if update is not None and update.state.is_rollback:
+    if update is not None and update.partial is not None:
+        back = f"skep stack rollback {stack.name} --to {update.partial.rollback_to}"
+        names = ", ".join(update.partial.services)
+        effect = f"rolls back {names}, if the earlier version can read the data"
+        # Changing a single service would leave it different from the stack's spec.
+        hidden = ("service restart", "service rollback")
+        steps = [step for step in failure.steps if not any(word in step[0] for word in hidden)]
+        steps.insert(0 if update.partial.failed else len(steps), (back, effect))
+        failure.steps = tuple(steps)
+    elif update is not None and update.state.is_rollback:
         failure.steps = tuple(step for step in failure.steps if "service restart" not in step[0])
     elif base:
         if update is not None and update.base_revision is not None:

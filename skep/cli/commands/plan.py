@@ -77,6 +77,10 @@ def _notes(of: PlannedService) -> Iterator[str]:
         yield f"after {', '.join(of.waits_for)}"
     if of.is_interrupted:
         yield "interrupted"
+    if of.was_retained:
+        yield "the last rollback left it on its new version"
+    if of.is_retained_on_failure:
+        yield "not rolled back once started (writable storage)"
     if of.unplaced:
         yield f"{of.unplaced} of {of.tasks} tasks don't fit: {of.problem}"
 

@@ -8,18 +8,19 @@ from collections.abc import Sequence
 import msgspec
 
 from skep import stackfile
-from skep.cli.cluster import session
+from skep.cli.cluster import deletion, session
 from skep.cli.commands.history import coloured
 from skep.cli.commands.plan import planner
 from skep.cli.commands.stack import report_and_wait
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.views.table import show
-from skep.client import Cluster
-from skep.domain.rows.stacks import StackRevision
+from skep.client import Cluster, Refused
+from skep.domain.rows.stacks import StackRevision, default_rollback_target
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.explain import diff as differ
 from skep.explain import text
+from skep.explain.stacks import downgrade_warning, partial_note
 from skep.explain.text import ago, seconds
 from skep.listing.fields import Field, Fields
 
@@ -32,7 +33,8 @@ async def history(cluster: Cluster, options: argparse.Namespace) -> None:
 
     def what(of: StackRevision) -> str:
         before = older.get(of.number)
-        return "" if before is None else differ.stack_summary(before.spec, of.spec)
+        changes = "" if before is None else differ.stack_summary(before.spec, of.spec)
+        return "; ".join(filter(None, (partial_note(of), changes)))
 
     fields: Fields[StackRevision] = (
         Field("revision", "REVISION", lambda of: of.number),
@@ -112,7 +114,19 @@ async def show_file(cluster: Cluster, options: argparse.Namespace) -> None:
 @session.on_cluster
 async def rollback(cluster: Cluster, options: argparse.Namespace) -> None:
     """Return all services of a stack to an earlier revision, and wait until that runs."""
-    answer = await cluster.stacks.rollback(options.ref, options.to)
+    try:
+        answer = await cluster.stacks.rollback(options.ref, options.to, force=options.force)
+    except Refused as error:
+        if "downgrades" not in error.details:
+            raise
+        # Another deploy while the user decides must not change the target.
+        current = (await cluster.stacks.history(options.ref))[0]
+        revision = default_rollback_target(current) if options.to is None else options.to
+        warning = downgrade_warning(error.details["downgrades"].split(","))
+        output.note(f"skep: warning: {warning}")
+        question = f"Roll back {options.ref} to revision {revision} anyway?"
+        deletion.confirm(question, "nothing was rolled back")
+        answer = await cluster.stacks.rollback(options.ref, revision, force=True)
     output.note(f"rollback of {answer.stack.name}: this is revision {answer.stack.revision}")
     await report_and_wait(cluster, answer, options)
 

@@ -66,6 +66,8 @@ def _past(stack: Subparsers) -> None:
     rollback = command(stack, "rollback", "release.rollback", text, target)
     waiting(rollback, for_updates=True)
     rollback.switch("-q --quiet", "don't show progress")
+    text = "don't ask before starting an earlier version of a service on newer data"
+    rollback.switch("-f --force", text)
     rollback.argument("ref", "STACK")
     rollback.value("--to", "REVISION", "which one (default: the one before)", type=count)
     text = "list what was deployed as a stack"

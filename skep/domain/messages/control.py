@@ -306,6 +306,9 @@ class DeployStackRequest(Struct, frozen=True, kw_only=True):
     is_rollback: bool = False
     lifetime_ns: int | None = None
     preview: PreviewSpec | None = None
+    reject_downgrade: bool = False
+    """Reject a rollback that would start an earlier version of a service on data that a later
+    version has written. The error lists the services in its detail "downgrades"."""
 
 
 class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
@@ -313,6 +316,8 @@ class ListStackRevisionsRequest(Struct, frozen=True, kw_only=True):
 
     stack: str
     is_stale: bool = False
+    rollback_to: int = 0
+    """A revision for which to return `downgrades`; 0 for none."""
 
 
 class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
@@ -320,6 +325,8 @@ class ListStackRevisionsResponse(Struct, frozen=True, kw_only=True):
 
     revisions: tuple[StackRevision, ...] = ()
     version: int = 0
+    downgrades: tuple[str, ...] = ()
+    """The services that the requested rollback would start on data of a later version."""
 
 
 class ScaledDown(Struct, frozen=True, kw_only=True):

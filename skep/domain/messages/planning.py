@@ -47,6 +47,10 @@ class PlannedService(Struct, frozen=True, kw_only=True):
     tasks: int = 0
     unplaced: int = 0
     problem: str = ""
+    is_retained_on_failure: bool = False
+    """Whether an automatic rollback leaves it on the new version once a task has started."""
+    was_retained: bool = False
+    """Whether the stack's last automatic rollback left it on its current version."""
 
 
 class PlanStackResponse(Struct, frozen=True, kw_only=True):

@@ -151,6 +151,8 @@ class Service(Object, frozen=True, kw_only=True):
     job: JobStatus | None = None
     claims: tuple[Claim, ...] = ()
     owner: str = ""
+    started_revision: int = 0
+    """The latest revision with writable storage that a deleted task may have run; 0 if none."""
 
     @property
     def is_rolled_back(self) -> bool:
@@ -278,6 +280,8 @@ class Task(Object, frozen=True, kw_only=True):
     they are all in `volumes`, and does not delete them with its container."""
     volumes: Pairs = ()
     """The retained anonymous volumes of its slot, as (target, volume name)."""
+    is_canceled: bool = False
+    """Whether it was stopped while its desired state was READY, so that it never started."""
 
     @property
     def name(self) -> str:

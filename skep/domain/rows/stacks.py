@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import StackId
 from skep.domain.rows.objects import Object
-from skep.domain.rows.updates import StackUpdate
+from skep.domain.rows.updates import PartialRollback, StackUpdate
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import StackSpec
 
@@ -45,6 +45,17 @@ class StackRevision(Object, frozen=True, kw_only=True):
     spec: StackSpec
     owner: str = ""
     note: str = ""
+    partial: PartialRollback | None = None
+    """Set if an automatic rollback left services of this revision on their new version."""
+
+
+def default_rollback_target(current: StackRevision) -> int:
+    """Return the revision that a manual rollback restores by default.
+
+    This is the revision before the `current` one. After a partial rollback, it is the revision from
+    before the failed deploy, so that the remaining services are restored as well.
+    """
+    return current.number - 1 if current.partial is None else current.partial.rollback_to
 
 
 def stack_revision_id(stack_id: StackId, number: int) -> str:

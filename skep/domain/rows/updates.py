@@ -6,7 +6,7 @@ import enum
 
 from skep.domain.base import Struct
 from skep.domain.rows.problems import Cause
-from skep.domain.spec.service import UpdatePolicy
+from skep.domain.spec.service import ServiceSpec, UpdatePolicy
 
 
 class UpdateState(enum.Enum):
@@ -92,6 +92,21 @@ class ServiceChange(Struct, frozen=True, kw_only=True):
     is_restarted: bool = False
     since_ns: int = 0
     message: str = ""
+    is_retained: bool = False
+    """Whether the stack's rollback leaves it as it is, and only waits for its update to finish."""
+
+
+class PartialRollback(Struct, frozen=True, kw_only=True):
+    """The services that an automatic stack rollback did not restore, to protect their data."""
+
+    services: tuple[str, ...] = ()
+    """The services that stay on their new version."""
+    failed: tuple[str, ...] = ()
+    """The subset of `services` that has failed on that version."""
+    rollback_to: int = 0
+    """The stack revision that a manual rollback needs in order to restore these services too."""
+    message: str = ""
+    """Why each service stays, and which are down."""
 
 
 class StackUpdate(Struct, frozen=True, kw_only=True):
@@ -113,3 +128,8 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     reason: str = ""
     message: str = ""
     is_prune: bool = False
+    partial: PartialRollback | None = None
+    """Set if the update has failed and some services stay on their new version."""
+    removed_writers: tuple[ServiceSpec, ...] = ()
+    """The versions of `removed` services that last had write access to their storage, if these are
+    not the versions of the base revision. A rollback recreates the services with them."""

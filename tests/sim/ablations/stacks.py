@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.control.core import gates, previews, stackupdates
+from skep.manager.control.core import gates, partial_rollback, previews, stackupdates
+from skep.manager.orchestrator.core import downgrades
 from tests.sim.ablations.ablation import Ablation
 
 
@@ -23,9 +24,25 @@ def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(previews, "check_writes", lambda _: None)
 
 
+def _downgrading(patch: pytest.MonkeyPatch) -> None:
+    """A rollback restores every service, whatever has written to its storage."""
+    patch.setattr(partial_rollback, "protected_revision", lambda *_: None)
+
+
+def _trusting_reports(patch: pytest.MonkeyPatch) -> None:
+    """Only tasks that were reported healthy count as started."""
+    patch.setattr(downgrades, "may_have_started", lambda task: task.healthy_ns is not None)
+
+
 STACKS = {
     "previews cannot reach production": Ablation(
         _unchecked_previews, "previews", range(1), ("has production's alias",)
+    ),
+    "a rollback leaves a service with storage on its new version": Ablation(
+        _downgrading, "migrated-data", range(4), ("starts on data of release",)
+    ),
+    "a task that was allowed to start counts as started": Ablation(
+        _trusting_reports, "migrated-data", range(4), ("starts on data of release",)
     ),
     "services wait for what they need": Ablation(
         _open, "stacks", range(1), ("is released before",)

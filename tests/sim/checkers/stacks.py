@@ -31,7 +31,9 @@ class StackChecker:
             stack = tables.get(Stack, row.stack_id)
             if row.task_revision == before or stack is None or stack.update is None:
                 continue
-            if stack.update.state is UpdateState.UPDATING:
+            # A service that waits may roll back an update from the deploy before.
+            is_rollback = row.update is not None and row.update.state.is_rollback
+            if stack.update.state is UpdateState.UPDATING and not is_rollback:
                 for each in stack.spec.dependencies:
                     if each.service == row.name and each.is_required:
                         self._check_gate(each, tables)

@@ -57,15 +57,15 @@ async def releases(world: World) -> None:
             except ClientError as error:
                 world.trace.note("stack", f"release {number} refused: {error}")
             if number == 0 or rng.random() < 0.6:
-                await _is_over(world, cluster)
-                _check_whole(world, cluster)
+                await wait_for_update(world, cluster)
+                check_whole(world, cluster)
             else:
                 await asyncio.sleep(rng.uniform(0.5, 20.0))
-            _trouble(world, cluster, rng)
-        await _is_over(world, cluster)
+            cause_trouble(world, cluster, rng)
+        await wait_for_update(world, cluster)
         await client.stacks.deploy(_draw(rng, RELEASES, can_fail=False))
-        await _is_over(world, cluster)
-        _check_whole(world, cluster)
+        await wait_for_update(world, cluster)
+        check_whole(world, cluster)
 
 
 def _draw(rng: Random, number: int, *, can_fail: bool) -> StackSpec:
@@ -108,7 +108,7 @@ def _stack(cluster: SimCluster) -> Stack | None:
     return None if leader is None else next(iter(leader.store.tables.all(Stack)), None)
 
 
-async def _is_over(world: World, cluster: SimCluster) -> None:
+async def wait_for_update(world: World, cluster: SimCluster) -> None:
     def is_over() -> bool:
         stack = _stack(cluster)
         return stack is not None and stack.update is not None and not stack.update.state.is_active
@@ -116,7 +116,7 @@ async def _is_over(world: World, cluster: SimCluster) -> None:
     await world.eventually("the update is over", is_over, within_s=OVER_WITHIN_S)
 
 
-def _check_whole(world: World, cluster: SimCluster) -> None:
+def check_whole(world: World, cluster: SimCluster) -> None:
     """All services run what the stack says, whether that is new or old."""
     stack, leader = _stack(cluster), cluster.leader()
     if stack is None or stack.update is None or leader is None:
@@ -133,7 +133,7 @@ def _restart(victim: SimNode) -> None:
     victim.boot()
 
 
-def _trouble(world: World, cluster: SimCluster, rng: Random) -> None:
+def cause_trouble(world: World, cluster: SimCluster, rng: Random) -> None:
     """A machine or a manager is away for some seconds."""
     match rng.choice(("nothing", "machine", "leader")):
         case "machine":

@@ -1,0 +1,129 @@
+"""Determines which version of a service has had write access to its data.
+
+A new version may migrate its files as soon as it starts, and the previous version may then be
+unable to read them. Every automatic rollback, of a service or of a stack, therefore gets its target
+from `protected_revision`.
+
+Workers report late, and lost nodes never do. So a task counts as started from the moment it is
+assigned to a node with desired state RUNNING, unless its worker has reported that it never started.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from skep.domain.base import replace
+from skep.domain.releases import identity, with_kept
+from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.states import NEVER_STARTED_MESSAGE, DesiredState, TaskState
+from skep.domain.spec.service import FailureAction, ServiceSpec
+from skep.domain.storage import has_writable_storage
+from skep.manager.orchestrator.core.plan import Decision
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+def may_have_started(task: Task) -> bool:
+    """Whether a task's process has run, is running, or can start without another decision."""
+    if task.node_id is None or task.desired_state is DesiredState.READY or task.is_canceled:
+        return False
+    status = task.status
+    if status.state is TaskState.SHUTDOWN:
+        return status.message != NEVER_STARTED_MESSAGE
+    return status.state is not TaskState.REJECTED
+
+
+def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs run the same tasks. A forced restart is not a new version."""
+    return identity(with_kept(old, new)) == identity(with_kept(new, old))
+
+
+def allows_downgrade(spec: ServiceSpec) -> bool:
+    """Whether a spec explicitly sets `failure_action: rollback`."""
+    return spec.update.failure_action is FailureAction.ROLLBACK
+
+
+def protected_revision(view: View, service: Service, target: Revision | None) -> Revision | None:
+    """Find the revision that an automatic rollback must not go past.
+
+    Args:
+        view: The cluster state.
+        service: The service to roll back.
+        target: The revision to restore. None if the rollback would remove the service.
+
+    Returns:
+        The latest revision of the version that last started with writable storage, or None if
+        restoring `target` downgrades no data. It is older than the current version if that has not
+        started but one in between has.
+    """
+    started = last_started(view, service)
+    if started is None or target is None:
+        return started
+    is_safe = started.number <= target.number or is_same_version(started.spec, target.spec)
+    return None if is_safe else started
+
+
+def last_started(view: View, service: Service) -> Revision | None:
+    """Return the latest revision of the version that last started with writable storage, if any."""
+    revisions = _latest_first(view, service)
+    tasks = tuple(view.tasks_of_service(service.id))
+    number = max(service.started_revision, _started_by(revisions, tasks, tasks))
+    started = next((row for row in revisions if row.number == number), None)
+    if started is None:
+        return None
+    return next(row for row in revisions if _task_revision(row) == _task_revision(started))
+
+
+def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
+    """Record in the service what tasks that are about to be deleted have started."""
+    if not deleted or service.is_removing:
+        return service
+    tasks = tuple(tx.tasks_of_service(service.id))
+    number = _started_by(_latest_first(tx, service), deleted, tasks)
+    if number <= service.started_revision:
+        return service
+    service = replace(service, started_revision=number)
+    tx.update(service)
+    return service
+
+
+def cancel_unstarted(tx: Transaction, service: Service) -> None:
+    """Stop the tasks of a service's current version that have not started, if it has storage.
+
+    Call this in the transaction that abandons the version. Otherwise the scheduler could place a
+    pending task before the orchestrator's next pass stops it.
+    """
+    tasks = tuple(tx.tasks_of_service(service.id))
+    if not has_writable_storage(service.spec, tasks):
+        return
+    decision = Decision()
+    for task in tasks:
+        if task.is_wanted and task.revision == service.task_revision and not may_have_started(task):
+            decision.set_desired(task, DesiredState.SHUTDOWN, "rolled back before it started")
+    for task in decision.updated.values():
+        tx.update(task)
+
+
+def _started_by(revisions: Sequence[Revision], tasks: Sequence[Task], known: Sequence[Task]) -> int:
+    """The number of the latest revision with writable storage that one of `tasks` may have run, or
+    0. `known` are all tasks of the service, which reveal an image's volumes."""
+    # The reaper calls this for stateless services with thousands of tasks, too.
+    with_volumes = [task for task in known if task.volumes]
+    for row in revisions:
+        # Task revisions are reused, so a task that exited before this revision doesn't count.
+        if has_writable_storage(row.spec, with_volumes) and any(
+            task.revision == _task_revision(row)
+            and may_have_started(task)
+            and (not task.is_terminal or (task.ended_ns or task.updated_ns) >= row.created_ns)
+            for task in tasks
+        ):
+            return row.number
+    return 0
+
+
+def _latest_first(view: View, service: Service) -> list[Revision]:
+    return sorted(view.revisions_of(service.id), key=lambda row: row.number, reverse=True)
+
+
+def _task_revision(row: Revision) -> int:
+    return row.task_revision or row.number

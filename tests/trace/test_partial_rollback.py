@@ -1,0 +1,569 @@
+"""An automatic rollback never starts an earlier version on data that a later one has touched."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.checks.service import check_stack
+from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
+from skep.domain.releases import with_steps
+from skep.domain.rows.objects import Config, Secret, Service, Task
+from skep.domain.rows.stacks import StackRevision, default_rollback_target
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import PartialRollback, UpdateState
+from skep.domain.spec.hooks import Hook
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import (
+    DOCKER,
+    FailureAction,
+    NetworkSpec,
+    NetworkUse,
+    Placement,
+    Port,
+    ServiceSpec,
+    StackSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
+from skep.errors import CallError
+from skep.explain.stacks import WholeStack
+from skep.explain.stackstories import explain
+from skep.manager.control.core import files
+from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.control.core.views import service_view
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Behaviour, Stage
+from tests.trace.test_stack_order import after, commands, exists, job, service, update
+
+__all__ = ["stage"]
+
+DATA = Mount(kind=MountKind.VOLUME, source="data", target="/data")
+OPT_IN = UpdatePolicy(failure_action=FailureAction.ROLLBACK)
+START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)
+# The workers in these tests treat tasks by the version in their command.
+CRASHING, UNPULLABLE = 66, 77
+
+
+def db(version: int, name: str = "db", **changes: Any) -> ServiceSpec:
+    return service(name, version, **{"mounts": (DATA,), "engine": DOCKER, "image": "db", **changes})
+
+
+def shop(*services: ServiceSpec, **changes: Any) -> StackSpec:
+    return StackSpec(name="shop", services=services, **changes)
+
+
+def version_of(stage: Stage, task: Task) -> int:
+    rows = stage.store.tables.revisions_of(task.service_id)
+    run = next(row for row in rows if row.number == task.revision).spec.task.run
+    return int((run.command or run.args)[1])
+
+
+def workers(stage: Stage, stalled: Collection[str] = ()) -> Behaviour:
+    """Workers that crash or reject bad versions, and report nothing for `stalled` services."""
+
+    def behave(task: Task, state: TaskState | None) -> TaskState | None:
+        if task.service_name in stalled:
+            return None
+        if state in (TaskState.READY, TaskState.RUNNING):
+            if version_of(stage, task) == UNPULLABLE:
+                return TaskState.REJECTED
+            if version_of(stage, task) == CRASHING and state is TaskState.RUNNING:
+                return TaskState.FAILED
+        is_finished = task.run and state is None and task.status.state is TaskState.RUNNING
+        return TaskState.COMPLETE if is_finished else state
+
+    return behave
+
+
+def run(stage: Stage, seconds: int = 30, stalled: Collection[str] = ()) -> None:
+    for _ in range(0, seconds, 2):
+        stage.settle()
+        while stage.work(workers(stage, stalled)):
+            stage.settle()
+        stage.advance(2.0)
+
+
+def deploy(stage: Stage, *services: ServiceSpec, prune: bool = False, **changes: Any) -> None:
+    stage.deploy(shop(*services, **changes), is_prune=prune)
+    run(stage)
+
+
+def fail_web(stage: Stage) -> None:
+    """Fail the update of web, and run nothing but the managers until the rollback has begun."""
+    stage.fail("web.1")
+    stage.settle()
+    assert update(stage).failed == "web"
+
+
+def specified(stage: Stage) -> dict[str, int]:
+    """The versions in the stack's spec, which must be valid and match the services."""
+    spec = stage.stack().spec
+    check_stack(spec)
+    for expected in spec.services:
+        assert stage.service(expected.name).spec.task == expected.task
+    runs = {expected.name: expected.task.run for expected in spec.services}
+    return {name: int((run.command or run.args)[1]) for name, run in runs.items()}
+
+
+def partial(stage: Stage) -> PartialRollback:
+    summary = update(stage).partial
+    assert summary is not None
+    assert current_revision(stage).partial == summary
+    return summary
+
+
+def current_revision(stage: Stage) -> StackRevision:
+    return revisions_of(stage.store.tables, stage.stack())[0]
+
+
+@pytest.fixture
+def running(stage: Stage) -> Stage:
+    """A stack with version 1 of db and web."""
+    deploy(stage, db(1), service("web"))
+    return stage
+
+
+# ------------------------------------------------------------------------ which services stay
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"replicas": 2},
+        {"update": START_FIRST},
+        {"update": UpdatePolicy(failure_action=FailureAction.CONTINUE)},
+        {"mounts": (Mount(kind=MountKind.BIND, source="/srv/pg", target="/data"),)},
+    ],
+    ids=["volume", "replicas", "start-first", "continue", "bind"],
+)
+def test_a_broken_web_leaves_the_database_upgraded(stage: Stage, changes: dict[str, Any]) -> None:
+    deploy(stage, db(1, **changes), service("web"))
+    needs = (after("web", "db", Condition.HEALTHY),)
+    stage.deploy(shop(db(2, **changes), service("web", CRASHING), dependencies=needs))
+    for _ in range(15):
+        run(stage, 2)
+        stage.lead()
+    assert (commands(stage, "db"), commands(stage, "web")) == ({"2"}, {"1"})
+    assert specified(stage) == {"db": 2, "web": 1}
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert (partial(stage).services, partial(stage).failed) == (("db",), ())
+    assert "db stays on its new version because it has writable storage" in update(stage).message
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"update": OPT_IN},
+        {"mounts": (replace(DATA, is_read_only=True),)},
+        {"mounts": (Mount(kind=MountKind.BIND, source="/var/run/docker.sock", target="/s"),)},
+        {"mounts": ()},
+    ],
+    ids=["opted-in", "read-only", "socket", "storage-removed"],
+)
+def test_a_version_that_cannot_write_or_opts_in_is_rolled_back(
+    running: Stage, changes: dict[str, Any]
+) -> None:
+    needs = (after("web", "db", Condition.HEALTHY),)
+    deploy(running, db(2, **changes), service("web", CRASHING), dependencies=needs)
+    assert commands(running, "db") == {"1"}
+    assert running.stack().spec == shop(db(1), service("web"))
+    assert update(running).partial is None
+
+
+def test_a_failed_database_that_opts_in_is_rolled_back(running: Stage) -> None:
+    deploy(running, db(CRASHING, update=OPT_IN), service("web", 2))
+    assert (commands(running, "db"), commands(running, "web")) == ({"1"}, {"1"})
+    assert update(running).partial is None
+
+
+@pytest.mark.parametrize("policy", [UpdatePolicy(), START_FIRST])
+def test_a_version_that_never_started_is_rolled_back(running: Stage, policy: UpdatePolicy) -> None:
+    deploy(running, db(UNPULLABLE, update=policy), service("web", 2))
+    assert specified(running) == {"db": 1, "web": 1}
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert update(running).partial is None
+
+
+def test_a_restart_with_a_dependency_is_not_a_new_version(running: Stage) -> None:
+    needs = (
+        after("db", "cache", Condition.HEALTHY, is_restarted=True),
+        after("web", "db", Condition.HEALTHY),
+    )
+    deploy(running, db(1), service("web"), service("cache"), dependencies=needs)
+    deploy(running, db(1), service("web", CRASHING), service("cache", 2), dependencies=needs)
+    assert running.service("db").revision > 1
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert update(running).partial is None
+
+
+def test_a_new_service_with_storage_stays(stage: Stage) -> None:
+    deploy(stage, service("web"))
+    deploy(stage, service("web", CRASHING), db(2), service("cache"))
+    assert specified(stage) == {"web": 1, "db": 2}
+    assert commands(stage, "db") == {"2"}
+    assert not exists(stage, "cache")
+
+
+def test_a_job_that_has_written_stays_and_does_not_run_again(stage: Stage) -> None:
+    needs = (after("web", "migrate", Condition.COMPLETED),)
+    deploy(stage, job(1, mounts=(DATA,)), service("web"), dependencies=needs)
+    deploy(stage, job(2, mounts=(DATA,)), service("web", CRASHING), dependencies=needs)
+    assert specified(stage) == {"migrate": 2, "web": 1}
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    runs = stage.service("migrate").job
+    deploy(stage, job(2, mounts=(DATA,)), service("web", 2), dependencies=needs)
+    assert commands(stage, "web") == {"2"}
+    assert stage.service("migrate").job == runs
+
+
+@pytest.mark.parametrize(("step", "expected"), [(2, 2), (CRASHING, 1)])
+def test_pre_start_jobs_share_the_fate_of_their_service(
+    stage: Stage, step: int, expected: int
+) -> None:
+    def release(version: int, web: int) -> StackSpec:
+        hook = Hook(command=("migrate", str(version)))
+        needs = (after("web", "db", Condition.HEALTHY),)
+        return with_steps(
+            shop(db(min(version, 2), pre_start=(hook,)), service("web", web), dependencies=needs)
+        )
+
+    stage.deploy(release(1, 1))
+    run(stage)
+    stage.deploy(release(step, CRASHING))
+    run(stage)
+    assert specified(stage) == {"db": expected, "db-pre-start-1": expected, "web": 1}
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert "pre-start" not in (update(stage).partial or PartialRollback()).message
+
+
+# ----------------------------------------------------------------- what counts as having started
+
+
+def test_a_task_that_is_only_prepared_is_canceled(running: Stage) -> None:
+    running.deploy(shop(db(2), service("web", 2)))
+    running.settle()
+    running.report(running.task("db.1"), TaskState.READY)
+    running.settle()
+    waiting = running.task("db.1")
+    assert waiting.desired_state is DesiredState.READY
+    fail_web(running)
+    run(running)
+    assert commands(running, "db") == {"1"}
+    assert all(task.healthy_ns is None for task in running.tasks("db") if task.revision == 2)
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_task_that_may_start_counts_before_it_is_reported(running: Stage, is_lost: bool) -> None:
+    running.deploy(shop(db(2), service("web", 2)))
+    while running.task("db.1").revision == 1 or running.task("db.1").desired_state is not (
+        DesiredState.RUNNING
+    ):
+        running.work(workers(running, stalled=["web"]))
+        running.settle()
+    task = running.task("db.1")
+    assert task.status.state is TaskState.READY
+    assert task.node_id not in (None, running.task("web.1").node_id)
+    if is_lost:
+        running.mark_down(str(task.node_id))
+        running.settle()
+    fail_web(running)
+    assert specified(running) == {"db": 2, "web": 1}
+
+
+def test_a_pending_task_cannot_be_placed_after_the_rollback(running: Stage) -> None:
+    nowhere = Placement(constraints=("node.labels.disk == ssd",))
+    running.deploy(shop(db(2, update=START_FIRST, placement=nowhere), service("web", 2)))
+    running.settle()
+    pending = running.task("db.1")
+    assert (pending.node_id, pending.desired_state) == (None, DesiredState.RUNNING)
+    running.fail("web.1")
+    while not update(running).failed:
+        running.step("stacks") or running.step("orchestrator")
+    # The orchestrator has not seen the rollback yet.
+    assert running.task("db.1").is_terminal
+    run(running)
+    assert commands(running, "db") == {"1"}
+
+
+def test_a_start_is_remembered_after_its_task_is_deleted(running: Stage) -> None:
+    running.deploy(shop(db(2), service("web", 2)))
+    run(running, 4, stalled=["web"])
+    assert commands(running, "db") == {"2"}
+    running.update(db(2, replicas=0))
+    run(running, 2, stalled=["web"])
+    assert not running.tasks("db")
+    running.lead()
+    fail_web(running)
+    assert specified(running) == {"db": 2, "web": 1}
+
+
+def test_a_start_from_before_a_manual_rollback_does_not_count(running: Stage) -> None:
+    deploy(running, db(2), service("web"))
+    running.deploy(shop(db(1), service("web")), is_rollback=True)
+    run(running)
+    running.deploy(shop(db(2), service("web", 2)))
+    running.settle()
+    fail_web(running)
+    assert specified(running) == {"db": 1, "web": 1}
+
+
+@pytest.mark.parametrize("third", [2, UNPULLABLE])
+def test_a_version_that_an_unfinished_deploy_started_is_the_limit(
+    running: Stage, third: int
+) -> None:
+    running.deploy(shop(db(2), service("web", CRASHING)), is_kept=True)
+    run(running)
+    assert update(running).state is UpdateState.PAUSED
+    deploy(running, db(third), service("web", CRASHING if third == 2 else 3))
+    assert specified(running) == {"db": 2, "web": 1}
+    assert commands(running, "db") == {"2"}
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+
+
+def test_a_deploy_that_interrupts_the_rollback_keeps_the_new_version(running: Stage) -> None:
+    running.deploy(shop(db(2), service("web", 2)))
+    run(running, 2, stalled=["web"])
+    fail_web(running)
+    assert update(running).state is UpdateState.ROLLBACK_STARTED
+    deploy(running, db(2), service("web", CRASHING))
+    assert specified(running) == {"db": 2, "web": 1}
+
+
+def test_a_single_service_does_not_roll_back_past_a_version_that_wrote(stage: Stage) -> None:
+    stage.create(db(1))
+    run(stage)
+    stage.update(db(2))
+    run(stage, 2)
+    assert commands(stage, "db") == {"2"}
+    # Without storage its default failure action is rollback, and version 2 is still on trial.
+    stage.update(db(CRASHING, mounts=()))
+    run(stage)
+    assert commands(stage, "db") == {"2"}
+
+
+def test_a_volume_of_the_new_image_prevents_the_default_rollback(stage: Stage) -> None:
+    stage.create(db(1, mounts=()))
+    run(stage)
+    stage.update(db(2, mounts=()))
+    run(stage, 2)
+    task = stage.task("db.1")
+    stage.store.commit(lambda tx: tx.update(replace(task, volumes=(("/data", "anonymous"),))))
+    stage.fail("db.1")
+    stage.settle()
+    status = stage.service("db").update
+    assert status is not None
+    assert status.state is UpdateState.PAUSED
+    assert "the new version has started with writable storage" in status.message
+
+
+@pytest.mark.parametrize(
+    ("policy", "state"),
+    [
+        (UpdatePolicy(), UpdateState.PAUSED),
+        (START_FIRST, UpdateState.PAUSED),
+        (OPT_IN, UpdateState.ROLLBACK_COMPLETED),
+    ],
+)
+def test_a_service_of_a_docker_stack_rolls_back_only_on_request(
+    stage: Stage, policy: UpdatePolicy, state: UpdateState
+) -> None:
+    stage.create(db(1), stack="shop")
+    run(stage)
+    stage.update(db(CRASHING, update=policy))
+    run(stage)
+    status = stage.service("db").update
+    assert status is not None
+    assert status.state is state
+
+
+# ----------------------------------------------------------------- the retained service fails
+
+
+def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Stage) -> None:
+    deploy(running, db(CRASHING), service("web", 2))
+    assert specified(running) == {"db": CRASHING, "web": 1}
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert update(running).message.endswith("; db is down")
+    assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
+    tables = running.store.tables
+    whole = WholeStack(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
+    assert whole.status[0] == "bad"
+    finding = explain(whole, ()).findings[1]
+    assert finding.what.endswith("db is down")
+    assert finding.advice.endswith("skep stack rollback shop --to 1")
+    # A retry fails the same way, and still points to the revision that worked.
+    deploy(running, db(CRASHING), service("web", 2))
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
+
+
+def test_with_nothing_to_restore_the_update_pauses(running: Stage) -> None:
+    deploy(running, db(CRASHING), service("web"))
+    assert update(running).state is UpdateState.PAUSED
+    assert "db is down" in update(running).message
+    assert (running.stack().revision, running.stack().complete_revision) == (2, 1)
+    assert partial(running).rollback_to == 1
+    deploy(running, db(3), service("web"))
+    assert update(running).state is UpdateState.COMPLETED
+
+
+def test_a_database_with_a_serving_replica_is_not_reported_down(stage: Stage) -> None:
+    deploy(stage, db(1, replicas=2))
+    deploy(stage, db(CRASHING, replicas=2))
+    assert update(stage).message.endswith("db has failed, with 1 task still running")
+
+
+def test_the_rollback_waits_for_a_retained_service_and_reports_its_failure(running: Stage) -> None:
+    running.deploy(shop(db(2), service("web", 2)))
+    run(running, 2, stalled=["web"])
+    fail_web(running)
+    assert (update(running).state, partial(running).failed) == (UpdateState.ROLLBACK_STARTED, ())
+    running.fail("db.1")
+    run(running)
+    assert update(running).state is UpdateState.ROLLBACK_COMPLETED
+    assert partial(running).failed == ("db",)
+    assert "; db is down: " in update(running).message
+
+
+# ---------------------------------------------------------------- what the retained version needs
+
+
+def test_configs_secrets_and_networks_of_the_new_version_stay(running: Stage) -> None:
+    config = CreateConfigRequest(
+        request_id="r", spec=ConfigSpec(name="conf", data=b"2"), stack="shop", is_versioned=True
+    )
+    secret = CreateSecretRequest(
+        request_id="r", spec=SecretSpec(name="key", data=b"2"), stack="shop", is_versioned=True
+    )
+    running.store.commit(lambda tx: files.create_config(tx, config, running.env.ids.new_id))
+    running.store.commit(lambda tx: files.create_secret(tx, secret, running.env.ids.new_id))
+    new_db = db(
+        2,
+        configs=(FileReference(name="conf"),),
+        secrets=(FileReference(name="key"),),
+        networks=(NetworkUse(network="back"),),
+    )
+    new_web = service("web", CRASHING, networks=(NetworkUse(network="front"),))
+    needs = (after("web", "db", Condition.HEALTHY),)
+    networks = (NetworkSpec(name="back"), NetworkSpec(name="front"))
+    deploy(running, new_db, new_web, networks=networks, dependencies=needs, prune=True)
+    assert running.stack().spec.networks == (NetworkSpec(name="back"),)
+    assert running.network("front") is None
+    assert running.store.tables.named(Config, "conf") is not None
+    assert running.store.tables.named(Secret, "key") is not None
+    running.fail("db.1")
+    run(running)
+    assert commands(running, "db") == {"2"}
+    assert specified(running) == {"db": 2, "web": 1}
+
+
+def test_reversed_dependencies_do_not_form_a_cycle(stage: Stage) -> None:
+    def needs(name: str, on: str) -> tuple[Dependency, ...]:
+        return (after(name, on, Condition.STARTED), after("web", name, Condition.HEALTHY))
+
+    deploy(stage, db(1), service("api"), service("web"), dependencies=needs("api", "db"))
+    new = (db(2), service("api", 2), service("web", CRASHING))
+    deploy(stage, *new, dependencies=needs("db", "api"))
+    assert specified(stage) == {"db": 2, "api": 1, "web": 1}
+
+
+def test_a_service_whose_port_was_taken_over_stays_too(stage: Stage) -> None:
+    port = (Port(target=5432, published=5432),)
+    needs = (after("web", "db", Condition.HEALTHY),)
+    deploy(stage, db(1), service("proxy", ports=port), service("web"))
+    deploy(
+        stage, service("proxy", 2), db(2, ports=port), service("web", CRASHING), dependencies=needs
+    )
+    assert specified(stage) == {"db": 2, "proxy": 2, "web": 1}
+    assert "db has taken over its published port" in partial(stage).message
+
+
+@pytest.mark.parametrize("ports", [(), (Port(target=5432, published=5432),)])
+def test_a_renamed_database_does_not_come_back(stage: Stage, ports: tuple[Port, ...]) -> None:
+    deploy(stage, db(1, ports=ports), service("web"))
+    needs = (after("web", "postgres", Condition.HEALTHY),)
+    new = (db(2, "postgres", ports=ports), service("web", CRASHING))
+    deploy(stage, *new, dependencies=needs, prune=True)
+    assert specified(stage) == {"web": 1, "postgres": 2}
+    assert commands(stage, "postgres") == {"2"}
+    assert not exists(stage, "db")
+    with pytest.raises(CallError, match="earlier version of db on data"):
+        roll_back(stage, 1)
+
+
+def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> None:
+    ports = (Port(target=5432, published=5432),)
+    deploy(stage, db(1, ports=ports))
+    stage.update(db(2, ports=ports))
+    run(stage)
+    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), is_prune=True)
+    run(stage, 360)
+    assert specified(stage) == {"db": 2}
+    assert commands(stage, "db") == {"2"}
+
+
+# --------------------------------------------------------------------------------- afterwards
+
+
+def roll_back(stage: Stage, number: int, *, force: bool = False) -> None:
+    rows = revisions_of(stage.store.tables, stage.stack())
+    spec = next(row.spec for row in rows if row.number == number)
+    stage.deploy(spec, is_rollback=True, is_prune=True, is_kept=True, reject_downgrade=not force)
+    run(stage)
+
+
+@pytest.fixture
+def mixed(running: Stage) -> Stage:
+    """A stack after a partial rollback, with version 2 of db and version 1 of web."""
+    needs = (after("web", "db", Condition.HEALTHY),)
+    deploy(running, db(2), service("web", CRASHING), dependencies=needs)
+    return running
+
+
+def test_the_next_deploy_leaves_the_database_running(mixed: Stage) -> None:
+    task = mixed.task("db.1")
+    deploy(mixed, db(2), service("web", CRASHING))
+    assert specified(mixed) == {"db": 2, "web": 1}
+    assert update(mixed).partial is None
+    deploy(mixed, db(2), service("web", 2))
+    assert update(mixed).state is UpdateState.COMPLETED
+    assert mixed.task("db.1") == task
+
+
+def test_a_manual_rollback_needs_confirmation(mixed: Stage) -> None:
+    assert default_rollback_target(current_revision(mixed)) == 1
+    before = mixed.stack()
+    with pytest.raises(CallError) as rejected:
+        roll_back(mixed, 1)
+    assert rejected.value.details == {"downgrades": "db"}
+    assert mixed.stack() == before
+    roll_back(mixed, 1, force=True)
+    assert commands(mixed, "db") == {"1"}
+
+
+def test_a_manual_rollback_that_downgrades_nothing_needs_no_confirmation(running: Stage) -> None:
+    deploy(running, db(1, replicas=2), service("web", 2))
+    roll_back(running, 1)
+    running.deploy(shop(db(UNPULLABLE), service("web", 3)), is_kept=True)
+    run(running)
+    roll_back(running, 1)
+    assert specified(running) == {"db": 1, "web": 1}
+
+
+def test_a_plan_says_how_rollbacks_treat_each_service(mixed: Stage) -> None:
+    def flagged(spec: StackSpec, flag: str) -> list[str]:
+        return [row.name for row in mixed.plan(spec).services if getattr(row, flag)]
+
+    assert flagged(shop(db(3), service("web", 3)), "is_retained_on_failure") == ["db"]
+    assert not flagged(shop(db(3, update=OPT_IN)), "is_retained_on_failure")
+    assert not flagged(shop(db(2, replicas=2)), "is_retained_on_failure")
+    first = replace(shop(db(1, "other", mounts=(replace(DATA, source="other"),))), name="other")
+    assert not flagged(first, "is_retained_on_failure")
+    assert flagged(shop(db(1), service("web")), "was_retained") == ["db"]

@@ -1,0 +1,80 @@
+"""The command line and the web UI ask before a stack rollback that managers flag as a downgrade."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import sys
+from typing import Any
+
+import pytest
+
+from skep.cli.errors import Exit
+from skep.client import connect
+from skep.domain.base import replace
+from skep.domain.messages import control as c
+from skep.errors import CallError, Code
+from skep.ui.changes import change
+from tests.unit.cli.shell import STACK, Shell
+from tests.unit.client import fake
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.fixture
+def upgraded(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    """A stack at revision 2, with managers that consider every rollback a downgrade of clock."""
+    for text in (STACK, STACK.replace("tick", "tock")):
+        assert shell.skep(f"stack deploy -d -c {shell.file(text)} shop") == 0, shell.err
+    deploy, history = shell.control.on_DeployStack, shell.control.on_ListStackRevisions
+
+    def reject(q: c.DeployStackRequest) -> c.DeployStackResponse:
+        if q.reject_downgrade:
+            raise CallError(Code.FAILED_PRECONDITION, "downgrade", {"downgrades": "shop_clock"})
+        return deploy(q)
+
+    def flag(q: c.ListStackRevisionsRequest) -> c.ListStackRevisionsResponse:
+        return replace(history(q), downgrades=("shop_clock",) if q.rollback_to else ())
+
+    monkeypatch.setattr(shell.control, "on_DeployStack", reject)
+    monkeypatch.setattr(shell.control, "on_ListStackRevisions", flag)
+    return shell
+
+
+@pytest.mark.parametrize(
+    ("stdin", "flags", "code", "revision"),
+    [
+        (Terminal("y\n"), "", Exit.OK, 3),
+        (Terminal("\n"), "", Exit.REFUSED, 2),
+        (io.StringIO("y\n"), "", Exit.USAGE, 2),
+        (io.StringIO(), "--force", Exit.OK, 3),
+    ],
+    ids=["confirmed", "declined", "no-terminal", "forced"],
+)
+def test_the_command_asks(
+    upgraded: Shell,
+    monkeypatch: pytest.MonkeyPatch,
+    stdin: io.StringIO,
+    flags: str,
+    code: Exit,
+    revision: int,
+) -> None:
+    monkeypatch.setattr(sys, "stdin", stdin)
+    assert upgraded.skep(f"stack rollback shop -d {flags}") == code, upgraded.err
+    assert ("earlier version of shop_clock" in upgraded.err) == (not flags)
+    assert upgraded.rows("stack history shop")[0]["revision"] == revision
+
+
+def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:
+    async def script() -> None:
+        async with connect(fake.ADDRESSES, env=upgraded.world) as cluster:
+            plan: Any = await change(cluster, "rollback-stack", {"ref": "shop"})
+            assert plan["is_dangerous"]
+            assert "earlier version of shop_clock" in plan["effects"][0]
+            await change(cluster, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+            assert (await cluster.stacks.get("shop")).revision == 3
+
+    asyncio.run(script())
