@@ -63,6 +63,7 @@ def steady(cluster: Containers, engine: str) -> Steady:
     return Steady(cluster, engine)
 
 
+@pytest.mark.smoke
 def test_a_killed_worker(cluster: Containers, steady: Steady) -> None:
     cluster.kill("w2")
     steady.runs_without("w2")
@@ -89,6 +90,7 @@ def test_a_worker_without_its_cable(cluster: Containers, steady: Steady) -> None
     steady.is_right()
 
 
+@pytest.mark.smoke
 def test_a_killed_leader(cluster: Containers, steady: Steady) -> None:
     before = steady.ids()
     leader = cluster.leader()

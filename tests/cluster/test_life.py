@@ -27,6 +27,7 @@ from tests.support.local_cluster import eventually
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.smoke
 def test_it_has_formed(cluster: Containers) -> None:
     nodes = cluster.nodes()
     assert {name: node.description.address for name, node in nodes.items()} == ADDRESSES
@@ -37,6 +38,7 @@ def test_it_has_formed(cluster: Containers) -> None:
         assert node.availability is (Availability.ACTIVE if name in WORKERS else Availability.DRAIN)
 
 
+@pytest.mark.smoke
 def test_the_command_works_beside_it(cluster: Containers) -> None:
     listed = cluster.docker("exec", cluster.container("client"), "skep", "node", "ls", "-q")
     assert len(listed.split()) == len(ADDRESSES)
@@ -47,6 +49,7 @@ def test_each_worker_has_an_engine_of_its_own(cluster: Containers) -> None:
     assert len(ids) == len(WORKERS)
 
 
+@pytest.mark.smoke
 def test_a_service_is_served_by_every_node(cluster: Containers, engine: str) -> None:
     port = cluster.port()
     service = cluster.create(cluster.spec(engine, replicas=2, port=port))
@@ -98,6 +101,7 @@ def test_a_rolling_update(cluster: Containers, engine: str, order: UpdateOrder) 
     cluster.settles(service.name, 4, engine)
 
 
+@pytest.mark.smoke
 def test_a_stack_with_a_network(cluster: Containers, engine: str) -> None:
     """Its client is healthy only if it finds the other service by name, on whichever node."""
     network, port = cluster.name("net"), cluster.port()
