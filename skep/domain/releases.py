@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import SECOND_NS, encode, pairs, replace
+from skep.domain.fencing import without_default_fencing
 from skep.domain.options.templates import with_texts
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.order import Condition, Dependency
@@ -86,6 +87,7 @@ def _in_order(uses: Iterable[FileReference]) -> tuple[FileReference, ...]:
 def step_jobs(spec: ServiceSpec) -> tuple[ServiceSpec, ...]:
     """The jobs that run a service's steps for a whole release, in their order."""
     steps = [step for step in spec.task.run.pre_start if not step.is_per_replica]
+    spec = without_default_fencing(spec)
     release = _digest(spec) if steps else ""
     return tuple(_job(spec, step, number, release) for number, step in enumerate(steps, 1))
 
@@ -139,8 +141,13 @@ def with_release(stack: StackSpec, present: Iterable[ServiceSpec], new: ServiceS
     )
     order = (each for each in stack.dependencies if {each.service, each.on} <= specs.keys())
     services = (specs[each.name] for each in stack.services if each.name in specs)
+    omitted = {*stack.omitted, *specs} - {spec.name for spec in stack.services}
     return replace(
-        stack, services=tuple(services), dependencies=tuple(order), replicas_kept=tuple(kept)
+        stack,
+        services=tuple(services),
+        dependencies=tuple(order),
+        replicas_kept=tuple(kept),
+        omitted=tuple(sorted(omitted)),
     )
 
 

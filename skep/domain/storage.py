@@ -7,10 +7,13 @@ agree on what counts as storage. docs/storage.md describes the resulting behavio
 from __future__ import annotations
 
 import enum
+import hashlib
 import posixpath
+import re
 from collections.abc import Iterable
 
 from skep.domain.base import Struct
+from skep.domain.options.templates import may_become
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.spec.storage import Mount, MountKind
@@ -21,6 +24,9 @@ SYSTEM_PATHS = (
     *("/etc/localtime", "/etc/timezone", "/etc/hostname"),
 )
 """Bind mounts at or below these paths give access to the node; they hold no data."""
+
+ANONYMOUS_VOLUMES_LIMIT = 64
+"""Anonymous volumes per task. Each is listed in the task's status and may become a row."""
 
 _SOCKET_SUFFIXES = (".sock", ".socket")
 # A source with one of these templates is different for every task.
@@ -60,14 +66,18 @@ class Storage(Struct, frozen=True):
         still be on a network file system, which only the node can tell."""
         return self.kind is not StorageKind.SHARED and not self.mount.is_movable
 
+    def may_be(self, name: str) -> bool:
+        """Whether this is the volume or host path with this name in any slot."""
+        is_path = name.startswith("/")
+        return is_path is (self.kind is StorageKind.BIND) and may_become(self.name, name)
+
     def overlaps(self, other: Storage) -> bool:
         """Whether two mounts on one node reach the same files: they name the same volume, or one
         host path contains the other. A mount of the root directory overlaps only with another."""
         if not self.name or not other.name:
             return False
         if StorageKind.BIND in (self.kind, other.kind):
-            shorter, longer = sorted((self.name, other.name), key=len)
-            return self.kind is other.kind and f"{longer}/".startswith(f"{shorter}/")
+            return self.kind is other.kind and _are_nested(self.name, other.name)
         subpaths = (self.mount.subpath, other.mount.subpath)
         return self.name == other.name and (not all(subpaths) or _are_nested(*subpaths))
 
@@ -97,6 +107,18 @@ def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
         tasks: Tasks of the service. They reveal retained volumes that only the image declares.
     """
     return bool(writable_storage_of(spec)) or any(task.volumes for task in tasks)
+
+
+def write_same_storage(first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Whether tasks of both specs can write to the same named volume or host path."""
+    theirs = writable_storage_of(second)
+    return any(mine.overlaps(other) for mine in writable_storage_of(first) for other in theirs)
+
+
+def writes_to_any(spec: ServiceSpec, names: Iterable[str]) -> bool:
+    """Whether tasks of the spec can write to one of these volumes or host paths."""
+    writable = writable_storage_of(spec)
+    return any(storage.may_be(name) for name in names for storage in writable)
 
 
 def forbids_overlap(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
@@ -132,6 +154,24 @@ def is_anonymous(mount: Mount) -> bool:
     return is_unnamed and mount.driver in ("", "local") and not mount.driver_options
 
 
+def anonymous_volume_name(task: Task, target: str) -> str:
+    """Return the name for a new retained volume at `target`, such as "shop_db_data-1f2e3d4c". The
+    digest keeps it apart from volumes that users name, and from those of an earlier service."""
+    digest = hashlib.sha256(f"{task.service_id}:{target}".encode()).hexdigest()[:8]
+    directory = re.sub(r"[^A-Za-z0-9_.-]", "-", posixpath.basename(target))[:32]
+    return f"{task.service_name}_{directory}-{digest}"
+
+
+def may_be_anonymous_volume_of(task: Task, name: str) -> bool:
+    """Whether `anonymous_volume_name` may return this name for the task."""
+    return re.fullmatch(rf"{re.escape(task.service_name)}_.*-[0-9a-f]{{8}}", name) is not None
+
+
+def is_engine_generated(name: str) -> bool:
+    """Whether a volume's name is one that Docker or Podman generates for an anonymous volume."""
+    return re.fullmatch(r"[0-9a-f]{64}", name) is not None
+
+
 def normalize_path(path: str) -> str:
     """Return an absolute path without '.', '..', and repeated or trailing slashes."""
     return posixpath.normpath(f"/{path.lstrip('/')}")
@@ -140,12 +180,13 @@ def normalize_path(path: str) -> str:
 def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
     if any(template in mount.source for template in _PER_TASK_TEMPLATES):
         return None
+    source = mount.source.replace("{{.Service.Name}}", spec.name)
     if mount.kind is MountKind.BIND:
-        path = normalize_path(mount.source)
+        path = normalize_path(source)
         return None if _is_system_path(path) else Storage(StorageKind.BIND, path, mount)
     if mount.kind is MountKind.VOLUME and mount.source:
         kind = StorageKind.LOCAL if is_node_local(mount) else StorageKind.SHARED
-        return Storage(kind, mount.source, mount)
+        return Storage(kind, source, mount)
     if is_anonymous(mount) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
         return Storage(StorageKind.ANONYMOUS, "", mount)
     return None

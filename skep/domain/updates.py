@@ -24,7 +24,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.storage import StorageKind, writable_storage_of
 
 KERNEL = "kernel"
 UNLESS_IMAGES = " unless its image has one"
@@ -53,8 +53,8 @@ def obstacle(
     of the old tasks, by default the same."""
     old = (spec,) if running is None else tuple(running)
     tasks = tuple(tasks)
-    reasons = (_held(spec), _written(spec, tasks), _untested(spec, tasks), _unknown(spec, old))
-    for found in (*reasons, _shared_ports(old, nodes)):
+    reasons = (_stored(spec, tasks), _held(spec), _written(spec, tasks), _untested(spec, tasks))
+    for found in (*reasons, _unknown(spec, old), _shared_ports(old, nodes)):
         if (first := next(found, None)) is not None:
             return first
     return None
@@ -92,18 +92,26 @@ def _is_started(task: Task) -> bool:
     return task.status.state is TaskState.RUNNING
 
 
+def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
+    """Storage that both tasks would write to."""
+    targets = [target for task in tasks if not task.is_terminal for target, _ in task.volumes]
+    for storage in writable_storage_of(spec):
+        if storage.kind is StorageKind.BIND:
+            yield Obstacle(f"write access to {storage.mount.source}", "mount it read-only")
+        elif storage.kind is StorageKind.ANONYMOUS:
+            targets.append(storage.mount.target)
+        else:
+            yield Obstacle(f"the volume {storage.mount.source}")
+    for target in targets:
+        yield Obstacle(f"an anonymous volume at {target}", "set 'x-scratch-volumes: true'")
+
+
 def _held(spec: ServiceSpec) -> Iterator[Obstacle]:
     """Things that only one task of a slot can have at a time."""
     run = spec.task.run
     container = run.container
     if spec.task.is_exclusive:
         yield Obstacle("'x-on-disconnect: stop-after', and must never run twice")
-    for mount in run.mounts:
-        if _is_written(mount):
-            if mount.kind is MountKind.VOLUME:
-                yield Obstacle(f"the volume {mount.source}")
-            else:
-                yield Obstacle(f"write access to {mount.source}", "mount it read-only")
     if any(port.mode is PortMode.HOST for port in spec.ports):
         yield Obstacle("a port in mode host", "publish it in mode ingress")
     if container.network_mode == "host":
@@ -146,12 +154,6 @@ def _shared_ports(running: Iterable[ServiceSpec], nodes: Iterable[Node]) -> Iter
             "no {{.Task.Address}} in its command, so that two tasks may want the same port",
             "let it listen on that address alone",
         )
-
-
-def _is_written(mount: Mount) -> bool:
-    """Whether a mount has data that outlasts the task and that tasks may change."""
-    is_kept = mount.kind in (MountKind.VOLUME, MountKind.BIND) and bool(mount.source)
-    return is_kept and not mount.is_read_only and not _names(_UNIQUE, mount.source)
 
 
 def _texts(spec: ServiceSpec) -> tuple[str, ...]:

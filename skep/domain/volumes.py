@@ -21,9 +21,15 @@ NOT_READY = "none"
 # Drivers that keep data on the node that created the volume. We can't tell for other drivers; most
 # exist to share data between nodes.
 _NODE_DRIVERS = ("", LOCAL)
-# File systems that the local driver can mount on any node.
-_SHARED_TYPES = frozenset({"nfs", "nfs4", "cifs", "smb3", "smbfs", "glusterfs", "ceph", "lustre"})
-_SHARED_TYPES |= {"fuse.glusterfs", "fuse.sshfs", "beegfs", "9p", "afs"}
+
+NETWORK_FILESYSTEMS = frozenset(
+    (
+        *("nfs", "nfs4", "cifs", "smb3", "smbfs", "glusterfs", "ceph", "lustre", "beegfs", "9p"),
+        *("afs", "gfs2", "ocfs2", "gpfs", "fuse.glusterfs", "fuse.sshfs", "fuse.ceph-fuse"),
+        *("fuse.juicefs", "fuse.seaweedfs", "fuse.rclone", "fuse.s3fs", "fuse.gcsfuse"),
+    )
+)
+"""File system types that have the same files on every machine that mounts them."""
 
 
 def is_node_local(mount: Mount) -> bool:
@@ -36,7 +42,7 @@ def is_node_local(mount: Mount) -> bool:
 def _is_shared(options: Pairs) -> bool:
     """Whether these options make the local driver mount a remote file system."""
     kind = (lookup(options, "type") or "").strip().lower()
-    if kind in _SHARED_TYPES:
+    if kind in NETWORK_FILESYSTEMS:
         return True
     words = (lookup(options, "o") or "").split(",")
     return any(word.strip().lower().startswith("addr=") for word in words)
@@ -77,15 +83,16 @@ def slot_volumes(
     for mount in spec.task.run.mounts:
         if not which(mount):
             continue
-        name = _slot_name(mount.source, _values(spec, task, stack))
-        if name:
+        if name := slot_name_of(mount, spec, task, stack):
             yield name, mount
 
 
-def _slot_name(source: str, values: TemplateValues) -> str:
-    """The volume's name for one slot, independent of task and node; "" if there is none."""
+def slot_name_of(mount: Mount, spec: ServiceSpec, task: Task, stack: str) -> str:
+    """The source of a mount in a task's slot; "" if it depends on the task or the node."""
+    source = mount.source
     if "{{" not in source:
         return source
+    values = _values(spec, task, stack)
     elsewhere = replace(
         values,
         task_id="another",

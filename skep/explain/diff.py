@@ -16,7 +16,7 @@ from skep.domain.options.option import Option, parts_text, value_at, written
 from skep.domain.options.ports import port_text
 from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE
 from skep.domain.spec.hooks import Hook
-from skep.domain.spec.service import Balance, NetworkUse, Port, ServiceSpec, StackSpec
+from skep.domain.spec.service import Balance, Fencing, NetworkUse, Port, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
 
 # Where it is empty, the image brings the test.
@@ -83,6 +83,8 @@ def _fields(spec: ServiceSpec) -> Iterator[Field]:
     if spec.task.run.image_digest:
         yield "image digest", spec.task.run.image_digest
     yield from _said(spec, SERVICE)
+    if spec.fencing is Fencing.KEEP:
+        yield "x-on-disconnect", "keep"
     yield "x-engine", spec.task.engine
     if spec.task.force_update:
         yield "force", f"{spec.task.force_update} times"

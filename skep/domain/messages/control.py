@@ -354,6 +354,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     scaled_down: tuple[ScaledDown, ...] = ()
     jobs_kept: tuple[str, ...] = ()
     preview_notes: tuple[str, ...] = ()
+    renamed: Pairs = ()
+    """Services that take over the storage of a removed one, as (new name, old name)."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from skep.domain.base import Struct
+from skep.domain.base import Pairs, Struct
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
@@ -64,3 +64,5 @@ class PlanStackResponse(Struct, frozen=True, kw_only=True):
     kept: tuple[str, ...] = ()
     is_changed: bool = False
     is_isolated: bool = False
+    renamed: Pairs = ()
+    """As in `DeployStackResponse`."""

@@ -23,14 +23,14 @@ _RUN, _CONTAINER = "services.task.run.", "services.task.run.container."
 _HOOKS = ("pre_start", "post_start", "pre_stop")
 
 CONTAINED = frozenset[str]().union(
-    _paths("", "replicas_kept dependencies.*"),
+    _paths("", "replicas_kept dependencies.* omitted"),
     _paths("networks.", "driver is_internal is_attachable is_encrypted options"),
     _paths("configs.", "data labels is_template"),
     _paths("secrets.", "data is_template"),
     _paths(
         "services.",
         """mode replicas update.* rollback.* endpoint_mode exposed.* max_concurrent
-        written_defaults routes.path routes.port routes.tls""",
+        written_defaults fencing routes.path routes.port routes.tls""",
     ),
     _paths(
         "services.ports.",

@@ -247,7 +247,7 @@ _OTHERS = tuple(
     Option(field, TEXT).for_all()
     for field in (
         *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
-        "written_defaults",
+        *("written_defaults", "fencing"),
     )
 )
 SERVICE = (
@@ -366,7 +366,7 @@ SERVICE = (
     .by(
         "on-disconnect",
         help="what a task does when its node loses the leader; with stop-after it never runs twice",
-        default="keep",
+        default="keep; stop-after=5m for a single replica that writes to shared storage",
     )
     .for_all(),
     Option("task.scratch_volumes", TRUTH, "x-scratch-volumes")

@@ -153,6 +153,9 @@ class Service(Object, frozen=True, kw_only=True):
     owner: str = ""
     started_revision: int = 0
     """The latest revision with writable storage that a deleted task may have run; 0 if none."""
+    successors: tuple[str, ...] = ()
+    """Names of the services that take over its storage after a rename. They do not start before
+    this service is removed and its tasks have exited."""
 
     @property
     def is_rolled_back(self) -> bool:
@@ -377,15 +380,29 @@ class VolumePlace(Struct, frozen=True, kw_only=True):
     slot: int
     node_id: NodeId
     engine: str = ""
+    is_network: bool = False
+    """For a bind mount: the path is on a network file system, so the slot may move to any node
+    that mounts one there."""
 
 
 class LostPlace(Struct, frozen=True, kw_only=True):
-    """A service slot whose volume has gone with a removed node. Its task waits until an
-    operator restores the files, or lets the volume begin again."""
+    """A service slot whose volume was lost with a removed node or in a cluster restore. Its task
+    waits until an operator restores the files or accepts an empty volume. A shared volume is lost
+    as a whole: it has one entry without a service or a node."""
 
     service_name: str
     slot: int
     node_name: str
+
+
+class AnonymousMount(Struct, frozen=True, kw_only=True):
+    """Where a retained anonymous volume is mounted."""
+
+    target: str
+    services: tuple[str, ...]
+    """The name of its service; after a rename, the old name and the new one."""
+    slot: int
+    """The slot that keeps it while the service has several replicas."""
 
 
 class Volume(Object, frozen=True, kw_only=True):
@@ -410,6 +427,19 @@ class Volume(Object, frozen=True, kw_only=True):
     former_places: tuple[VolumePlace, ...] = ()
     is_expired: bool = False
     is_from_preview: bool = False
+    anonymous: AnonymousMount | None = None
+    """Set for a retained anonymous volume."""
+
+    @property
+    def is_bind(self) -> bool:
+        """Whether the row records where a bind mount's data is; its name is then the host path."""
+        return self.name.startswith("/")
+
+    @property
+    def is_of_its_stack(self) -> bool:
+        """Whether it was created for its stack, and is deleted with that stack's volumes. A volume
+        that is not named after the stack may have existed before."""
+        return self.anonymous is not None or self.name.startswith(f"{self.stack}_")
 
 
 class Registry(Object, frozen=True, kw_only=True):

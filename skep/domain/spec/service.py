@@ -95,6 +95,15 @@ class FailureAction(enum.Enum):
     ROLLBACK = "rollback"
 
 
+class Fencing(enum.Enum):
+    """How a service relates to default fencing; see `skep.domain.fencing`."""
+
+    KEEP = "keep"
+    """The user opted out with `x-on-disconnect: keep`."""
+    DEFAULT = "default"
+    """Managers set `TaskSpec.stop_after_disconnect_ns`; the user did not."""
+
+
 class RestartCondition(enum.Enum):
     """When to replace a task that has ended."""
 
@@ -353,6 +362,7 @@ class ServiceSpec(Struct, frozen=True, kw_only=True):
     schedule: Schedule | None = None
     routes: tuple[HttpRoute, ...] = ()
     written_defaults: tuple[str, ...] = ()
+    fencing: Fencing | None = None
 
     @property
     def restart(self) -> RestartPolicy:
@@ -403,3 +413,6 @@ class StackSpec(Struct, frozen=True, kw_only=True):
     replicas_kept: tuple[str, ...] = ()
     dependencies: tuple[Dependency, ...] = ()
     preview_allow: tuple[str, ...] = ()
+    omitted: tuple[str, ...] = ()
+    """Services that belong to the stack but are left out of this deploy, such as by a profile. A
+    new service may share storage with them; that is not a rename."""

@@ -12,6 +12,10 @@ SHARED = "shared"
 LOCAL = "local"
 """Docker's own driver, which is also meant where none is named."""
 
+BIND = "bind"
+"""The driver of `Volume` rows that record where a bind mount's data is. Their name is the host
+path. Skep never deletes their files."""
+
 BACKUP_LABEL = "skep.backup."
 """With "before" or "after" behind it, the label of a service that has the command to run in one of
 its tasks before or after a volume of it is saved."""
@@ -36,10 +40,10 @@ class Mount(Struct, frozen=True, kw_only=True):
     """A mount at `target` in each of a service's tasks.
 
     `source` is a volume's name or a path on the node, and may contain templates such as
-    `{{.Task.Slot}}`. A volume without a name is anonymous and removed with its task. `driver`,
+    `{{.Task.Slot}}`. A volume without a name is anonymous (see `skep.domain.storage`). `driver`,
     `driver_options` and `labels` are used to create the volume; for memory, the options are those
-    of Linux, such as exec or uid. A slot whose volume exists on a single node stays there, unless
-    `is_movable`.
+    of Linux, such as exec or uid. A slot whose volume or writable bind mount is on a single node
+    stays there, unless `is_movable`.
     """
 
     kind: MountKind

@@ -15,6 +15,7 @@ from skep.domain.spec.jobs import Schedule
 from skep.domain.spec.service import (
     ExposedPort,
     FailureAction,
+    Fencing,
     HealthCheck,
     HttpRoute,
     NetworkUse,
@@ -150,7 +151,7 @@ def changed_values(value: Any, at: str) -> Iterator[tuple[str, Any]]:
         yield at, not value if isinstance(value, bool) else value + 1
     else:
         assert value is None
-        yield at, 1
+        yield at, Fencing.KEEP if at == ".fencing" else 1
 
 
 # What a diff doesn't have: the name never changes, there is only one protocol so far, and what a

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, ServiceId, TaskId
+from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import TaskState
@@ -72,6 +72,7 @@ def contained(**changes: Any) -> ServiceSpec:
         (mounted(source="data-{{.Task.Slot}}"), "the volume data-{{.Task.Slot}}"),
         (web(ports=(Port(target=80, mode=PortMode.HOST),)), "a port in mode host"),
         (web(stop_after_disconnect_ns=1), "must never run twice"),
+        (mounted(source=""), "an anonymous volume at /data"),
         (contained(network_mode="host"), "the network of its node"),
         (contained(hostname="web"), "the hostname web"),
         (contained(devices=(Device(source="/dev/ttyUSB0"),)), "devices of its node"),
@@ -95,7 +96,7 @@ def test_what_only_one_task_can_have_is_given_up_first(spec: ServiceSpec, what: 
         mounted(is_read_only=True),
         mounted(kind=MountKind.BIND, source="/etc/site", is_read_only=True),
         mounted(kind=MountKind.TMPFS, source=""),
-        mounted(source=""),
+        replace(mounted(source=""), replicas=2),
         mounted(source="cache-{{.Task.ID}}"),
         contained(hostname="web-{{.Task.ID}}"),
     ],

@@ -33,7 +33,7 @@ from skep.domain.spec.storage import FileReference, Mount, MountKind
 # What users don't say.
 APART = {
     *("name", "task.engine", "task.run.image_digest", "task.run.health.unset"),
-    "written_defaults",
+    *("written_defaults", "fencing"),
 }
 
 

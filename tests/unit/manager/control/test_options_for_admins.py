@@ -240,7 +240,7 @@ def test_all_fields_of_other_specs_are_known_to_be_harmless() -> None:
         NetworkSpec: "name driver subnet gateway is_internal is_attachable is_encrypted "
         "labels options",
         # An allowance for previews never exceeds the permissions of the user who deploys one.
-        StackSpec: "name services networks replicas_kept dependencies preview_allow",
+        StackSpec: "name services networks replicas_kept dependencies preview_allow omitted",
         ConfigSpec: "name data labels is_template",
         # Only labels may do harm: see `test_certificates_of_the_ingress_router_are_for_all_hosts`.
         SecretSpec: "name data labels is_template",

@@ -1,0 +1,67 @@
+"""Fencing by default: a single writer on shared storage is not replaced while it may still run.
+
+An unreachable node may still be writing. Managers therefore give such a service
+`x-on-disconnect: stop-after` when it is deployed, unless its spec opts out. The value is stored in
+the spec, so that an upgrade of Skep changes no running service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.filesystems import is_network_path
+from skep.domain.rows.nodes import Node
+from skep.domain.spec.service import Fencing, ServiceSpec, UpdateOrder
+from skep.domain.storage import Storage, StorageKind, is_single_replica, writable_storage_of
+
+DEFAULT_STOP_AFTER_NS = 300 * SECOND_NS
+"""The task also stops when no manager leads for this long, so it must outlast the reboot or upgrade
+of a sole manager. Kubernetes tolerates an unreachable node for the same time."""
+
+
+def shared_storage_of(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
+    """Return the writable storage of a service that tasks on other nodes can write to as well."""
+    writable = writable_storage_of(spec)
+    has_bind = any(storage.kind is StorageKind.BIND for storage in writable)
+    nodes = tuple(nodes) if has_bind else ()
+    return [
+        storage
+        for storage in writable
+        if storage.kind is StorageKind.SHARED
+        or (storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name))
+    ]
+
+
+def with_default_fencing(spec: ServiceSpec, nodes: Iterable[Node]) -> ServiceSpec:
+    """Return the spec to store for a deploy: fenced if it has a single replica that writes to
+    shared storage and does not opt out."""
+    spec = without_default_fencing(spec)
+    is_needed = is_single_replica(spec) and bool(shared_storage_of(spec, nodes))
+    return _fence(spec) if is_needed else spec
+
+
+def with_fencing_of(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return the spec with the default fencing of the `current` one, unless it opts out. Scaling
+    and restarts use this, because a change of fencing replaces all tasks."""
+    spec = without_default_fencing(spec)
+    return _fence(spec) if current.fencing is Fencing.DEFAULT else spec
+
+
+def without_default_fencing(spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec as its author wrote it."""
+    if spec.fencing is not Fencing.DEFAULT:
+        return spec
+    task = spec.task
+    # Any other value was set by a client that edited the stored spec.
+    if task.stop_after_disconnect_ns == DEFAULT_STOP_AFTER_NS:
+        task = replace(task, stop_after_disconnect_ns=None)
+    return replace(spec, task=task, fencing=None)
+
+
+def _fence(spec: ServiceSpec) -> ServiceSpec:
+    opts_out = spec.fencing is Fencing.KEEP or spec.update.order is UpdateOrder.START_FIRST
+    if opts_out or spec.task.is_exclusive:
+        return spec
+    task = replace(spec.task, stop_after_disconnect_ns=DEFAULT_STOP_AFTER_NS)
+    return replace(spec, task=task, fencing=Fencing.DEFAULT)

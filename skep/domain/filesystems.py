@@ -1,0 +1,83 @@
+"""Network file systems that a node has mounted.
+
+A bind mount on such a file system has the same files on every node that mounts it, so its task can
+fail over. Nodes report their mounts in a note of their description. Paths are compared as written:
+a symbolic link into a network file system counts as local, which errs on the side of pinning.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Iterable
+
+from skep.domain.base import lookup
+from skep.domain.rows.nodes import Node
+from skep.domain.volumes import NETWORK_FILESYSTEMS
+
+MOUNTS_NOTE = "mounts.network"
+"""One line per relevant mount: a `Filesystem` value, a space, and the mount point."""
+
+# Every manager stores every node's description.
+NOTE_LIMIT_BYTES = 16 * 1024
+# Container engines mount these while a task runs; they are not for bind mounts.
+_TRANSIENT = re.compile(r"/volumes/[^/]+/_data$|^/(proc|sys|dev)/")
+_OCTAL_ESCAPE = re.compile(r"\\([0-7]{3})")
+
+
+class Filesystem(enum.Enum):
+    """The kind of file system that a path is on."""
+
+    LOCAL = "local"
+    NETWORK = "network"
+    AUTOMOUNT = "automount"
+    """Mounted on first access; until then its kind is unknown."""
+
+
+def describe_mounts(mountinfo: str) -> str:
+    """Return the value of `MOUNTS_NOTE` for the content of /proc/self/mountinfo (proc(5)).
+
+    It lists network and automount points, and local mounts below them. It is empty if the list
+    would exceed `NOTE_LIMIT_BYTES`, because a partial list could make a local path look shared.
+    """
+    mounts: dict[str, Filesystem] = {}
+    for line in mountinfo.splitlines():
+        fields, _, rest = line.partition(" - ")
+        path = _OCTAL_ESCAPE.sub(lambda digits: chr(int(digits[1], 8)), fields.split(" ")[4])
+        if path.isprintable() and not _TRANSIENT.search(path):
+            # A later mount hides an earlier one at the same path.
+            mounts[path] = _classify(rest.partition(" ")[0])
+    remote = [path for path, kind in mounts.items() if kind is not Filesystem.LOCAL]
+    note = "\n".join(
+        f"{kind.value} {path}"
+        for path, kind in sorted(mounts.items())
+        if any(_contains(parent, path) for parent in remote)
+    )
+    return note if len(note.encode()) <= NOTE_LIMIT_BYTES else ""
+
+
+def filesystem_of(node: Node, path: str) -> Filesystem:
+    """Return the kind of file system that a normalized host path is on. A node that reports
+    nothing, such as one of an earlier release, has only local ones."""
+    kinds = {kind.value: kind for kind in Filesystem}
+    longest, filesystem = "", Filesystem.LOCAL
+    for line in (lookup(node.description.notes, MOUNTS_NOTE) or "").splitlines():
+        word, _, mount_point = line.partition(" ")
+        if len(mount_point) > len(longest) and _contains(mount_point, path):
+            longest, filesystem = mount_point, kinds.get(word, Filesystem.LOCAL)
+    return filesystem
+
+
+def is_network_path(nodes: Iterable[Node], path: str) -> bool:
+    """Whether any of the nodes has a normalized host path on a network file system."""
+    return any(filesystem_of(node, path) is Filesystem.NETWORK for node in nodes)
+
+
+def _classify(filesystem_type: str) -> Filesystem:
+    if filesystem_type == "autofs":
+        return Filesystem.AUTOMOUNT
+    return Filesystem.NETWORK if filesystem_type in NETWORK_FILESYSTEMS else Filesystem.LOCAL
+
+
+def _contains(directory: str, path: str) -> bool:
+    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
