@@ -20,8 +20,8 @@ from skep.runtime.disk import RealDisk
 from skep.runtime.env import Disk, Env, real_env
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.agent.state_store import StateStore
-from skep.worker.core.stopping import policy_of
-from skep.worker.engine.protocol import Engine
+from skep.worker.core.stopping import policy_of, scratch_volumes
+from skep.worker.engine.protocol import Engine, ExistingTask
 
 log = logging.getLogger(__name__)
 
@@ -85,12 +85,13 @@ async def end_tasks(engines: Engines, assignments: Assignments) -> None:
 
 
 async def _purge_engine(engine: Engine, assignments: Assignments) -> None:
-    async def end(task_id: TaskId) -> None:
-        known = assignments.get(task_id)
-        await engine.stop(task_id, None if known is None else policy_of(known))
-        await engine.remove(task_id)
+    async def end(task: ExistingTask) -> None:
+        known = assignments.get(task.task_id)
+        await engine.stop(task.task_id, None if known is None else policy_of(known))
+        scratch = () if known is None else scratch_volumes(known, task.volumes)
+        await engine.remove(task.task_id, *scratch)
 
-    await asyncio.gather(*(end(each.task_id) for each in await engine.existing()))
+    await asyncio.gather(*map(end, await engine.existing()))
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from skep.api import codec
 from skep.domain.base import Pairs, replace
+from skep.domain.filesystems import MOUNTS_NOTE, describe_mounts
 from skep.domain.messages.attach import FactsRequest, FactsResponse
 from skep.domain.rows.nodes import NodeDescription
 from skep.domain.spec.service import DOCKER
@@ -41,6 +42,7 @@ log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.Attach/Facts"
 NETWORK_NOTE = "network.plane"
+MOUNT_TABLE = Path("/proc/self/mountinfo")
 RECORDS_NOTE = "records.unreadable"
 # Records are read at the start; people delete the unreadable ones at any time.
 RECORDS_PERIOD_S = 5.0
@@ -181,7 +183,7 @@ class StorageWatch:
             why = asked.result()
             why = why and (self._pool.why_not_ready or why)
         said = f"{NOT_READY}: {why}" if why else "ready"
-        return (*self._pool.notes, (STORAGE_NOTE + SHARED, said))
+        return (*self._pool.notes, *mount_notes(), (STORAGE_NOTE + SHARED, said))
 
     async def follow(self, sent: Pairs, on_change: Callable[[Pairs], None]) -> None:
         """Call `on_change` when the notes differ from those `sent` last."""
@@ -192,6 +194,13 @@ class StorageWatch:
                 log.info("storage=%s", notes[-1][1])
                 sent = notes
                 on_change(notes)
+
+
+def mount_notes() -> Pairs:
+    """The note about network file systems; () if the node has none. Reading the mount table does
+    not wait for their servers."""
+    mounts = describe_mounts(MOUNT_TABLE.read_text(errors="replace"))
+    return ((MOUNTS_NOTE, mounts),) if mounts else ()
 
 
 async def network_notes(env: Env, address: str) -> Pairs:

@@ -29,7 +29,7 @@ from skep.worker.core.events import (
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import policy_of
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Started
+from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ class EngineCalls:
         await self.env.turn()
         await self.report(event)
 
-    async def _call(self, effect: StartCall) -> Started | Exit | Healthy | str | None:
+    async def _call(self, effect: StartCall) -> Prepared | Started | Exit | Healthy | str | None:
         call, assignment = effect.call, effect.assignment
         task_id = assignment.task.id
         engine = self.engines.get(assignment.spec.task.engine)
@@ -116,7 +116,7 @@ class EngineCalls:
                 assert effect.health is not None, task_id
                 return await engine.probe(task_id, effect.health)
             case Call.PREPARE:
-                await engine.prepare(
+                return await engine.prepare(
                     assignment,
                     self.facts,
                     lambda progress: self._progressed(assignment, progress),
@@ -129,7 +129,7 @@ class EngineCalls:
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))
             case Call.REMOVE:
-                await engine.remove(task_id)
+                await engine.remove(task_id, *effect.scratch_volumes)
         return None
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:

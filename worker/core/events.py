@@ -14,7 +14,7 @@ from skep.domain.messages.session import Assignment, AssignmentSet, LeaderMessag
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.state import Change
-from skep.worker.engine.protocol import Exit, Healthy, Started
+from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ class CallSucceeded:
 
     task_id: TaskId
     call: Call
-    result: Started | Exit | Healthy | str | None = None
+    result: Prepared | Started | Exit | Healthy | str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,11 +159,12 @@ AgentEvent = (
 @dataclass(frozen=True, slots=True)
 class StartCall:
     """Call the task's engine. DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call but
-    WAIT. PROBE runs the test `health`."""
+    WAIT. PROBE runs the test `health`, and REMOVE also deletes the `scratch_volumes`."""
 
     call: Call
     assignment: Assignment
     health: HealthCheck | None = None
+    scratch_volumes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

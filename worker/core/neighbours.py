@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from skep.domain.base import TaskId
 from skep.domain.rows.states import TaskState, order
+from skep.domain.storage import forbids_overlap, has_writable_storage, write_same_storage
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask
 
@@ -29,6 +30,11 @@ def obstacle(
     old = _predecessor(new, machines) or _orphan_of(new, orphans)
     if old:
         return f"waits until task {old[:12]} of its slot has stopped"
+    if writer := _removed_writer(new, machines):
+        return f"waits until {writer} has stopped, which writes to the same storage"
+    task = new.assignment.task
+    if task.retains_volumes and not set(new.status.volumes) <= set(task.volumes):
+        return "waits until managers have recorded its anonymous volumes"
     if new.assignment.spec.task.is_exclusive and not is_led:
         return "waits for a leader, since it must never run twice"
     return ""
@@ -45,6 +51,20 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
         if old.is_unwanted or is_same:
             return task.id
     return None
+
+
+def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
+    """The name of a removed task that still writes to the storage of `new`. Managers forget such a
+    task while its node is unreachable, and cannot wait for it when the node returns."""
+    spec, task = new.assignment.spec, new.assignment.task
+    if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):
+        return ""
+    for old in machines:
+        if old.is_dropped and old is not new and _may_run(old):
+            is_same_volume = not set(task.volumes).isdisjoint(old.status.volumes)
+            if is_same_volume or write_same_storage(spec, old.assignment.spec):
+                return old.assignment.task.name
+    return ""
 
 
 def _orphan_of(new: TaskMachine, orphans: Iterable[ExistingTask]) -> TaskId | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.domain.base import SECOND_NS, ServiceId, replace
+from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -24,6 +24,24 @@ def policy_of(assignment: Assignment) -> StopPolicy | None:
     if assignment.task.revision == ORPHANED:
         return None
     return stop_policy(assignment.spec.task.run)
+
+
+def scratch_volumes(assignment: Assignment, volumes: Pairs) -> tuple[str, ...]:
+    """The names of those anonymous `volumes` of a task that are deleted with it. It is unknown
+    whether the volumes of an orphan are retained, so they stay."""
+    task = assignment.task
+    if task.retains_volumes or task.revision == ORPHANED:
+        return ()
+    named = {mount.source for mount in assignment.spec.task.run.mounts}
+    return tuple(name for _, name in volumes if name not in named)
+
+
+def with_volumes_of(assignment: Assignment, newest: Assignment) -> Assignment:
+    """An assignment with the retained volumes of a newer one. Retention is never withdrawn."""
+    if not newest.task.retains_volumes:
+        return assignment
+    task = replace(assignment.task, retains_volumes=True, volumes=newest.task.volumes)
+    return replace(assignment, task=task)
 
 
 def with_policy_of(assignment: Assignment, newest: Assignment) -> Assignment:

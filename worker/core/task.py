@@ -46,7 +46,7 @@ from skep.worker.core.health import Health, Verdict, check_of
 from skep.worker.core.hooks import LATE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills
 from skep.worker.engine.core import causes
-from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Started
+from skep.worker.engine.protocol import ExistingTask, Exit, Healthy, Prepared, Started
 
 _OF_START = {
     Call.PREPARE: StopCause.UNPREPARED,
@@ -114,6 +114,8 @@ class TaskMachine:
         """Take up a new task, or one that its engine has from before a restart of the agent."""
         self._note(at, f"begun existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
+        if existing is not None and existing.volumes:
+            self._update_status(volumes=existing.volumes)
         if self.is_over:
             # A task that never started may still be connected to networks.
             if existing is not None and existing.exit is None:
@@ -153,13 +155,14 @@ class TaskMachine:
             case CallSucceeded(_, Call.PROBE, str() | Healthy() | None as result):
                 self._calls.succeeded(Call.PROBE)
                 self._probed(at, result)
-            case CallSucceeded(_, call):
-                self._succeeded(at, call)
+            case CallSucceeded(_, call, result):
+                self._succeeded(at, call, result)
         return self._flush(at)
 
     def assign(self, at: Moment, assignment: Assignment) -> list[TaskEffect]:
-        """Apply the newest desired state and stop policy, also to a stop under way. No other part
-        of an assignment changes."""
+        """Apply the latest desired state, retained volumes and stop policy, also to a stop under
+        way. No other part of an assignment changes."""
+        self.assignment = stopping.with_volumes_of(self.assignment, assignment)
         newest = stopping.with_policy_of(self.assignment, assignment)
         if newest != self.assignment:
             before, self.assignment = self.assignment, newest
@@ -287,8 +290,10 @@ class TaskMachine:
         is_reported = self.is_dropped or self._is_acknowledged
         return self.is_over and is_reported and self.desired is DesiredState.REMOVE
 
-    def _succeeded(self, at: Moment, call: Call) -> None:
+    def _succeeded(self, at: Moment, call: Call, result: object = None) -> None:
         self._calls.succeeded(call)
+        if isinstance(result, Prepared):
+            self._update_status(volumes=result.volumes)
         if self.is_over and call is not Call.REMOVE:
             return
         match call:
@@ -478,7 +483,9 @@ class TaskMachine:
     def _call(self, call: Call) -> None:
         if self._calls.begin(call):
             health = self._health.check if self._health and call is Call.PROBE else None
-            self._effects.append(StartCall(call, self.assignment, health))
+            volumes = self.status.volumes if call is Call.REMOVE else ()
+            scratch = stopping.scratch_volumes(self.assignment, volumes) if volumes else ()
+            self._effects.append(StartCall(call, self.assignment, health, scratch))
 
     def _schedule(self, at: Moment, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s

@@ -10,7 +10,7 @@ import enum
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from skep.domain.base import Struct, TaskId
+from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, TerminalSize
 from skep.domain.messages.logs import LogLine
 from skep.domain.messages.session import Assignment, RegistryLogin
@@ -36,6 +36,13 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
     os: str = "linux"
     arch: str = ""
     router: str = ""
+
+
+class Prepared(Struct, frozen=True, kw_only=True):
+    """What an engine has learned while preparing a task."""
+
+    volumes: Pairs = ()
+    """The container's anonymous volumes, as (target, name)."""
 
 
 class Started(Struct, frozen=True, kw_only=True):
@@ -83,6 +90,8 @@ class ExistingTask(Struct, frozen=True, kw_only=True):
     started: Started | None = None
     exit: Exit | None = None
     problem: str = ""
+    volumes: Pairs = ()
+    """As in `Prepared`."""
 
     @property
     def state(self) -> ExistingState:
@@ -205,7 +214,7 @@ class Engine(Protocol):
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
-    ) -> None:
+    ) -> Prepared | None:
         """Get a task ready to start: checks, folders, expanded templates, images. `report` is
         called with the progress of what takes long."""
 
@@ -221,8 +230,9 @@ class Engine(Protocol):
         are ignored. Without a policy, the one that the task was prepared with applies. A new policy
         replaces that of a stop under way; the grace period counts from the first signal."""
 
-    async def remove(self, task_id: TaskId) -> None:
-        """Remove everything of an ended or unstarted task."""
+    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+        """Remove everything of an ended or unstarted task. Anonymous volumes that may hold data
+        are deleted only if they are named in `scratch_volumes`."""
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
         """Run the health test once, within its timeout: None or Healthy, else its output."""

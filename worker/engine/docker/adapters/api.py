@@ -232,13 +232,13 @@ class Api:
             and not _is_process_of(found["Id"], found["State"]["Pid"])
         )
 
-    async def remove(self, container: str) -> None:
-        """Remove a container in any state, with its anonymous volumes."""
+    async def remove(self, container: str, *, keep_volumes: bool = False) -> None:
+        """Remove a container in any state, by default with its anonymous volumes."""
         if (await self.traits()).stops_at_removal:
             await self.kill(container, "9")
         # It may be removed by others at the same time.
         with _ignored(NOT_FOUND, CONFLICT):
-            await self.delete(f"containers/{container}", force=1, v=1)
+            await self.delete(f"containers/{container}", force=1, v=int(not keep_volumes))
 
     # ------------------------------------------------------------------------------ events
 

@@ -186,7 +186,8 @@ class Cleaner:
         own = (owner.label, owner.node_id)
         for container in orphans(containers, own, tasks, TASK_LABEL, now_ns):
             try:
-                await self._delete(f"containers/{container}", v=1)
+                # Without its task, it is unknown whether its anonymous volumes are retained.
+                await self._delete(f"containers/{container}", v=0)
             except ApiError as error:
                 log.warning("container=%s removed=no why=%s", container, error.message)
                 continue

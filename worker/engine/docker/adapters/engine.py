@@ -34,6 +34,7 @@ from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
 from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.watch import Watch
+from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
@@ -41,6 +42,7 @@ from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
     ContainerRecord,
+    record_of_listed,
     start_in,
 )
 from skep.worker.engine.docker.core.state import is_live, started_of
@@ -53,6 +55,7 @@ from skep.worker.engine.protocol import (
     LogQuery,
     LogReader,
     NodeFacts,
+    Prepared,
     Report,
     Started,
     ignore_report,
@@ -138,7 +141,7 @@ class DockerEngine:
             own = f"{NODE_LABEL}={self._setting.owner.node_id}"
             for each in await self._api.containers(own, volume=[name]):
                 if each["State"] != "running":
-                    await self._api.remove(each["Id"])
+                    await self._remove_container(each)
             await self._api.delete(f"volumes/{name}")
         except ApiError as error:
             if error.status == CONFLICT:
@@ -148,13 +151,13 @@ class DockerEngine:
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
-    ) -> None:
+    ) -> Prepared:
         """See `Engine.prepare`. A started task stays as it is."""
         self._begin_watching()
         task_id = assignment.task.id
         known = self._tasks.find(task_id)
         if known is not None and (known.record.started or known.record.exit):
-            return
+            return Prepared(volumes=known.record.volumes)
         undo = f"docker-undo-{task_id}"
         await self._work.ended(undo)  # It would take away what this attempt makes.
         self._tasks.preparing.add(task_id)
@@ -168,6 +171,7 @@ class DockerEngine:
         finally:
             self._tasks.preparing.discard(task_id)
         self._tasks.add(KnownTask(record, may_run=False))
+        return Prepared(volumes=record.volumes)
 
     async def start(self, task_id: TaskId) -> Started:
         """See `Engine.start`. An ended task is not started again; `wait` reports its exit."""
@@ -211,9 +215,16 @@ class DockerEngine:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
 
-    async def remove(self, task_id: TaskId) -> None:
+    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
         """See `Engine.remove`. Raises Rejected for a running task."""
         await self._work.whole(f"docker-remove-{task_id}", self._remove(task_id))
+        for name in scratch_volumes:
+            try:
+                await self._api.delete(f"volumes/{name}")
+            except ApiError as error:
+                # As with `docker rm --volumes`, one that another container uses stays.
+                if error.status not in (NOT_FOUND, CONFLICT):
+                    raise Retryable(f"volume {name} can't be removed: {error}") from error
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """See `Engine.probe`. Raises Retryable if the engine doesn't answer."""
@@ -403,10 +414,18 @@ class DockerEngine:
         label = f"{TASK_LABEL}={task_id}"
         for each in await self._api.containers(label):
             if each["Labels"].get(NODE_LABEL) == self._setting.owner.node_id:
-                await self._api.remove(each["Id"])
+                await self._remove_container(each)
                 await self._work.in_thread(self._files.unlink, each["Id"])
                 if (await self._api.traits()).keeps_holders:
                     await self._work.in_thread(cgroups.kill_holders, each["Id"])
+
+    async def _remove_container(self, listed: dict[str, Any]) -> None:
+        """Remove a container of a task, but no anonymous volume that may hold data."""
+        task = self._tasks.find(TaskId(listed["Labels"].get(TASK_LABEL, "")))
+        record = record_of_listed(listed) if task is None else task.record
+        has_run = task is None and listed["State"] != "created" and bool(generated_volumes(listed))
+        keep = has_run or (record is not None and record.may_hold_data)
+        await self._api.remove(listed["Id"], keep_volumes=keep)
 
 
 def _existing(record: ContainerRecord) -> ExistingTask:
@@ -416,4 +435,5 @@ def _existing(record: ContainerRecord) -> ExistingTask:
         name=record.name.removesuffix(f".{record.task_id}"),
         started=start_in(record),
         exit=record.exit,
+        volumes=record.volumes,
     )

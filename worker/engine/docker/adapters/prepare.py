@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlencode
 
-from skep.domain.base import TaskId, replace
+from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
@@ -31,6 +31,12 @@ from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.tasks import Setting
 from skep.worker.engine.docker.adapters.trial import Trials
+from skep.worker.engine.docker.core.anonymous import (
+    anonymous_targets,
+    generated_volumes,
+    name_volumes,
+    with_volumes,
+)
 from skep.worker.engine.docker.core.create import (
     Creation,
     create_body,
@@ -93,13 +99,16 @@ class Preparer:
             for step in per_replica(run.pre_start)
         ]
         mounted = [await self._mounted(run, mount, stack, report) for mount in run.mounts]
-        run = replace(run, mounts=tuple(mounted))
+        targets = anonymous_targets(run.mounts, image.volumes)
+        retained = name_volumes(assignment.task, targets) if assignment.task.retains_volumes else ()
+        run = replace(run, mounts=with_volumes(tuple(mounted), retained))
         task_id = assignment.task.id
         await self.settled(task_id)
         mounts = await self.work.in_thread(self.files.write_files, task_id, files)
         creation = Creation(assignment, run, image, attached, self.setting.owner, mounts, values)
         # The engine creates the container even if this call is cancelled.
-        creating = self.work.keep(f"docker-create-{task_id}", self._made(creation, traits, steps))
+        making = self._made(creation, traits, steps, retained)
+        creating = self.work.keep(f"docker-create-{task_id}", making)
         self._creating[task_id] = creating
         creating.add_done_callback(lambda _: self._creating.pop(task_id, None))
         return await asyncio.shield(creating)
@@ -128,9 +137,14 @@ class Preparer:
             await asyncio.wait((creating,))
 
     async def _made(
-        self, creation: Creation, traits: Traits, steps: Sequence[tuple[Hook, ImageFacts]]
+        self,
+        creation: Creation,
+        traits: Traits,
+        steps: Sequence[tuple[Hook, ImageFacts]],
+        retained: Pairs,
     ) -> ContainerRecord:
-        run, record = creation.run, record_of(creation)
+        run = creation.run
+        record = replace(record_of(creation), volumes=retained, retains_volumes=bool(retained))
         body = create_body(creation, record)
         # Written first, so that a restarted agent finds the container.
         await self.work.in_thread(self.files.write, record)
@@ -140,13 +154,19 @@ class Preparer:
         try:
             for volume in traits.volumes_of(body):
                 await self.api.post("volumes/create", volume)
-            container_id = await self._create(record.name, traits.translated(body, record))
+            keep = record.retains_volumes
+            container_id = await self._create(
+                record.name, traits.translated(body, record), keep_volumes=keep
+            )
             record = replace(record, container_id=container_id)
+            if anonymous_targets(run.mounts, creation.image.volumes):
+                details = await self.api.inspect(container_id)
+                record = replace(record, volumes=generated_volumes(details or {}))
             # A new volume has gotten the files of the task's own image by now.
             for number, (step, image) in enumerate(steps):
                 name = step_name(record.name, number)
                 body = step_body(creation, step, image, record, name)
-                await self._create(name, traits.translated(body, record))
+                await self._create(name, traits.translated(body, record), keep_volumes=keep)
         except ApiError as error:
             raise refusal(error, "its container can't be created") from error
         await self.work.in_thread(self.files.write, record)
@@ -176,7 +196,7 @@ class Preparer:
                 files.append(file)
         return expanded(files, values, run.env)
 
-    async def _create(self, name: str, body: dict[str, Any]) -> str:
+    async def _create(self, name: str, body: dict[str, Any], *, keep_volumes: bool) -> str:
         try:
             return await self.api.create(name, body)
         except ApiError as error:
@@ -191,7 +211,7 @@ class Preparer:
                 raise Rejected(f"there is a container {name} on this node that isn't Skep's")
         # A Podman that was killed meanwhile may have the name without the container.
         log.info("container=%s why=made by an earlier attempt: replaced", name)
-        await self.api.remove(holder)
+        await self.api.remove(holder, keep_volumes=keep_volumes)
         await self.work.in_thread(self.files.unlink, holder)
         return await self.api.create(name, body)
 

@@ -22,6 +22,7 @@ from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files, Places
 from skep.worker.engine.docker.adapters.logs import last_lines
 from skep.worker.engine.docker.core import errors
+from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.docker.core.errors import ApiError, refusal
@@ -165,6 +166,11 @@ class Tasks:
             elif task.record.exit is not None and state in LIVE:
                 work.append(self._kill_again(task))
         await self._work.all("docker-listed", work)
+        for container in listing:
+            # Records of earlier releases do not list anonymous volumes.
+            known = self._by_container.get(container["Id"])
+            if known is not None and not known.record.volumes:
+                known.record = replace(known.record, volumes=generated_volumes(container))
         self.listed.set()
 
     def on_event(self, event: Mapping[str, Any]) -> None:

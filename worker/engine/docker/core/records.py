@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.base import Struct, TaskId, replace
+from skep.domain.base import Pairs, Struct, TaskId, replace
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import HealthCheck
 from skep.worker.engine.protocol import Exit, Started
@@ -63,6 +63,16 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     hooks: tuple[HookRecord, ...] = ()
     steps: int = 0
     values: TemplateValues | None = None
+    volumes: Pairs = ()
+    """Its anonymous volumes, as (target, name)."""
+    retains_volumes: bool = False
+    """Whether they were known to be retained when the container was created."""
+
+    @property
+    def may_hold_data(self) -> bool:
+        """Whether its anonymous volumes must outlive the container unless the agent deletes them
+        explicitly. Managers may decide to retain them at any time after the start."""
+        return bool(self.volumes) and (self.retains_volumes or self.started is not None)
 
 
 def step_name(name: str, number: int) -> str:
