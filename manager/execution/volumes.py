@@ -32,8 +32,9 @@ from skep.errors import CallError, Code
 from skep.manager.control.core.audit import Note
 from skep.manager.control.core.checks import why_needed
 from skep.manager.control.core.find import find
+from skep.manager.control.core.losses import is_lost_as_a_whole, resolve_loss
 from skep.manager.control.core.rights import check_volume, limited_user
-from skep.manager.control.core.volumes import renewed, uses, why_in_use
+from skep.manager.control.core.volumes import uses, why_in_use
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import Execs
 from skep.manager.leader.client import LeaderClient, catch_up
@@ -72,6 +73,10 @@ class VolumeJobs:
         user = limited_user(view, current_caller.get())
         if user is not None:
             check_volume(view, user, volume)
+        if volume.is_bind:
+            raise failed_precondition(
+                f"{volume.name} is a bind mount, not a volume; work on its files on the node"
+            )
         is_lost = is_for_lost(view, volume, request)
         if not is_lost and (why := why_refused(view, volume, request.action)):
             raise failed_precondition(why)
@@ -130,7 +135,7 @@ class VolumeJobs:
         def write(tx: Transaction) -> None:
             row, node = tx.get(Volume, volume_id), tx.get(Node, node_id)
             if row is not None and node is not None:
-                renewed(tx, row, node)
+                resolve_loss(tx, row, node)
 
         await self.store.update(write)
 
@@ -203,6 +208,9 @@ def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
 
 def engine_of(view: View, volume: Volume, node: Node) -> str:
     """The engine whose tasks have lost a volume."""
+    if is_lost_as_a_whole(volume):
+        # Shared volumes are created by Skep's own storage drivers.
+        return PROCESS
     services = (view.named(Service, lost.service_name) for lost in volume.lost)
     engine = DOCKER if DOCKER in node.description.engines else PROCESS
     return next((each.spec.task.engine for each in services if each is not None), engine)

@@ -25,6 +25,7 @@ from skep.manager.orchestrator.core.reaper import reapable
 from skep.manager.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestrator.core.slots import is_on_its_way
 from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
+from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.services.revisions import (
     base_of,
@@ -101,6 +102,7 @@ class Orchestrator(ServiceReconciler):
             and change.action is not WatchAction.REMOVE
             and is_on_its_way(row)
             and (type(old) is not Task or is_on_its_way(old))
+            and not (row.status.volumes and _has_new_volumes(old, row))
         ):
             return ()
         hints = super().keys_for(change)
@@ -114,6 +116,10 @@ class Orchestrator(ServiceReconciler):
         service_id = ServiceId(str(key))
         self._settled.discard(service_id)
         snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
+        if snapshot is not None and may_have_unrecorded_storage(snapshot.service, snapshot.tasks):
+            new_id = self.env.ids.new_id
+            await self.update_if_due(lambda tx: record_storage(tx, service_id, new_id))
+            snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
         plan = self._plan(snapshot)
         if snapshot is not None and not plan.is_empty:
             self._planned[service_id] = snapshot, plan
@@ -258,6 +264,10 @@ class Reaper(ServiceReconciler):
         for row in tuple(tx.revisions_of(service_id)):
             if row.number not in needed:
                 tx.remove(Revision, row.id)
+
+
+def _has_new_volumes(old: object, task: Task) -> bool:
+    return type(old) is not Task or old.status.volumes != task.status.volumes
 
 
 def _is_updating(service: Service | None) -> bool:

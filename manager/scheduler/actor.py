@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable, Iterable
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.storage import SHARED
@@ -27,6 +27,7 @@ from skep.manager.scheduler.core.place import (
     place,
     place_instead,
 )
+from skep.manager.scheduler.core.storage import write_places
 from skep.manager.scheduler.core.usage import Usage, likeness
 from skep.manager.scheduler.core.volumes import VolumePlaces
 from skep.manager.services.revisions import spec_of, stack_name
@@ -150,7 +151,7 @@ def place_pending(
         if task is not None:
             if task.node_id is not None:
                 usage.assigned(tx, task)
-                _name_shared(tx, task, demand_of(task))
+                task = _with_storage(tx, task, demand_of(task))
             tx.update(task)
             followed.written(task)
             written.append(placement)
@@ -163,8 +164,7 @@ def place_pending(
         usage.rests_until_ns = max(usage.rests_until_ns, tx.now_ns + REST_NS)
     # Several slots may be new in one volume; its last locations include all of them.
     places_after = {name: where for each in written for name, where in each.volumes.items()}
-    for name, where in places_after.items():
-        _write_places(tx, name, where, new_id)
+    write_places(tx, places_after, new_id)
     return written
 
 
@@ -211,35 +211,25 @@ def _log(written: list[Placement]) -> None:
     log_first(log, lines, len(written))
 
 
-def _name_shared(tx: Transaction, task: Task, demand: Demand | None) -> None:
+def _with_storage(tx: Transaction, task: Task, demand: Demand | None) -> Task:
+    """Return a task that was just placed with its retained anonymous volumes."""
+    if demand is None:
+        return task
+    if any(map(is_named_late, demand.spec.run.mounts)):
+        _name_shared(tx, task)
+    if not demand.retains_volumes:
+        return task
+    return replace(task, retains_volumes=True, volumes=demand.retained)
+
+
+def _name_shared(tx: Transaction, task: Task) -> None:
     """Create the rows of shared volumes whose names depend on the slot: only now they are known."""
-    if demand is None or not any(map(is_named_late, demand.spec.run.mounts)):
-        return
     spec, service = spec_of(tx, task.service_id, task.revision), tx.get(Service, task.service_id)
     stack = stack_name(tx, service)
     for name, mount in () if spec is None else slot_volumes(spec, task, stack, is_named_late):
         if tx.named(Volume, name) is None and VOLUME_NAME.fullmatch(name):
             row = Volume(id=VolumeId(name), name=name, driver=SHARED, labels=mount.labels)
             tx.create(replace(row, stack=stack, owner=_owner(service)))
-
-
-def _write_places(
-    tx: Transaction, name: str, places: tuple[VolumePlace, ...], new_id: Callable[[], str]
-) -> None:
-    volume = tx.named(Volume, name)
-    if volume is None:
-        service = tx.named(Service, places[0].service_name) if places else None
-        row = Volume(id=VolumeId(new_id()), name=name, places=places)
-        tx.create(replace(row, stack=stack_name(tx, service), owner=_owner(service)))
-    else:
-        tx.update(replace(volume, places=places, former_places=_left(volume, places)))
-
-
-def _left(volume: Volume, places: tuple[VolumePlace, ...]) -> tuple[VolumePlace, ...]:
-    """One place for each node and engine that slots have left, and where their files still are."""
-    found = {(each.node_id, each.engine): each for each in (*volume.former_places, *volume.places)}
-    used = {(each.node_id, each.engine) for each in places}
-    return tuple(each for where, each in found.items() if where not in used)
 
 
 def _owner(service: Service | None) -> str:

@@ -16,9 +16,9 @@ from skep.domain.rows.nodes import (
 from skep.errors import refuse
 from skep.manager.control.core.checks import check_version
 from skep.manager.control.core.find import find
+from skep.manager.control.core.losses import lose_volumes, why_needed_for_volumes
 from skep.manager.control.core.ownimages import why_needed_for_images
 from skep.manager.control.core.storage import why_needed_for_storage
-from skep.manager.control.core.volumes import lose_volumes, why_needed_for_volumes
 from skep.manager.dispatcher.core.statuses import orphaned
 from skep.manager.identity.core.joining import revoke
 from skep.manager.rpc.errors import failed_precondition
@@ -81,10 +81,15 @@ def remove_node(tx: Transaction, request: RemoveNodeRequest) -> RemoveResponse:
     for task in tx.tasks_of_node(node.id):
         spec = spec_of(tx, task.service_id, task.revision)
         if not task.is_terminal and spec is not None and spec.task.is_exclusive:
-            raise failed_precondition(
-                f"node {node.name!r} may still run {task.name}, which must never run twice: its "
-                "worker stops it, and managers know when that is over; try again then "
+            advice = (
+                "its worker stops it, and managers know when that is over; try again then "
                 f"(skep service why {task.service_name})"
+                if node.state is NodeState.DOWN
+                else f"first: skep node update --availability drain --wait {node.name}"
+            )
+            raise failed_precondition(
+                f"node {node.name!r} may still run {task.name}, which must never run twice: "
+                f"{advice}"
             )
     forget(tx, node, "was removed")
     revoke(tx, node.id, (Role.WORKER, Role.MANAGER), "it was removed from this cluster")

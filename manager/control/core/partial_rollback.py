@@ -7,7 +7,6 @@ next revision describes the resulting mix. A manual rollback needs the user's co
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
@@ -16,12 +15,12 @@ from skep.domain.base import replace
 from skep.domain.checks.service import collide
 from skep.domain.messages.planning import PlannedService
 from skep.domain.releases import step_jobs
-from skep.domain.rows.objects import Network, Revision, Service, revision_id
+from skep.domain.rows.objects import Network, Revision, Service, Volume, revision_id
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate
 from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.domain.storage import has_writable_storage, writable_storage_of
+from skep.domain.storage import has_writable_storage, write_same_storage
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.control.core.stackrevisions import revisions_of
@@ -161,7 +160,8 @@ def _is_downgrade(view: View, target: ServiceSpec, later: Iterable[StackSpec]) -
         # It was removed or renamed, so only the stack's history shows what has used its storage.
         users = (spec for stack in later for spec in stack.services)
         return any(
-            _shares_storage(target, spec) and not is_same_version(target, spec) for spec in users
+            _is_handed_over(view, target, spec) and not is_same_version(target, spec)
+            for spec in users
         )
     started = last_started(view, service)
     if started is None or any(is_same_version(s, target) for s in (service.spec, started.spec)):
@@ -232,7 +232,7 @@ def _is_superseded(
     """Whether a retained service has taken the place of a pruned one, as in a rename."""
     is_gone = _current_revision(view, old.name) is None
     return any(
-        _taken_over(old, row.spec, previous) or (is_gone and _shares_storage(old, row.spec))
+        _taken_over(old, row.spec, previous) or (is_gone and _is_handed_over(view, old, row.spec))
         for row in retained.values()
     )
 
@@ -241,14 +241,15 @@ def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, Ser
     """What `owner` has newly claimed of another service's spec; "" if nothing."""
     if any(collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
-    was_shared = owner.name in previous and _shares_storage(old, previous[owner.name])
-    return "storage" if _shares_storage(old, owner) and not was_shared else ""
+    was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])
+    return "storage" if write_same_storage(old, owner) and not was_shared else ""
 
 
-def _shares_storage(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Whether both specs write to the same storage."""
-    pairs = itertools.product(writable_storage_of(one), writable_storage_of(other))
-    return any(ours.overlaps(theirs) for ours, theirs in pairs)
+def _is_handed_over(view: View, one: ServiceSpec, other: ServiceSpec) -> bool:
+    """Whether both services write to the same storage, including an inherited anonymous volume."""
+    names = {one.name, other.name}
+    mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
+    return write_same_storage(one, other) or any(names <= set(at.services) for at in mounts)
 
 
 def _current_revision(view: View, name: str) -> Revision | None:

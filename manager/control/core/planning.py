@@ -66,6 +66,7 @@ def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> Pla
         files_created=tuple(sorted(created)),
         kept=answer.kept,
         is_isolated=deploy.preview is not None,
+        renamed=answer.renamed,
         is_changed=any(old != after for old, after in tx.rows() if isinstance(after, Stack))
         or any(each.change is not PlannedChange.NONE for each in services),
     )

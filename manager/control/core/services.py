@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import ServiceId, StackId, TaskId, replace
 from skep.domain.checks.service import check_service
+from skep.domain.fencing import with_default_fencing, with_fencing_of, without_default_fencing
 from skep.domain.messages.control import (
     CreateServiceRequest,
     PauseJobRequest,
@@ -18,6 +19,7 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
 )
 from skep.domain.releases import with_kept
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, desired_order
 from skep.domain.spec.jobs import JobStatus, Overlap
@@ -48,6 +50,7 @@ def create_service(tx: Transaction, request: CreateServiceRequest, new_id: NewId
     check_published(tx, {"spec": request.spec})
     stack = request.stack or labelled_stack(request.spec.labels)
     spec = with_drivers(tx, with_ids(tx, request.spec, "spec"), "spec", stack)
+    spec = with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
     stack_id = write_spec(tx, request.stack, spec, new_id) if request.stack else None
     return add_service(tx, spec, new_id, stack_id, "spec")
 
@@ -66,12 +69,24 @@ def update_service(tx: Transaction, request: UpdateServiceRequest, new_id: NewId
     spec = with_kept(request.spec, service.spec)
     stack = revisions.stack_name(tx, service)
     spec = with_drivers(tx, with_ids(tx, spec, "spec"), "spec", stack)
+    spec = _with_fencing(tx, spec, service.spec)
     if request.stack:
         write_spec(tx, request.stack, spec, new_id)
         service = find(tx, Service, service.id)
     changed = change_service(tx, service, spec)
     restart_dependents(tx, service)
     return changed
+
+
+def _with_fencing(tx: Transaction, spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Decide about default fencing anew only for a release. Scaling must not replace tasks, and a
+    restart is not a deploy."""
+    old, new = without_default_fencing(current), without_default_fencing(spec)
+    is_release = revisions.needs_new_tasks(with_kept(old, new), new)
+    has_new_opt_out = (old.fencing, old.update.order) != (new.fencing, new.update.order)
+    if is_release or has_new_opt_out:
+        return with_default_fencing(spec, tx.all(Node) if spec.task.run.mounts else ())
+    return with_fencing_of(spec, current)
 
 
 def remove_service(tx: Transaction, request: RemoveRequest, new_id: NewId) -> RemoveResponse:

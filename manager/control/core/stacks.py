@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from skep.domain.base import StackId, replace
+from skep.domain.base import StackId, pairs, replace
 from skep.domain.checks.service import check_stack
+from skep.domain.fencing import with_default_fencing
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
@@ -12,6 +13,7 @@ from skep.domain.messages.control import (
     ScaledDown,
 )
 from skep.domain.releases import step_jobs, with_kept
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
@@ -21,6 +23,7 @@ from skep.manager.control.core import (
     partial_rollback,
     previews,
     removal,
+    renames,
     stackupdates,
 )
 from skep.manager.control.core.checks import check_of_stack
@@ -58,13 +61,18 @@ def deploy_stack(
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
-    request = replace(request, spec=_completed(tx, request.spec))
+    request = replace(request, spec=_completed(tx, request))
     specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
     gone = _no_longer_named(tx, request.spec)
     # Those that are pruned pass their ports on, for instance to a service with a new name.
     check_published(tx, specs, besides=[each.name for each in gone if request.is_prune])
     if old is not None and old.is_removing:
         raise failed_precondition(f"stack {old.name!r} is still being removed; try again shortly")
+    names = tuple(sorted(service.name for service in gone))
+    steps = _steps(old)
+    removed = tuple(name for name in names if request.is_prune or name in steps)
+    renamed = renames.find_renames(tx, request.spec, gone)
+    renamed = renames.apply_renames(tx, request.spec, renamed, removed)
     stack = _write_stack(tx, old, request, new_id)
     is_changed = stack is not old
     stack = previews.prolonged(tx, stack, request)
@@ -73,9 +81,6 @@ def deploy_stack(
     found = _Services(tx, stack, request, new_id)
     for place, spec in enumerate(request.spec.services):
         found.write(spec, f"spec.services[{place}]")
-    names = tuple(sorted(service.name for service in gone))
-    steps = _steps(old)
-    removed = tuple(name for name in names if request.is_prune or name in steps)
     if is_changed or found.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
             stackupdates.pass_ports_on(tx, spec, removed)
@@ -93,6 +98,7 @@ def deploy_stack(
         scaled_down=tuple(found.scaled_down),
         jobs_kept=tuple(found.jobs_kept),
         preview_notes=preview_notes,
+        renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
 
 
@@ -174,16 +180,19 @@ def remove_stack(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     return RemoveResponse(id=stack.id, name=stack.name)
 
 
-def _completed(tx: Transaction, spec: StackSpec) -> StackSpec:
-    """The spec with what the cluster knows: ids of configs and secrets, drivers of volumes, and of
-    existing services the number of replicas and the count of forced updates."""
-    services = []
+def _completed(tx: Transaction, request: DeployStackRequest) -> StackSpec:
+    """The spec with what the cluster knows: ids of configs and secrets, drivers of volumes, default
+    fencing, and of existing services the number of replicas and the count of forced updates."""
+    spec, services = request.spec, []
+    nodes = tx.all(Node)
     for place, each in enumerate(spec.services):
         service = tx.named(Service, each.name)
         if service is not None:
             each = with_kept(each, service.spec, spec.replicas_kept)
         field = f"spec.services[{place}]"
-        services.append(with_drivers(tx, with_ids(tx, each, field), field, spec.name))
+        each = with_drivers(tx, with_ids(tx, each, field), field, spec.name)
+        # A rollback restores a spec as it was, also one from before this default existed.
+        services.append(each if request.is_rollback else with_default_fencing(each, nodes))
     return replace(spec, services=tuple(services))
 
 

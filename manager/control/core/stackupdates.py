@@ -25,6 +25,7 @@ from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
 from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
+from skep.manager.control.core.renames import hand_over
 from skep.manager.control.core.stackrevisions import add_revision
 from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.services import revisions
@@ -159,6 +160,8 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
     for name in update.removed:
         if (gone := tx.named(Service, name)) is not None:
             tx.take_back(Service, gone.id)
+            if gone.successors:
+                tx.update(replace(gone, is_removing=False))
     for change in changes.values():
         if not change.is_waiting and change.name in progress.specs:
             pass_ports_on(tx, progress.specs[change.name], update.removed)
@@ -203,6 +206,7 @@ def _continue_update(
                 progress.forget(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
+    hand_over(tx, update.removed)
     if all(map(progress.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None

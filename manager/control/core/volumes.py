@@ -6,7 +6,7 @@ The files are on nodes. When the row is removed, each node is left with an entry
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.checks.service import check_labels
@@ -14,16 +14,19 @@ from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.options.templates import may_become
-from skep.domain.rows.nodes import Node, NodeState, RemovedVolume
-from skep.domain.rows.objects import LostPlace, Object, Service, Task, Volume, VolumePlace
+from skep.domain.rows.nodes import Node, RemovedVolume
+from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.domain.storage import writable_storage_of
 from skep.errors import refuse
 from skep.manager.control.core.checks import NAMES_LIMIT, why_needed
 from skep.manager.control.core.find import find
+from skep.manager.control.core.losses import resolve_loss
 from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
+from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -109,12 +112,15 @@ def _described(row: Volume) -> str:
 
 
 def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
-    """Remove an unused volume, and have all nodes delete the files that they have of it."""
+    """Remove an unused volume, and have all nodes delete the files that they have of it. For a bind
+    mount, this only forgets where its data is."""
     row = find(tx, Volume, request.ref)
     why = why_needed(tx, f"volume {row.name!r}", lambda spec: uses(spec, row.name))
-    if why:
+    if why := why or _why_retained(tx, row):
         raise failed_precondition(why)
     tx.remove(Volume, row.id)
+    if row.is_bind:
+        return RemoveResponse(id=row.id, name=row.name)
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
     for place in (*row.places, *row.former_places):
         entry = RemovedVolume(id=row.id, name=row.name, engine=place.engine, owner=row.owner)
@@ -139,13 +145,12 @@ def _check_removed(node: Node, owner: str) -> None:
 def volume_views(view: View, rows: Iterable[Volume]) -> tuple[VolumeView, ...]:
     """Volumes and the services that use them."""
     services = sorted(view.all(Service), key=lambda row: (row.name, row.id))
-    return tuple(
-        VolumeView(
-            volume=row,
-            services=tuple(each.name for each in services if uses(each.spec, row.name)),
-        )
-        for row in rows
-    )
+    views = []
+    for row in rows:
+        names = {service.name for service in services if uses(service.spec, row.name)}
+        names.update(service.name for service in _owners(view, row))
+        views.append(VolumeView(volume=row, services=tuple(sorted(names))))
+    return tuple(views)
 
 
 def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
@@ -157,8 +162,10 @@ def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
 
 
 def uses(spec: ServiceSpec, volume: str) -> bool:
-    """Whether a service's tasks may mount the volume: by its name, or by a template that can become
-    it."""
+    """Whether a service's tasks may mount a volume, or write to a host path: by its name, or by a
+    template that can expand to it."""
+    if volume.startswith("/"):
+        return any(storage.may_be(volume) for storage in writable_storage_of(spec))
     sources = {
         mount.source
         for mount in spec.task.run.mounts
@@ -168,93 +175,46 @@ def uses(spec: ServiceSpec, volume: str) -> bool:
 
 
 def why_in_use(view: View, volume: Volume) -> str:
-    """Which tasks have a volume mounted, or soon will; empty if none does."""
-    tasks = [
-        task.name
-        for task in view.all(Task)
-        if not task.is_terminal
-        and (spec := spec_of(view, task.service_id, task.revision)) is not None
-        and uses(spec, volume.name)
+    """Which tasks have a volume mounted, or are being prepared with it; empty if there are none. A
+    task without a node does not count."""
+    placed = (task for task in view.all(Task) if task.node_id is not None and not task.is_terminal)
+    return _describe_users(volume, [task for task in placed if _mounts(view, task, volume)])
+
+
+def _mounts(view: View, task: Task, volume: Volume) -> bool:
+    # Once a task is prepared, it is known whether its image still declares the volume.
+    is_prepared = order(task.status.state) >= order(TaskState.READY)
+    anonymous = task.status.volumes if is_prepared else task.volumes
+    if any(name == volume.name for _, name in anonymous):
+        return True
+    spec = spec_of(view, task.service_id, task.revision)
+    return spec is not None and uses(spec, volume.name)
+
+
+def _why_retained(view: View, volume: Volume) -> str:
+    """Which tasks have a retained anonymous volume or wait for it; empty if there are none."""
+    users = [
+        task
+        for service in _owners(view, volume)
+        for task in view.tasks_of_service(service.id)
+        if task.is_wanted and (task.node_id is None or _mounts(view, task, volume))
     ]
-    if not tasks:
+    return _describe_users(volume, users)
+
+
+def _owners(view: View, volume: Volume) -> list[Service]:
+    """The services that get a retained anonymous volume."""
+    names = () if volume.anonymous is None else volume.anonymous.services
+    services = filter(None, (view.named(Service, name) for name in names))
+    return [service for service in services if volumes_of_service(view, service, [volume])]
+
+
+def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
+    names = sorted(task.name for task in tasks)
+    if not names:
         return ""
-    shown = ", ".join(sorted(tasks)[:NAMES_LIMIT]) + (", ..." if len(tasks) > NAMES_LIMIT else "")
+    shown = ", ".join(names[:NAMES_LIMIT]) + (", ..." if len(names) > NAMES_LIMIT else "")
     return f"volume {volume.name!r} is in use by {shown}; scale their services to 0 first"
-
-
-def why_needed_for_volumes(view: View, node: Node) -> str:
-    """Why a node can't be removed because of volumes that are only there; empty if it can."""
-    users: dict[str, set[str]] = {}
-    for volume, place in _content_of(view, node):
-        users.setdefault(volume.name, set()).add(place.service_name)
-    if not users:
-        return ""
-    names = ", ".join(sorted(users)[:NAMES_LIMIT])
-    services = ", ".join(sorted(set[str]().union(*users.values()))[:NAMES_LIMIT])
-    start = "start the node again, and " if node.state is NodeState.DOWN else ""
-    first = min(users)
-    return (
-        f"node {node.name!r} has the only content of the volumes {names} of {services}; {start}"
-        f"save it first (skep volume backup {first} {first}.tar --node {node.name}), or lose it by "
-        "--force: the tasks then wait until you restore a backup or accept an empty volume"
-    )
-
-
-def lose_volumes(tx: Transaction, node: Node) -> None:
-    """Note which slots lose their volumes with a node that is removed."""
-    lost = [(volume.id, place) for volume, place in _content_of(tx, node)]
-    for volume in list(tx.all(Volume)):
-        left, former = (
-            tuple(place for place in places if place.node_id != node.id)
-            for places in (volume.places, volume.former_places)
-        )
-        if (left, former) != (volume.places, volume.former_places):
-            slots = tuple(
-                LostPlace(service_name=place.service_name, slot=place.slot, node_name=node.name)
-                for id_, place in lost
-                if id_ == volume.id
-            )
-            changed = replace(volume, places=left, former_places=former)
-            tx.update(replace(changed, lost=(*volume.lost, *slots)))
-
-
-def _content_of(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlace]]:
-    """The volumes whose content is on this node alone, for each slot that used them."""
-    for volume in view.all(Volume):
-        for place in volume.places:
-            if place.node_id == node.id and _is_missed(view, volume, place):
-                yield volume, place
-
-
-def _is_missed(view: View, volume: Volume, place: VolumePlace) -> bool:
-    """Whether a slot would miss its volume, now or when its service is scaled up or deployed again.
-    Global services have one on each node, and movable ones are free to begin anew."""
-    service = view.named(Service, place.service_name)
-    if service is None:
-        return True
-    mounts = service.spec.task.run.mounts
-    is_movable = any(
-        mount.is_movable and may_become(mount.source, volume.name)
-        for mount in mounts
-        if mount.kind is MountKind.VOLUME
-    )
-    return (
-        service.spec.mode.is_counted and not is_movable and _was_used(view, service, volume, place)
-    )
-
-
-def _was_used(view: View, service: Service, volume: Volume, place: VolumePlace) -> bool:
-    """Whether a task of a slot may have started with its volume. The tasks that are known say that
-    only if they go back to the volume's beginning."""
-    tasks = [each for each in view.tasks_of_service(service.id) if each.slot == place.slot]
-    if not tasks or min(task.created_ns for task in tasks) > volume.created_ns:
-        return True
-    return any(
-        order(task.status.state) >= order(TaskState.STARTING)
-        and task.status.state is not TaskState.REJECTED
-        for task in tasks
-        if task.node_id == place.node_id
-    )
 
 
 def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
@@ -266,17 +226,4 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
             f"volume {row.name!r} was not lost with a node; to begin again with an empty one, "
             "remove its files in a task"
         )
-    return renewed(tx, row, node)
-
-
-def renewed(tx: Transaction, row: Volume, node: Node | None) -> VolumeView:
-    """Have the slots that have lost a volume use what a node has, or an empty one anywhere."""
-    places = row.places
-    if node is not None:
-        places += tuple(
-            VolumePlace(service_name=each.service_name, slot=each.slot, node_id=node.id)
-            for each in row.lost
-        )
-    row = replace(row, places=places, lost=())
-    tx.update(row)
-    return next(iter(volume_views(tx, [row])))
+    return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from skep.domain.base import ServiceId, TaskId, encode, replace
+from skep.domain.base import Pairs, ServiceId, TaskId, encode, replace
 from skep.domain.messages.session import (
     Assignment,
     AssignmentKind,
@@ -68,6 +68,7 @@ def affects_worker(task: Task, old: Object | None) -> bool:
         or task.node_id != old.node_id
         or task.desired_state is not old.desired_state
         or task.is_terminal is not old.is_terminal
+        or task.volumes != old.volumes
         # It may be drained now.
         or not task.is_wanted
     )
@@ -75,13 +76,14 @@ def affects_worker(task: Task, old: Object | None) -> bool:
 
 @dataclass
 class SentAssignments:
-    """The assignments and files that were sent in one session. Only the desired state and stop
-    policy of a task can change; files never do."""
+    """The assignments and files that were sent in one session. Only the desired state, retained
+    volumes and stop policy of a task can change; files never do."""
 
     sequence: int = 0
     tasks: dict[TaskId, DesiredState] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
     logins: tuple[RegistryLogin, ...] = ()
+    _volumes: dict[TaskId, Pairs] = field(default_factory=dict)
     _needs: dict[TaskId, Needs] = field(default_factory=dict)
     _policies: dict[SpecKey, StopPolicy | None] = field(default_factory=dict)
 
@@ -93,7 +95,10 @@ class SentAssignments:
         service may have been given another stop policy."""
         now = {task.id: task for task in tasks}
         changed = [
-            task for task in now.values() if self.tasks.get(task.id) is not task.desired_state
+            task
+            for task in now.values()
+            if self.tasks.get(task.id) is not task.desired_state
+            or (task.volumes and task.volumes != self._volumes.get(task.id))
         ]
         if has_new_policies:
             changed += self._with_new_policies(now, source)
@@ -109,6 +114,8 @@ class SentAssignments:
         for task_id in removed:
             del self.tasks[task_id]
             self._needs.pop(task_id, None)
+            self._volumes.pop(task_id, None)
+        self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         found = [each for task in changed if (each := source.assignment(task)) is not None]
         for each in found:

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.domain.base import NodeId, SessionId, replace
+from skep.domain.base import NodeId, Pairs, SessionId, replace
 from skep.domain.messages.session import TaskReport
+from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import TaskState, Writer, check_move, order
+from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.store.core.transaction import Transaction
 
 # Statuses are short texts for users, not logs.
@@ -43,10 +45,22 @@ def store_reports(
             error=report.status.error[:TEXT_LIMIT],
             written_file=report.status.written_file[:TEXT_LIMIT],
             container_id=container_id,
+            volumes=_valid_volumes(report.status.volumes),
         )
         tx.update(_stamped(replace(task, status=status), tx.now_ns))
         changed.append(task)
     return changed
+
+
+def _valid_volumes(volumes: Pairs) -> Pairs:
+    """The anonymous volumes that a worker reports, without malformed entries."""
+    if not volumes:
+        return ()
+    return tuple(
+        (target, name)
+        for target, name in volumes[:ANONYMOUS_VOLUMES_LIMIT]
+        if target.startswith("/") and len(target) <= TEXT_LIMIT and VOLUME_NAME.fullmatch(name)
+    )
 
 
 def orphaned(task: Task, why: str, now_ns: int) -> Task:

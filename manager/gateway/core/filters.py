@@ -115,6 +115,8 @@ def _values(name: str, values: Any) -> tuple[str, ...]:
 
 
 def _is_hidden(row: Object) -> bool:
+    if isinstance(row, Volume):
+        return row.is_bind
     return isinstance(row, Service | Network) and row.is_removing
 
 
@@ -161,7 +163,9 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
         ]
     elif kind is Volume and "dangling" in filters:
         unused, wanted = unused_volumes(view), truths(filters["dangling"])
-        found = [row for row in view.all(Volume) if str(row.name in unused).lower() in wanted]
+        found = [
+            row for row in _shown(view.all(Volume)) if str(row.name in unused).lower() in wanted
+        ]
     else:
         found = _shown(view.all(kind))
         if kind is Network:

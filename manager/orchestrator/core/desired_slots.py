@@ -60,7 +60,7 @@ def revision_for_new_slots(snapshot: Snapshot) -> int:
 
 def _replicated(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     count = snapshot.spec.replicas
-    kept = _slots_to_keep(slots, count)
+    kept = _slots_to_keep(snapshot, slots, count)
     new = itertools.islice(_free_numbers(slots), count - len(kept))
     return DesiredSlots(
         {number: slot for number, slot in slots.items() if number in kept},
@@ -69,11 +69,17 @@ def _replicated(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     )
 
 
-def _slots_to_keep(slots: Mapping[int, Slot], count: int) -> frozenset[int]:
+def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) -> frozenset[int]:
     """Chooses the slots to keep. As in Swarm, slots that were given up are removed first, then
-    unplaced ones, then those on the nodes with the most replicas, then the highest numbers."""
+    unplaced ones, then those on the nodes with the most replicas, then the highest numbers.
+
+    Slots with local data are kept by number instead, since scaling up reuses the lowest numbers: a
+    service must not continue with another slot's data. Retained anonymous volumes come first."""
     if len(slots) <= count:
         return frozenset(slots)
+    pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
+    if pinned:
+        return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])
     copies: dict[NodeId, int] = {}
     ranked: list[tuple[int, int, int, int]] = []
     by_life = sorted(slots, key=lambda number: (not slots[number].is_serving, number))

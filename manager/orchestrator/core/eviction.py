@@ -88,9 +88,10 @@ def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> Non
 
 
 def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
-    """Move a slot to another node. If its task is running, the successor starts first, and no
-    more slots move at a time than an update may change. A task that must leave for maintenance,
-    but whose volumes can't, stops at once: to wait would only delay the operator."""
+    """Move a slot to another node. If its task is running, the successor starts first, or is
+    prepared first if the two must not overlap. No more slots move at a time than an update may
+    change. A task that must leave for maintenance, but whose data can't, stops at once: to wait
+    would only delay the operator."""
     old = slot.current
     if not is_running(old) or snapshot.is_held_on_drained_node(old):
         replace_at_once(snapshot, slot, why, plan)

@@ -345,7 +345,7 @@ class _RunReconciler:
         return [
             old
             for old in self.snapshot.blockers(new)
-            if old.run == new.run or old.run not in active
+            if old.run == new.run or old.run not in active or old.service_id != new.service_id
         ]
 
 

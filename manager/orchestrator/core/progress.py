@@ -63,9 +63,9 @@ class SlotUpdate:
 
 
 def effective_order(snapshot: Snapshot, policy: UpdatePolicy) -> UpdateOrder:
-    """The policy's order, or stop-first if tasks must never run twice, or not on one node. A policy
+    """The policy's order, or stop-first if tasks must not overlap, or not on one node. A policy
     without an order was not decided by this version, for which that meant stop-first."""
-    if snapshot.has_exclusive or snapshot.excludes_successor(snapshot.service.task_revision):
+    if snapshot.has_single_writers or snapshot.excludes_successor(snapshot.service.task_revision):
         return STOP_FIRST
     return policy.order or STOP_FIRST
 

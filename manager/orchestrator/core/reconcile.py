@@ -16,10 +16,12 @@ Nothing is remembered between passes. In step 3, the current task of a slot (see
 If a task's node is lost, the task is replaced immediately, but stays wanted until its successor is
 healthy. If the node returns before that, the task is kept and the successor is stopped. A task that
 must leave a working node (drained, or no longer suitable) also runs until its successor is healthy.
-Only a drained node stops it without one, after a deadline.
+Only a drained node stops it without one, after a deadline. A task that forbids overlap
+(`Snapshot.forbids_overlap`) stops as soon as its successor is prepared.
 
 A replacement waits with desired state READY until its predecessor has stopped and the restart delay
-is over. It waits only for a limited time, so that an unresponsive node can't block the slot.
+is over. Unless the predecessor forbids overlap, it waits only for a limited time, so that an
+unresponsive node can't block the slot.
 """
 
 from __future__ import annotations
@@ -143,7 +145,7 @@ def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> No
     """Create the first task of each missing slot."""
     for number, node_id in itertools.islice(desired.missing.items(), CREATED_LIMIT):
         new = snapshot.new_task(number, revision_for_new_slots(snapshot), node_id)
-        if any(snapshot.is_exclusive(old) for old in snapshot.blockers(new)):
+        if any(map(snapshot.must_await_exit, snapshot.blockers(new))):
             new = replace(new, desired_state=DesiredState.READY)
         plan.decide().create(new, "slot is empty")
 
@@ -229,7 +231,7 @@ def _must_stop_to_move(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) ->
     """Why a task that must leave its node stops before its successor is healthy; "" if it doesn't
     yet."""
     is_ready = slot.current.status.state is TaskState.READY
-    if snapshot.is_exclusive(old) and is_ready and snapshot.loss_reason(slot.current) is None:
+    if snapshot.forbids_overlap(old) and is_ready and snapshot.loss_reason(slot.current) is None:
         return "its successor is ready"
     if not snapshot.is_draining(old):
         # A wrong constraint may fit no node at all. It must not end the whole service.

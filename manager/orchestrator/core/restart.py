@@ -29,6 +29,8 @@ REJECTED_PAUSE_NS = SECOND_NS
 # Tasks that end within this time after they became healthy, one after the other, are a restart
 # loop. Failures that are further apart are incidents.
 LOOP_NS = 100 * SECOND_NS
+# The exit of another service's task does not trigger a pass over this service.
+OTHER_SERVICE_RECHECK_NS = SECOND_NS // 2
 
 
 def may_restart(policy: RestartPolicy, chain: Sequence[Task], now_ns: int) -> bool:
@@ -132,8 +134,10 @@ def note_steady(task: Task, now_ns: int, plan: Plan) -> None:
 
 def start_when_due(snapshot: Snapshot, new: Task, blockers: Sequence[Task], plan: Plan) -> None:
     """Start a waiting task once its delay is over and its `blockers` have ended. It waits for
-    them only for a limited time, except for exclusive ones."""
-    if any(snapshot.is_exclusive(old) for old in blockers):
+    them only for a limited time, except for those that must not overlap with it."""
+    if any(old.service_id != new.service_id for old in blockers):
+        plan.recheck(snapshot.now_ns + OTHER_SERVICE_RECHECK_NS)
+    if any(map(snapshot.must_await_exit, blockers)):
         return
     due_ns = new.start_at_ns or 0
     for old in blockers:

@@ -16,11 +16,12 @@ from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.domain.spec.service import ServiceSpec
-from skep.domain.volumes import slot_volumes
-from skep.manager.scheduler.core.demands import Demands, has_room
+from skep.domain.spec.service import ServiceSpec, UpdateOrder
+from skep.domain.storage import forbids_overlap, is_single_replica
+from skep.manager.scheduler.core.demands import Demands, has_room, is_pinned
 from skep.manager.scheduler.core.filters import Demand, excludes_successor, incompatibility
 from skep.manager.services.revisions import spec_of
+from skep.manager.services.writers import previous_writers
 from skep.manager.store.core.tables import View
 
 # Allowance for netproxies that have yet to apply the change and for workers that report late.
@@ -51,11 +52,16 @@ class Snapshot:
     excludes_successor: Callable[[int], bool] = lambda _: False
     base_task_revision: int | None = None
     room_checks: list[NodeId] = field(default_factory=list)
+    previous_writers: Callable[[], Sequence[Task]] = tuple
+    """Returns the tasks of other services that must exit before this service uses its storage."""
+    is_pinned: Callable[[Task], bool] = lambda _: False
+    """Returns whether a task's data is only on its node."""
 
     def allows_plan_of(self, other: Snapshot) -> bool:
         """Whether a plan that was made for an earlier snapshot is still right."""
         is_same = self.service is other.service and self.nodes == other.nodes
-        return is_same and self.tasks == other.tasks and not other.room_checks
+        is_same = is_same and self.tasks == other.tasks and not other.room_checks
+        return is_same and not self.previous_writers() and not other.previous_writers()
 
     @property
     def spec(self) -> ServiceSpec:
@@ -92,25 +98,44 @@ class Snapshot:
         """Whether a task must have ended for certain before another one of its slot starts."""
         return self.spec_for(task).task.is_exclusive
 
+    def forbids_overlap(self, task: Task) -> bool:
+        """Whether no other task of its slot may start while a task is known to run: it is
+        exclusive, has writable storage, or its service is updated stop-first. The latest spec's
+        explicit order applies to older tasks as well."""
+        spec = self.spec_for(task)
+        if spec.task.is_exclusive:
+            return True
+        if self.spec.update.order is not None:
+            return self.spec.update.order is UpdateOrder.STOP_FIRST
+        return forbids_overlap(spec, (task,))
+
     @functools.cached_property
-    def has_exclusive(self) -> bool:
-        """Whether the service has exclusive tasks, perhaps from an earlier spec."""
-        one_of_each = {task.revision: task for task in self.tasks if not task.is_terminal}
-        return self.spec.task.is_exclusive or any(map(self.is_exclusive, one_of_each.values()))
+    def has_single_writers(self) -> bool:
+        """Whether any task of the service `forbids_overlap`, perhaps one of an earlier spec."""
+        live = (task for task in self.tasks if not task.is_terminal)
+        kinds = {(task.revision, bool(task.volumes)): task for task in live}
+        return self.spec.task.is_exclusive or any(map(self.forbids_overlap, kinds.values()))
 
     def blockers(self, new: Task) -> list[Task]:
-        """The tasks of a slot that must end before a new one may start: those that are stopping,
-        and exclusive ones."""
-        there = self._by_slot.get(new.slot)
-        if there is None:
-            return []
-        return [
+        """The tasks that must exit before a new one may start: those of its slot that are stopping
+        or forbid overlap, and previous writers of its storage. A single replica also waits for
+        slots that were just scaled away."""
+        there = self._by_slot.get(new.slot, ())
+        if is_single_replica(self.spec) and len(self._by_slot) > bool(there):
+            removed = (old for old in self.tasks if old.desired_state is DesiredState.REMOVE)
+            there = [*there, *(old for old in removed if old.slot != new.slot)]
+        own = [
             old
             for old in there
             if old.id != new.id
             and self.is_alive(old)
-            and (self.is_exclusive(old) or old.desired_state is DesiredState.SHUTDOWN)
+            and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
         ]
+        return [*own, *self.previous_writers()]
+
+    def must_await_exit(self, blocker: Task) -> bool:
+        """Whether a new task waits for one of its `blockers` without a time limit."""
+        return blocker.service_id != self.service.id or self.forbids_overlap(blocker)
 
     def is_stopping(self, task: Task) -> bool:
         """Whether an unwanted task may still be running on a node that can report its end."""
@@ -170,12 +195,9 @@ class Snapshot:
         return node is not None and node.availability is Availability.DRAIN
 
     def is_held_on_drained_node(self, task: Task) -> bool:
-        """Whether a task's node is drained, and its slot can't run elsewhere, because the content
-        of a volume is only there."""
-        if not self.is_draining(task):
-            return False
-        volumes = slot_volumes(self.spec_for(task), task, stack="")
-        return any(not mount.is_movable for _, mount in volumes)
+        """Whether a task's node is drained, and its slot can't run elsewhere, because its data
+        is only there."""
+        return self.is_draining(task) and self.is_pinned(task)
 
     def unfit_reason(self, node: Node, revision: int, *, is_placed: bool = True) -> str | None:
         """Why a node may not run tasks of a revision; None if it may. A task that `is_placed`
@@ -287,6 +309,8 @@ def read_snapshot(
         excludes_successor=functools.cache(is_excluding),
         base_task_revision=base_task_revision(view, service),
         room_checks=room_checks,
+        previous_writers=functools.cache(lambda: previous_writers(view, service)),
+        is_pinned=lambda task: is_pinned(view, demands.of(task)),
     )
 
 

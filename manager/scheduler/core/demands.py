@@ -8,17 +8,17 @@ from skep.domain.base import NodeId, ServiceId, replace
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task, Volume
 from skep.domain.spec.service import PortMode, Protocol
-from skep.domain.volumes import slot_volumes
+from skep.domain.storage import StorageKind
 from skep.manager.scheduler.core.filters import (
     Demand,
     HostPort,
-    VolumeUse,
     first_refusal,
     loads_by_node,
 )
 from skep.manager.scheduler.core.place import count_loads
-from skep.manager.scheduler.core.volumes import VolumePlaces
-from skep.manager.services.revisions import spec_of, stack_name
+from skep.manager.scheduler.core.storage import ServiceStorage, StorageReader
+from skep.manager.scheduler.core.volumes import VolumePlaces, is_of_slot
+from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
 
@@ -29,6 +29,8 @@ class Demands:
     def __init__(self, view: View) -> None:
         self._view = view
         self._known: dict[tuple[ServiceId, int], Demand | None] = {}
+        self._storage: dict[tuple[ServiceId, int], ServiceStorage] = {}
+        self._reader = StorageReader(view)
 
     def of(self, task: Task) -> Demand | None:
         """The demand of one task; None if its revision was deleted."""
@@ -38,9 +40,9 @@ class Demands:
         known = self._known[kind]
         if known is None:
             return None
-        if known.volumes:
-            # Volume names may depend on the slot.
-            return replace(known, task=task, volumes=self._volumes(task))
+        if kind in self._storage:
+            # Storage depends on the slot.
+            return self._storage[kind].add_to(replace(known, task=task))
         return replace(known, task=task)
 
     def _look_up(self, task: Task) -> Demand | None:
@@ -64,17 +66,9 @@ class Demands:
                 lacks_port |= not numbers
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
-        return Demand(
-            task, spec.task, tuple(host_ports), lacks_port, is_encrypted, self._volumes(task)
-        )
-
-    def _volumes(self, task: Task) -> tuple[VolumeUse, ...]:
-        spec = spec_of(self._view, task.service_id, task.revision)
-        if spec is None or not spec.task.run.mounts:
-            return ()
-        service = self._view.get(Service, task.service_id)
-        named = slot_volumes(spec, task, stack_name(self._view, service))
-        return tuple(VolumeUse(name, mount.is_movable) for name, mount in named)
+        if service is not None and (storage := self._reader.read(service, spec)) is not None:
+            self._storage[task.service_id, task.revision] = storage
+        return Demand(task, spec.task, tuple(host_ports), lacks_port, is_encrypted)
 
 
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
@@ -96,10 +90,23 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     )
 
 
-def has_room(view: View, node_id: NodeId, task: Task) -> bool:
-    """Whether a node could run a task in place of the other tasks of its slot. The orchestrator
-    checks this before it stops a serving task, because the successor is scheduled only
-    afterwards."""
+def is_pinned(view: View, demand: Demand | None) -> bool:
+    """Whether a task has data that is only on its node, so that it cannot run anywhere else."""
+    if demand is None:
+        return False
+    for use in demand.volumes:
+        row = view.named(Volume, use.name)
+        places = () if row is None else row.places
+        is_network = any(place.is_network and is_of_slot(place, demand.task) for place in places)
+        if use.kind is not StorageKind.SHARED and not use.is_movable and not is_network:
+            return True
+    return False
+
+
+def has_room(view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None) -> bool:
+    """Whether a node could run a task in place of the other tasks of its slot, and of the tasks of
+    the service `instead_of`. The orchestrator checks this before it stops a serving task, because
+    the successor is scheduled only afterwards."""
     demands = Demands(view)
     demand, node = demands.of(task), view.get(Node, node_id)
     if demand is None or node is None or not node.runs_tasks:
@@ -111,7 +118,9 @@ def has_room(view: View, node_id: NodeId, task: Task) -> bool:
             return False
     slot = (task.service_id, task.run_slot)
     others = (
-        each for each in view.tasks_of_node(node_id) if (each.service_id, each.run_slot) != slot
+        other
+        for other in view.tasks_of_node(node_id)
+        if (other.service_id, other.run_slot) != slot and other.service_id != instead_of
     )
     loads = loads_by_node({node_id: node})
     count_loads(loads, others, demands.of, 0)

@@ -19,13 +19,14 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from skep.domain.base import NodeId, ServiceId, Struct
+from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_become
 from skep.domain.rows.nodes import Availability, Node, NodeState, can_encrypt, has_engine
 from skep.domain.rows.objects import Task
-from skep.domain.spec.service import Protocol, Resources, TaskSpec
+from skep.domain.spec.service import Protocol, Resources, ServiceSpec, TaskSpec
 from skep.domain.spec.storage import MountKind
+from skep.domain.storage import StorageKind, may_be_anonymous_volume_of
 from skep.domain.volumes import has_storage
 
 HostPort = tuple[int, Protocol]
@@ -33,10 +34,21 @@ HostPort = tuple[int, Protocol]
 
 
 class VolumeUse(Struct, frozen=True):
-    """A node-local volume that a task uses."""
+    """A volume or bind mount that decides where a task may run."""
 
     name: str
+    """Volume name or host path, with templates expanded for the task's slot."""
     is_movable: bool = False
+    kind: StorageKind = StorageKind.LOCAL
+    is_common: bool = False
+    """Whether other services use it too, so that all replicas must go where they have it."""
+
+
+class StorageGroup(Struct, frozen=True):
+    """Services of a stack that run on one node, and the names of their local storage."""
+
+    services: tuple[ServiceSpec, ...]
+    volumes: tuple[str, ...]
 
 
 class Demand(Struct, frozen=True):
@@ -55,6 +67,13 @@ class Demand(Struct, frozen=True):
     volumes: tuple[VolumeUse, ...] = ()
     nodes: frozenset[NodeId] | None = None
     pins: tuple[str, ...] = ()
+    group: StorageGroup | None = None
+    inherits_data: bool = False
+    """Whether the task may continue with another slot's data. A single replica restarts as slot 1
+    after a scale-down to zero, whichever number it had before."""
+    retains_volumes: bool = False
+    retained: Pairs = ()
+    """These two become `Task.retains_volumes` and `Task.volumes` when the task is placed."""
 
 
 Held = tuple[str, Hashable]
@@ -202,10 +221,11 @@ def _has_room(load: NodeLoad, demand: Demand) -> bool:
 def _has_removed_volume(load: NodeLoad, demand: Demand) -> bool:
     """Whether the node still has files of a removed volume that is named like one of the task's.
     The task would find them, or lose its own with them."""
+    mounts, task = demand.spec.run.mounts, demand.task
     return any(
-        mount.kind is MountKind.VOLUME and may_become(mount.source, removed.name)
+        any(at.kind is MountKind.VOLUME and may_become(at.source, removed.name) for at in mounts)
+        or (demand.retains_volumes and may_be_anonymous_volume_of(task, removed.name))
         for removed in load.node.removed_volumes
-        for mount in demand.spec.run.mounts
     )
 
 
@@ -282,7 +302,7 @@ FILTERS: tuple[Filter, ...] = (
         "removed volumes",
         lambda load, demand: not _has_removed_volume(load, demand),
         lambda count: f"files of a removed volume are yet to be deleted on {_nodes(count)}",
-        lambda demand: demand.spec.run.mounts,
+        lambda demand: demand.spec.run.mounts or demand.retains_volumes,
     ),
     Filter(
         "resources",

@@ -171,9 +171,10 @@ def place_instead(
     if demand is None or demand.lacks_port:
         return placement
     demand = places.pinned(demand)
+    allowed = loads if demand.nodes is None else demand.nodes
     for old in slot:
         load, held = loads.get(old.node_id or NodeId("")), demand_of(old)
-        if load is None or held is None or load.node.id not in (demand.nodes or loads):
+        if load is None or held is None or load.node.id not in allowed:
             continue
         load.count(held, old, -1)
         is_fit = first_refusal(load, demand) is None

@@ -1,23 +1,37 @@
-"""Keeps tasks on the nodes that have their volumes.
+"""Keeps tasks on the nodes that have their data.
 
-A slot stays with its volume as long as the node exists, since the content is nowhere else. A
-service that uses a volume for the first time goes to a node where other services have it. If there
-is none, it may run anywhere, and stays there.
+A slot stays with its local volume or writable bind mount as long as the node exists, since the data
+is nowhere else. A slot that uses the storage for the first time goes to a node where other services
+have it. Services of a stack that share storage are placed as a group (`skep.domain.colocation`).
+Anything else may run anywhere, and stays there.
 
-If the node was removed, the slot waits until an operator restores the volume or accepts an empty
-one. A database that started with an empty volume would look healthy.
+If the data was lost with a node or a cluster, the slot waits until an operator restores it or
+accepts an empty volume. A database that started with an empty volume would look healthy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from skep.domain.base import NodeId, replace
-from skep.domain.rows.objects import Task, Volume, VolumePlace
-from skep.manager.scheduler.core.filters import Demand, NodeLoad
+from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.objects import LostPlace, Task, Volume, VolumePlace
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.storage import StorageKind
+from skep.manager.scheduler.core.filters import (
+    Demand,
+    NodeLoad,
+    StorageGroup,
+    VolumeUse,
+    incompatibility,
+    takes_tasks,
+)
 
 # The most nodes to name in an explanation.
 _SHOWN_NODES = 3
+
+Pin = tuple[frozenset[NodeId], str]
+"""The nodes that a task is restricted to, and the reason."""
 
 
 class VolumePlaces:
@@ -32,84 +46,177 @@ class VolumePlaces:
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
 
     def pinned(self, demand: Demand) -> Demand:
-        """The demand restricted to the nodes that its volumes allow, or to the task's pinned
+        """The demand restricted to the nodes that its storage allows, or to the task's pinned
         node; unchanged if any node will do. A pinned task uses the volumes of its node."""
-        pinned = demand.task.pinned_node_id
-        if pinned is not None:
-            return replace(demand, nodes=frozenset(self._loads.keys() & {pinned}))
-        nodes: frozenset[NodeId] | None = None
-        pins: list[str] = []
-        for use in demand.volumes:
-            if use.is_movable:
-                continue
-            if node := self._lost_with(use.name, demand.task):
-                nodes = frozenset()
-                pins.append(_how_to_go_on(use.name, node))
-                continue
-            homes, whose = self._homes(use.name, demand.task)
-            if not homes:
-                continue
-            nodes = homes if nodes is None else nodes & homes
-            pins.append(f"volume {use.name} of {whose} is on {self._names_of(homes)}")
-        if nodes is None:
+        task = demand.task
+        pins = [pin for use in demand.volumes if (pin := self._pin(use, demand)) is not None]
+        has_place = any(self._own_places(use, demand) for use in demand.volumes)
+        if demand.group is not None and not has_place:
+            pins += filter(None, [self._group_pin(demand.group, demand, pins)])
+        allowed = [nodes for nodes, _ in pins]
+        if task.pinned_node_id is not None:
+            allowed.append(frozenset(self._loads.keys() & {task.pinned_node_id}))
+        if not allowed:
             return demand
-        return replace(demand, nodes=nodes, pins=tuple(pins))
+        reasons = tuple(why for _, why in pins)
+        return replace(demand, nodes=frozenset.intersection(*allowed), pins=reasons)
 
     def take(self, demand: Demand, node_id: NodeId) -> dict[str, tuple[VolumePlace, ...]]:
         """Record that a task runs on a node. Returns the locations of volumes that it is new to."""
-        task = demand.task
+        task, node = demand.task, self._loads[node_id].node
         changed = {}
         for use in demand.volumes:
+            if use.kind is StorageKind.SHARED:
+                continue
             before = self._places.get(use.name, ())
+            is_network = use.kind is StorageKind.BIND and (
+                filesystem_of(node, use.name) is Filesystem.NETWORK
+                # An automount point shows its kind only once a task has used it.
+                or (not use.is_movable and any(p.is_network for p in self._own_places(use, demand)))
+            )
             here = VolumePlace(
                 service_name=task.service_name,
                 slot=task.slot,
                 node_id=node_id,
                 engine=demand.spec.engine,
+                is_network=is_network,
             )
             if here in before:
                 continue
-            others = tuple(place for place in before if not _is_of(place, task))
+            others = tuple(place for place in before if not is_of_slot(place, task))
             changed[use.name] = self._places[use.name] = (*others, here)
         return changed
 
-    def _lost_with(self, volume: str, task: Task) -> str:
-        """The removed node that had the volume of a task's slot, or of the services that the task
-        would share it with; "" if it wasn't lost."""
-        lost = self._lost.get(volume, ())
-        for each in lost:
-            if (each.service_name, each.slot) == (task.service_name, task.slot):
-                return each.node_name
-        is_new = all(each.service_name != task.service_name for each in lost)
-        return lost[0].node_name if lost and is_new and not self._places.get(volume) else ""
+    def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
+        """The restriction by one volume or bind mount; None if there is none."""
+        is_shared = use.kind is StorageKind.SHARED
+        if not is_shared and (use.is_movable or demand.task.pinned_node_id is not None):
+            return None
+        if (lost := self._lost_place(use, demand)) is not None:
+            return frozenset(), describe_loss(use.name, use.kind, lost)
+        places = self._own_places(use, demand)
+        whose = "this slot"
+        if not places:
+            places = self._places_to_follow(use, demand)
+            whose = ", ".join(sorted({place.service_name for place in places})[:_SHOWN_NODES])
+        if not places:
+            return None
+        if any(place.is_network for place in places):
+            nodes = frozenset(
+                node_id
+                for node_id, load in self._loads.items()
+                if filesystem_of(load.node, use.name) is not Filesystem.LOCAL
+            )
+            return nodes, f"{use.name} is a network mount on {self._names_of(nodes)}"
+        nodes = frozenset(place.node_id for place in places)
+        what = "bind mount" if use.kind is StorageKind.BIND else "volume"
+        return nodes, f"{what} {use.name} of {whose} is on {self._names_of(nodes)}"
 
-    def _homes(self, volume: str, task: Task) -> tuple[frozenset[NodeId], str]:
-        """The nodes that a volume restricts a task to, and who uses the volume there; no nodes
-        if it doesn't restrict the task."""
-        places = [p for p in self._places.get(volume, ()) if p.node_id in self._loads]
-        own = frozenset(place.node_id for place in places if _is_of(place, task))
-        if own:
-            return own, "this slot"
-        if any(place.service_name == task.service_name for place in places):
-            return frozenset(), ""
-        services = sorted({place.service_name for place in places})
-        return frozenset(place.node_id for place in places), ", ".join(services[:_SHOWN_NODES])
+    def _lost_place(self, use: VolumeUse, demand: Demand) -> LostPlace | None:
+        """The lost data of a task's slot, or of the services that it would share the data with."""
+        lost, task = self._lost.get(use.name, ()), demand.task
+        if not lost or use.kind is StorageKind.SHARED:
+            return next(iter(lost), None)
+        own = [place for place in lost if place.service_name == task.service_name]
+        has_place = bool(self._own_places(use, demand))
+        for place in own:
+            if place.slot == task.slot or (demand.inherits_data and not has_place):
+                return place
+        follows_others = not own or use.is_common
+        return lost[0] if follows_others and not self._places.get(use.name) else None
+
+    def _live_places(self, name: str) -> list[VolumePlace]:
+        return [place for place in self._places.get(name, ()) if place.node_id in self._loads]
+
+    def _own_places(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
+        """Where the task's slot has its data."""
+        places, task = self._live_places(use.name), demand.task
+        own = [place for place in places if is_of_slot(place, task)]
+        if own or not demand.inherits_data:
+            return own
+        return [place for place in places if place.service_name == task.service_name][-1:]
+
+    def _places_to_follow(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
+        """The places that a slot goes to when it first uses the storage."""
+        places, name = self._live_places(use.name), demand.task.service_name
+        others = [place for place in places if place.service_name != name]
+        if len(others) < len(places):
+            # The service's first slot is placed. Replicas that share with no one else spread.
+            network = [place for place in places if place.is_network]
+            return network or (others if use.is_common else [])
+        if use.kind is StorageKind.BIND:
+            # Services that are constrained to different nodes may each use the same path there.
+            return [place for place in others if self._can_run(demand, place.node_id)]
+        return others
+
+    def _group_pin(self, group: StorageGroup, demand: Demand, pins: Sequence[Pin]) -> Pin | None:
+        """The nodes where the task's group has data, or else those that can run the whole group.
+        None if the task cannot run there; the deploy has reported that."""
+        names = {spec.name for spec in group.services}
+        nodes = {
+            place.node_id
+            for volume in group.volumes
+            for place in self._live_places(volume)
+            if place.service_name in names and not place.is_network
+        }
+        nodes = nodes or self._nodes_for_all(group.services, demand.task)
+        usable = frozenset(node_id for node_id in nodes if self._can_run(demand, node_id))
+        usable = usable.intersection(*(allowed for allowed, _ in pins))
+        if not usable:
+            return None
+        others = ", ".join(sorted(names - {demand.task.service_name})[:_SHOWN_NODES])
+        return usable, f"storage shared with {others} requires {self._names_of(usable)}"
+
+    def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
+        """The nodes that could run all of these services, preferably with capacity for all."""
+        demands = [Demand(task, spec.task) for spec in services]
+        cpu = sum((s.task.reservations.cpu_nano or 0) * s.replicas for s in services)
+        memory = sum((s.task.reservations.memory_bytes or 0) * s.replicas for s in services)
+        able = [
+            load
+            for node_id, load in self._loads.items()
+            if all(self._can_run(demand, node_id) for demand in demands)
+        ]
+        with_capacity = [
+            load
+            for load in able
+            if takes_tasks(load.node)
+            and load.free_cpu_nano >= cpu
+            and load.free_memory_bytes >= memory
+        ]
+        return {load.node.id for load in with_capacity or able}
+
+    def _can_run(self, demand: Demand, node_id: NodeId) -> bool:
+        return incompatibility(self._loads[node_id].node, demand) is None
 
     def _names_of(self, nodes: frozenset[NodeId]) -> str:
         names = sorted(self._loads[node_id].node.name for node_id in nodes)
         shown = ", ".join(names[:_SHOWN_NODES]) + (", ..." if len(names) > _SHOWN_NODES else "")
-        return f"node{'s' if len(names) > 1 else ''} {shown}"
+        return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
 
 
-def _how_to_go_on(volume: str, node: str) -> str:
+def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:
+    """Explain to an operator why a task waits for lost data, and which commands let it continue."""
+    command = f"skep volume restore {name}"
+    if kind is StorageKind.BIND:
+        return (
+            f"bind mount {name} was on node {lost.node_name}, which is gone: copy the data to a "
+            f"node and run '{command} --existing --node NODE', or start without it by "
+            f"'{command} --empty'"
+        )
+    if kind is StorageKind.SHARED:
+        return (
+            f"volume {name} is from before the cluster was restored: restore a backup by "
+            f"'{command} {name}.tar', or, once no old machine writes to it, continue with the "
+            f"files that it has by '{command} --existing'"
+        )
     return (
-        f"volume {volume} was lost with node {node}: restore a backup by 'skep volume restore "
-        f"{volume} {volume}.tar', or begin with an empty one by 'skep volume restore {volume} "
-        "--empty'"
+        f"volume {name} was lost with node {lost.node_name}: restore a backup by '{command} "
+        f"{name}.tar', or begin with an empty one by '{command} --empty'"
     )
 
 
-def _is_of(place: VolumePlace, task: Task) -> bool:
+def is_of_slot(place: VolumePlace, task: Task) -> bool:
     """Whether a volume's location was recorded for the task's slot. Slots of a global service
     are identified by their node."""
     if task.pinned_node_id is not None:

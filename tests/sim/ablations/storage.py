@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.messages.session import AssignmentSet, FileDependency, FileKind
-from skep.domain.rows.objects import Config, Task
+from skep.domain.rows.objects import Config
 from skep.domain.spec.service import TaskSpec
 from skep.manager.control.core import checks, files, nodes, removal, volumes
 from skep.manager.dispatcher.core import assignments
@@ -105,18 +105,13 @@ def pinned(patch: pytest.MonkeyPatch) -> None:
 
 def shared(patch: pytest.MonkeyPatch) -> None:
     """Only a slot's own past counts, not other services that have the volume."""
-    homes: Callable[[VolumePlaces, str, Task], tuple[frozenset[NodeId], str]] = VolumePlaces._homes
-
-    def own(self: VolumePlaces, volume: str, task: Task) -> tuple[frozenset[NodeId], str]:
-        found, whose = homes(self, volume, task)
-        return (found, whose) if whose == "this slot" else (frozenset(), "")
-
-    patch.setattr(VolumePlaces, "_homes", own)
+    patch.setattr(VolumePlaces, "_places_to_follow", lambda *_: [])
+    patch.setattr(VolumePlaces, "_group_pin", lambda *_: None)
 
 
 def lost_content(patch: pytest.MonkeyPatch) -> None:
     """A slot whose volume has gone with its node begins with an empty one."""
-    patch.setattr(VolumePlaces, "_lost_with", lambda *_: "")
+    patch.setattr(VolumePlaces, "_lost_place", lambda *_: None)
 
 
 def removed_first(patch: pytest.MonkeyPatch) -> None:

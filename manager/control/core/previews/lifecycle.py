@@ -96,6 +96,4 @@ def why_kept(view: View, volume: Volume) -> str:
 
 def _volumes(view: View, stack: str) -> list[Volume]:
     """The volumes that are named like a stack. Others may have been there before it."""
-    return [
-        row for row in view.all(Volume) if row.stack == stack and row.name.startswith(f"{stack}_")
-    ]
+    return [row for row in view.all(Volume) if row.stack == stack and row.is_of_its_stack]

@@ -1,0 +1,188 @@
+"""Renamed services: a deploy drops one service and gives its storage to another.
+
+Both would write to that storage, so the deploy is rejected unless it prunes the old service. The
+new service is then its successor, as in a stop-first update: it inherits the location of the data,
+the old service runs until the new one is prepared, and the new one starts when the old one has
+exited (`skep.manager.services.writers`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.imagename import parse_image
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.storage import (
+    StorageKind,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    normalize_path,
+    storage_of,
+    write_same_storage,
+    writes_to_any,
+)
+from skep.manager.control.core.checks import mark_removed
+from skep.manager.rpc.errors import failed_precondition
+from skep.manager.scheduler.core.demands import has_room
+from skep.manager.services.anonymous import volumes_of_service
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+@dataclass(frozen=True)
+class Rename:
+    """A service that a deploy no longer names, and a new writer of its storage."""
+
+    old: Service
+    new: ServiceSpec
+    anonymous: tuple[Volume, ...] = ()
+    """The anonymous volumes of the old service that the new one inherits."""
+
+
+def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> list[Rename]:
+    """Return the renames in a deploy that has not been written yet. `dropped` are the stack's
+    services that the new spec does not name."""
+    renames = []
+    for old in dropped:
+        newcomers = [new for new in stack.services if _is_newcomer(view, new, old)]
+        volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
+        heirs = [new for new in newcomers if _may_inherit(view, new, old, volumes)]
+        for new in newcomers:
+            # Anonymous volumes are passed on only if it is clear from whom and to whom.
+            rivals = (o for o in dropped if _may_inherit(view, new, o, _anonymous_volumes(view, o)))
+            is_heir = heirs == [new] and sum(1 for _ in rivals) == 1
+            names = (volume.name for volume in volumes)
+            if is_heir or write_same_storage(old.spec, new) or writes_to_any(new, names):
+                renames.append(Rename(old, new, volumes if is_heir else ()))
+    return renames
+
+
+def apply_renames(
+    tx: Transaction, stack: StackSpec, renames: Sequence[Rename], pruned: Collection[str]
+) -> list[Rename]:
+    """Make each new service the successor of the old one, and return the renames that this applies
+    to. `pruned` are the names of the services that the deploy removes.
+
+    Raises:
+        CallError: An old service is not pruned, and both services would write to the storage.
+    """
+    applied = []
+    for rename in renames:
+        old = rename.old
+        if old.name not in pruned and old.name in stack.omitted:
+            continue
+        if old.name not in pruned and _may_write(old):
+            raise failed_precondition(_describe_conflict(rename))
+        _inherit_volumes(tx, rename)
+        applied.append(rename)
+    successors: dict[str, tuple[str, ...]] = {spec.name: () for spec in stack.services}
+    for rename in applied:
+        successors[rename.old.name] = (*successors.get(rename.old.name, ()), rename.new.name)
+    for name, names in successors.items():
+        service = tx.named(Service, name)
+        if service is not None and service.successors != names:
+            tx.update(replace(service, successors=names))
+    return applied
+
+
+def hand_over(tx: Transaction, pruned: Iterable[str]) -> None:
+    """Remove those of the `pruned` services whose successors are prepared and wait for them."""
+    for name in pruned:
+        old = tx.named(Service, name)
+        if old is None or old.is_removing:
+            continue
+        successors = [new for other in old.successors if (new := tx.named(Service, other))]
+        waiting = [tasks for new in successors if (tasks := tx.tasks_of_service(new.id))]
+        if waiting and all(any(_is_ready(tx, task, old) for task in tasks) for tasks in waiting):
+            mark_removed(tx, old)
+
+
+def _is_ready(view: View, task: Task, old: Service) -> bool:
+    """Whether a task is prepared, or lacks only the resources that the old service holds."""
+    if not task.is_wanted:
+        return False
+    if task.node_id is not None or not task.status.error:
+        return task.status.state is TaskState.READY
+    nodes = {other.node_id for other in view.tasks_of_service(old.id) if not other.is_terminal}
+    return any(has_room(view, node, task, instead_of=old.id) for node in nodes if node is not None)
+
+
+def _is_newcomer(view: View, new: ServiceSpec, old: Service) -> bool:
+    """Whether a service could take over from the old one, rather than run alongside it already."""
+    if new.mode.is_job is not old.spec.mode.is_job:
+        return False
+    current = view.named(Service, new.name)
+    if current is None or new.name in old.successors:
+        return True
+    return write_same_storage(new, old.spec) and not write_same_storage(current.spec, old.spec)
+
+
+def _may_write(service: Service) -> bool:
+    if service.job is not None:
+        return service.spec.schedule is not None or bool(service.job.active)
+    return not service.spec.mode.is_counted or service.spec.replicas > 0
+
+
+def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
+    return tuple(volumes_of_service(view, service, view.all(Volume)))
+
+
+def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
+    """Whether a new service looks like the old one under another name: it runs the same image
+    repository, or declares an anonymous volume at the same target."""
+    if not volumes or not is_single_replica(new) or not may_retain_anonymous_volumes(new):
+        return False
+    if view.named(Service, new.name) is not None and new.name not in old.successors:
+        return False
+    targets = {
+        normalize_path(storage.mount.target)
+        for storage in storage_of(new)
+        if storage.kind is StorageKind.ANONYMOUS
+    }
+    has_target = any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
+    images = (new.task.run.image, old.spec.task.run.image)
+    return has_target or len({parse_image(image).name for image in images}) == 1
+
+
+def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
+    """Give each slot of the new service the location that the old service's slot has."""
+    old, new = rename.old.name, rename.new.name
+    inherited = {volume.id for volume in rename.anonymous}
+    for volume in tx.all(Volume):
+        is_mounted = any(storage.may_be(volume.name) for storage in storage_of(rename.new))
+        if not is_mounted and volume.id not in inherited:
+            continue
+        places = [place for place in volume.places if place.service_name != new]
+        lost = [place for place in volume.lost if place.service_name != new]
+        places += [replace(at, service_name=new) for at in places if at.service_name == old]
+        lost += [replace(at, service_name=new) for at in lost if at.service_name == old]
+        changed = replace(volume, places=tuple(places), lost=tuple(lost))
+        mount = volume.anonymous
+        if mount is not None and volume.id in inherited:
+            changed = replace(changed, anonymous=replace(mount, services=(old, new)))
+        if changed != volume:
+            tx.update(changed)
+
+
+def _describe_conflict(rename: Rename) -> str:
+    old, new = rename.old, rename.new
+    shared = (
+        mine.name
+        for mine in storage_of(new)
+        for theirs in storage_of(old.spec)
+        if mine.overlaps(theirs)
+    )
+    name = next(shared, "storage")
+    if rename.anonymous and not write_same_storage(old.spec, new):
+        problem = f"runs the image or mounts the anonymous volume of {old.name!r}"
+        risk = "would start without its data"
+    else:
+        problem, risk = f"takes over {name} from {old.name!r}", "both would write to it"
+    return (
+        f"service {new.name!r} {problem}, which the stack no longer names, and {risk}; if this is "
+        "a rename, deploy with --prune; to run both services, declare both in the stack file"
+    )

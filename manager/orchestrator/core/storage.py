@@ -1,0 +1,83 @@
+"""Records storage that placed tasks hold and that the database does not list yet.
+
+The scheduler records what it knows when it places a task. This adds what is learned later:
+anonymous volumes that a worker reports, bind mounts of tasks from before an upgrade, and bind
+mounts that turn out to be on a network file system. The orchestrator calls it before each pass, so
+that no task is replaced while its data is unaccounted for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from skep.domain.base import replace
+from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.storage import StorageKind, is_single_replica, storage_of
+from skep.manager.scheduler.core.demands import Demands
+from skep.manager.scheduler.core.storage import write_places
+from skep.manager.services.anonymous import has_unrecorded_volumes, record_volumes
+from skep.manager.store.core.transaction import Transaction
+
+
+def may_have_unrecorded_storage(service: Service, tasks: Iterable[Task]) -> bool:
+    """Whether `record_storage` may have anything to write. This is cheap for stateless services."""
+    if service.is_removing:
+        return False
+    return _has_bind_mounts(service) or any(_is_unrecorded(service, task) for task in tasks)
+
+
+def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) -> None:
+    """Record the anonymous volumes and bind mounts of a service's tasks."""
+    service = tx.get(Service, service_id)
+    if service is None or service.is_removing:
+        return
+    # The oldest task of a slot has the data.
+    tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_ns, task.id))
+    wanted = [task for task in tasks if task.is_wanted and task.node_id is not None]
+    # After a scale-down, wait until it is known which slot remains.
+    has_one_slot = len({task.slot for task in wanted}) == 1
+    for task in wanted:
+        if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot):
+            record_volumes(tx, task, new_id)
+    if _has_bind_mounts(service):
+        _record_bind_mounts(tx, wanted, new_id)
+
+
+def _is_unrecorded(service: Service, task: Task) -> bool:
+    return has_unrecorded_volumes(task) and (
+        task.retains_volumes or is_single_replica(service.spec)
+    )
+
+
+def _has_bind_mounts(service: Service) -> bool:
+    kinds = (storage.kind for storage in storage_of(service.spec))
+    return service.spec.mode.is_counted and StorageKind.BIND in kinds
+
+
+def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable[[], str]) -> None:
+    demands = Demands(tx)
+    known: dict[str, dict[tuple[str, int], VolumePlace]] = {}
+    changed: set[str] = set()
+    for task in tasks:
+        demand, node = demands.of(task), tx.get(Node, task.node_id or "")
+        if demand is None or node is None or task.lost_ns is not None:
+            continue
+        for path in (use.name for use in demand.volumes if use.kind is StorageKind.BIND):
+            if path not in known:
+                row = tx.named(Volume, path)
+                places = () if row is None else row.places
+                known[path] = {(place.service_name, place.slot): place for place in places}
+            here = VolumePlace(
+                service_name=task.service_name,
+                slot=task.slot,
+                node_id=node.id,
+                engine=demand.spec.engine,
+                is_network=filesystem_of(node, path) is Filesystem.NETWORK,
+            )
+            before = known[path].get((task.service_name, task.slot))
+            if before is None or (here.is_network and before == replace(here, is_network=False)):
+                known[path][task.service_name, task.slot] = here
+                changed.add(path)
+    write_places(tx, {path: tuple(known[path].values()) for path in sorted(changed)}, new_id)

@@ -1,0 +1,164 @@
+"""Reads the storage of tasks from their specs, and writes where it is."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import VolumeId, pairs, replace
+from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.storage import BIND
+from skep.domain.storage import (
+    Storage,
+    StorageKind,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    normalize_path,
+    storage_of,
+)
+from skep.domain.volumes import slot_name_of
+from skep.manager.scheduler.core.filters import Demand, StorageGroup, VolumeUse
+from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
+from skep.manager.services.revisions import stack_name
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+@dataclass(frozen=True)
+class ServiceStorage:
+    """The storage of one task revision of a service, during one pass."""
+
+    service: Service
+    spec: ServiceSpec
+    stack: str
+    mounts: tuple[tuple[Storage, bool], ...]
+    """The storage that decides placement, each with `VolumeUse.is_common`."""
+    anonymous: tuple[Volume, ...]
+    group: StorageGroup | None
+
+    def add_to(self, demand: Demand) -> Demand:
+        """Return the demand with the storage of its task's slot."""
+        task = demand.task
+        retained = volumes_of_slot(self.service, self.spec, task.slot, self.anonymous)
+        is_single = is_single_replica(self.service.spec)
+        anonymous = (VolumeUse(row.name, kind=StorageKind.ANONYMOUS) for row in retained.values())
+        return replace(
+            demand,
+            volumes=(*self._uses(task), *anonymous),
+            group=self.group,
+            inherits_data=is_single and task.slot == 1,
+            retains_volumes=bool(retained)
+            or (is_single and may_retain_anonymous_volumes(self.spec)),
+            retained=pairs((target, row.name) for target, row in retained.items()),
+        )
+
+    def _uses(self, task: Task) -> Iterator[VolumeUse]:
+        for storage, is_common in self.mounts:
+            name = slot_name_of(storage.mount, self.spec, task, self.stack)
+            if name:
+                name = normalize_path(name) if storage.kind is StorageKind.BIND else name
+                yield VolumeUse(name, storage.mount.is_movable, storage.kind, is_common)
+
+
+class StorageReader:
+    """Reads `ServiceStorage` from one view of the database."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+
+    def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
+        """Return the storage of tasks with this spec; None if they can have none."""
+        named = [storage for storage in storage_of(spec) if storage.name]
+        anonymous: Sequence[Volume] = ()
+        if may_retain_anonymous_volumes(spec):
+            anonymous = volumes_of_service(self._view, service, self._anonymous_volumes)
+        is_retaining = may_retain_anonymous_volumes(spec) and is_single_replica(service.spec)
+        if not (named or anonymous or is_retaining):
+            return None
+        # The number of replicas may have changed since this revision.
+        scaled = replace(spec, replicas=service.spec.replicas)
+        peers = colocated_with(scaled, self._stack_of(service), self._nodes) if named else []
+        shared = [storage for peer in peers for storage in local_storage_of(peer, self._nodes)]
+        mounts = tuple(
+            (storage, not must_spread(scaled) and self._is_common(storage, service))
+            for storage in named
+            if _decides_placement(storage, spec, shared)
+        )
+        group = None
+        if peers:
+            own = local_storage_of(spec, self._nodes)
+            names = tuple(sorted({storage.name for storage in (*own, *shared)}))
+            group = StorageGroup((scaled, *peers), names)
+        stack = stack_name(self._view, service)
+        return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group)
+
+    def _is_common(self, storage: Storage, service: Service) -> bool:
+        """Whether another service has filled a named volume or uses it now."""
+        row = self._view.named(Volume, storage.name)
+        if row is None or storage.kind is not StorageKind.LOCAL:
+            return False
+        others = {at.service_name for at in row.places} | {at.service_name for at in row.lost}
+        others.discard(service.name)
+        if not storage.is_writable:
+            return bool(others)
+        users = (self._view.named(Service, name) for name in others)
+        return any(user is not None and not (user.is_removing or user.successors) for user in users)
+
+    def _stack_of(self, service: Service) -> list[ServiceSpec]:
+        """The specs of the service's stack, including services that wait for their dependencies."""
+        stack = None if service.stack_id is None else self._view.get(Stack, service.stack_id)
+        specs = () if stack is None else stack.spec.services
+        return [spec for spec in specs if spec.task.run.mounts]
+
+    @functools.cached_property
+    def _nodes(self) -> Sequence[Node]:
+        return tuple(self._view.all(Node))
+
+    @functools.cached_property
+    def _anonymous_volumes(self) -> Sequence[Volume]:
+        return [volume for volume in self._view.all(Volume) if volume.anonymous is not None]
+
+
+def _decides_placement(storage: Storage, spec: ServiceSpec, of_peers: Sequence[Storage]) -> bool:
+    """A bind mount does unless the service is global, or only reads a path that no peer writes."""
+    if storage.kind is not StorageKind.BIND:
+        return True
+    is_data = storage.is_writable or any(shares_files(storage, other) for other in of_peers)
+    return spec.mode.is_counted and is_data
+
+
+def write_places(
+    tx: Transaction, places: Mapping[str, tuple[VolumePlace, ...]], new_id: Callable[[], str]
+) -> None:
+    """Store new locations by volume name or host path, creating rows as needed."""
+    for name, where in places.items():
+        volume = tx.named(Volume, name)
+        if volume is not None:
+            tx.update(replace(volume, places=where, former_places=_vacated(volume, where)))
+            continue
+        service = tx.named(Service, where[0].service_name) if where else None
+        tx.create(
+            Volume(
+                id=VolumeId(new_id()),
+                name=name,
+                places=where,
+                stack=stack_name(tx, service),
+                driver=BIND if name.startswith("/") else "",
+                owner="" if service is None else service.owner,
+            )
+        )
+
+
+def _vacated(volume: Volume, places: tuple[VolumePlace, ...]) -> tuple[VolumePlace, ...]:
+    """One place for each node and engine that slots have left, and where their files still are.
+    Skep never deletes the files of a bind mount, so it does not track those."""
+    if volume.is_bind:
+        return ()
+    before = {(at.node_id, at.engine): at for at in (*volume.former_places, *volume.places)}
+    used = {(at.node_id, at.engine) for at in places}
+    return tuple(place for where, place in before.items() if where not in used)

@@ -1,0 +1,125 @@
+"""Retained anonymous volumes: which belong to a service, and recording new ones.
+
+Only a worker knows the volumes that an image declares. It reports them when it has prepared a task,
+and holds the task back until the leader has recorded them and listed them in `Task.volumes`. So no
+data is written to a volume that the cluster does not know of. A task that is already running, from
+before an upgrade or a scale-down to one replica, has its volumes recorded in the same way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from skep.domain.base import VolumeId, pairs, replace
+from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumePlace
+from skep.domain.rows.states import DesiredState
+from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.storage import (
+    anonymous_volume_name,
+    is_anonymous,
+    is_engine_generated,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    normalize_path,
+)
+from skep.manager.services.revisions import spec_of, stack_name
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
+    """Return those of `volumes` that are retained anonymous volumes of a service."""
+    return [volume for volume in volumes if _belongs_to(view, volume, service)]
+
+
+def volumes_of_slot(
+    service: Service, spec: ServiceSpec, slot: int, volumes: Iterable[Volume]
+) -> dict[str, Volume]:
+    """Return the retained volumes that a task with this spec gets in a slot, by target. `volumes`
+    are from `volumes_of_service`. A single replica gets them whatever its slot number is."""
+    if not may_retain_anonymous_volumes(spec):
+        return {}
+    mounted = _named_targets(spec)
+    return {
+        volume.anonymous.target: volume
+        for volume in sorted(volumes, key=lambda volume: volume.created_ns)
+        if volume.anonymous is not None
+        and volume.anonymous.target not in mounted
+        and (is_single_replica(service.spec) or volume.anonymous.slot == slot)
+    }
+
+
+def has_unrecorded_volumes(task: Task) -> bool:
+    """Whether a wanted task has reported anonymous volumes that are not listed as retained."""
+    reported = task.status.volumes
+    return bool(reported) and task.is_wanted and not set(reported) <= set(task.volumes)
+
+
+def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> None:
+    """Retain the anonymous volumes that a task has reported, if its service retains them.
+
+    A task that waits for this is stopped instead if its slot has data in another volume by now. Its
+    replacement is then placed with that volume.
+    """
+    service, spec = tx.get(Service, task.service_id), spec_of(tx, task.service_id, task.revision)
+    if service is None or spec is None or task.node_id is None:
+        return
+    if not may_retain_anonymous_volumes(spec):
+        return
+    existing = volumes_of_slot(
+        service, spec, task.slot, volumes_of_service(tx, service, tx.all(Volume))
+    )
+    mounted = _named_targets(spec)
+    new = {
+        target: name
+        for target, name in task.status.volumes
+        if (target, name) not in task.volumes and target not in mounted
+    }
+    if not new:
+        return
+    if not all(_may_retain(tx, task, *entry, existing.get(entry[0])) for entry in new.items()):
+        if task.retains_volumes and task.healthy_ns is None:
+            tx.update(replace(task, desired_state=DesiredState.SHUTDOWN))
+        return
+    place = VolumePlace(
+        service_name=service.name, slot=task.slot, node_id=task.node_id, engine=DOCKER
+    )
+    for target, name in new.items():
+        if target not in existing:
+            mount = AnonymousMount(target=target, services=(service.name,), slot=task.slot)
+            row = Volume(id=VolumeId(new_id()), name=name, places=(place,), anonymous=mount)
+            tx.create(replace(row, stack=stack_name(tx, service), owner=service.owner))
+    volumes = pairs((*task.volumes, *new.items()))
+    tx.update(replace(task, retains_volumes=True, volumes=volumes))
+
+
+def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume | None) -> bool:
+    if existing is not None:
+        is_here = any(place.node_id == task.node_id for place in existing.places)
+        return existing.name == name and is_here
+    # The name comes from a worker, which must not be able to claim any other volume.
+    is_valid = is_engine_generated(name) or name == anonymous_volume_name(task, target)
+    return is_valid and view.named(Volume, name) is None
+
+
+def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
+    """After a rename, a volume names both services. If both exist side by side, the older one keeps
+    it, so that it never has two writers."""
+    if volume.anonymous is None or service.name not in volume.anonymous.services:
+        return False
+    if volume.stack != stack_name(view, service):
+        return False
+    others = (view.named(Service, name) for name in volume.anonymous.services)
+    return not any(
+        other is not None
+        and not other.is_removing
+        and other.created_ns < service.created_ns
+        and service.name not in other.successors
+        for other in others
+    )
+
+
+def _named_targets(spec: ServiceSpec) -> set[str]:
+    """The targets at which the spec mounts something other than an anonymous volume."""
+    mounts = spec.task.run.mounts
+    return {normalize_path(mount.target) for mount in mounts if not is_anonymous(mount)}
