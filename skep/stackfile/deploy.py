@@ -11,7 +11,7 @@ from skep.domain.options.service import SERVICE
 from skep.domain.options.servicetypes import CONSTRAINTS, PREFERENCE
 from skep.domain.options.types import COUNT_LIMIT
 from skep.domain.spec.modes import NO_REPLICAS
-from skep.domain.spec.service import FailureAction, Platform, RestartCondition, ServiceMode
+from skep.domain.spec.service import FailureAction, Fencing, Platform, RestartCondition, ServiceMode
 from skep.stackfile import keys
 from skep.stackfile.container import read_requests
 from skep.stackfile.reader import Fields, Place, Readers
@@ -47,6 +47,9 @@ def deploy_values(fields: Fields, deployed: Fields) -> dict[str, Any]:
         found |= fields.several("restart", _restart)
     found["task.placement.platforms"] = fields.read("platform", _platforms, None)
     found["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deployed)
+    is_set = any("x-on-disconnect" in section for section in (fields, deployed))
+    if is_set and found["task.stop_after_disconnect_ns"] is None:
+        found["fencing"] = Fencing.KEEP
     return found
 
 

@@ -112,6 +112,8 @@ def read_service(place: Place, name: str, parts: Parts) -> ReadService:
         )
         ports = no_ports
     found["ports"] = tuple(port for port, _ in ports)
+    if found["mode"] is not ServiceMode.REPLICATED:
+        found.pop("fencing", None)  # Only replicated services are fenced by default.
     spec = _made(place, name, found)
     # For processes, templates are allowed in the command and health test as well.
     if not fields.read("x-template", Place.truth, place.engine != DOCKER):

@@ -237,7 +237,8 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     warn_of_unchecked(order, [service.spec for service in services])
     stack = _whole(services, places, parts, order)
     allowances = fields.read("x-previews", _read_allowances, none)
-    return stack._replace(spec=replace(stack.spec, preview_allow=allowances))
+    omitted = tuple(sorted(f"{stack_name}_{key}" for key in left_out))
+    return stack._replace(spec=replace(stack.spec, preview_allow=allowances, omitted=omitted))
 
 
 def _read_allowances(place: Place) -> tuple[str, ...]:

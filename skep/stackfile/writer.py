@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from skep.domain.base import replace
+from skep.domain.fencing import without_default_fencing
 from skep.domain.options.items import CONFIGS, MOUNTS, NETWORKS
 from skep.domain.options.option import with_value, written
 from skep.domain.options.service import PLAIN, SERVICE
@@ -20,6 +21,7 @@ from skep.domain.releases import without_steps
 from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
+    Fencing,
     NetworkSpec,
     NetworkUse,
     RunSpec,
@@ -227,6 +229,7 @@ def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
 
 def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
     has_templates, plain = False, PLAIN
+    spec = without_default_fencing(spec)
     if spec.task.engine == DOCKER:
         run, has_templates = with_written_texts(spec.task.run)
         spec = with_value(spec, "task.run", run)
@@ -244,6 +247,8 @@ def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
         "secrets": [_file(use, names.secrets[use.name]) for use in run.secrets],
         "x-template": has_templates or None,
     }
+    if spec.fencing is Fencing.KEEP:
+        found.setdefault("x-on-disconnect", "keep")
     if run.container.log_driver:
         options = dict(run.container.log_options)
         found["logging"] = _said({"driver": run.container.log_driver, "options": options})

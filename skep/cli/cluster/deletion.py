@@ -35,7 +35,7 @@ async def files_of(cluster: Cluster, views: Sequence[VolumeView]) -> list[str]:
     for volume in (view.volume for view in views):
         places = {each.node_id for each in (*volume.places, *volume.former_places)}
         nodes = sorted(names[node_id] for node_id in places if node_id in names)
-        if nodes:
+        if nodes and not volume.is_bind:
             found.append(f"{volume.name} on {', '.join(nodes)}")
         elif volume.driver == SHARED:
             found.append(f"{volume.name}, which all nodes share")
@@ -48,7 +48,9 @@ async def remove_volume(cluster: Cluster, volume: Volume, timeout_s: float | Non
     removed = await cluster.volumes.remove(volume.id)
     if timeout_s is not None and removed.nodes:
         await _until_deleted(cluster, volume, removed.nodes, timeout_s)
-    if volume.driver not in ("", LOCAL, SHARED):
+    if volume.is_bind:
+        output.note(f"{volume.name}: its files stay on the node, and no longer pin new services")
+    elif volume.driver not in ("", LOCAL, SHARED):
         output.note(f"{volume.name}: its files stay where the driver '{volume.driver}' has them")
     print(removed.name, flush=True)
 

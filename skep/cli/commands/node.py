@@ -85,6 +85,10 @@ def update(options: argparse.Namespace) -> None:
             )
             changed.append(node)
             print(node.name, flush=True)
+        if is_drain:
+            from skep.cli.cluster import storage_notes
+
+            await storage_notes.print_drain(cluster, changed)
         if options.wait:
             await _drained(cluster, changed, options.wait_s)
         elif is_drain:

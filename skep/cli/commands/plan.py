@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Awaitable, Callable, Iterator
 
-from skep.cli.cluster import session
+from skep.cli.cluster import session, storage_notes
 from skep.cli.commands.stack import sources_of
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import check_name, stack_reader
@@ -29,6 +29,10 @@ def plan(options: argparse.Namespace) -> None:
         show(found.services, _FIELDS, options, key="name")
         for line in _others(found):
             output.note(line)
+        specs = [service.new for service in found.services if service.new is not None]
+        unchanged = {s.name for s in found.services if s.change is PlannedChange.NONE}
+        changed = [spec for spec in specs if spec.name not in unchanged]
+        await storage_notes.print_placement(cluster, changed, specs)
         if found.is_changed:
             raise SystemExit(Exit.CHANGES)
 
@@ -88,6 +92,8 @@ def _notes(of: PlannedService) -> Iterator[str]:
 def _others(found: PlanStackResponse) -> Iterator[str]:
     for name in (*found.networks_created, *found.files_created):
         yield f"would create {name}"
+    for new, old in found.renamed:
+        yield f"would replace {old} with {new}, which takes over its data"
     for name in found.kept:
         yield f"would keep {name}, which the stack no longer names; --prune removes it"
     if not found.is_changed:

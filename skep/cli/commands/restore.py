@@ -22,8 +22,8 @@ from skep.domain.base import ClusterId
 from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
+from skep.manager.control.core.losses import restore_database
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import renewed
 
 
 def restore(options: argparse.Namespace) -> None:
@@ -56,7 +56,7 @@ def _local(options: argparse.Namespace, old: Database) -> None:
                     folder = of.config(plan, process)["data_dir"]
                     cluster_id = ClusterId(plan.cluster_id)
                     plant_database(
-                        Path(folder), renewed(old, cluster_id, plan.block, time.time_ns())
+                        Path(folder), restore_database(old, cluster_id, plan.block, time.time_ns())
                     )
         except BaseException:
             of.remove()
@@ -64,7 +64,14 @@ def _local(options: argparse.Namespace, old: Database) -> None:
 
     async def bring_back(cluster: Cluster, left_s: float) -> None:
         await _mark(cluster, old.tables.all(Node))
-        wanted = {view.service.id: view.service.revision for view in await cluster.services.list()}
+        lost = [view for view in await cluster.volumes.list() if view.volume.lost]
+        _print_lost(view.volume for view in lost)
+        held = {name for view in lost for name in view.services}
+        held.update(place.service_name for view in lost for place in view.volume.lost)
+        services = [view.service for view in await cluster.services.list()]
+        # Other services may not become healthy without those that wait for their data.
+        is_held = any(service.name in held for service in services)
+        wanted = {} if is_held else {service.id: service.revision for service in services}
         if wanted and not options.detach:
             await waiting.converge(cluster, wanted, waiting.Limits(left_s))
 
@@ -110,7 +117,9 @@ def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
             Exit.REFUSED,
         )
     cluster_id = ClusterId(config.cluster_id)
-    plant_database(Path(config.data_dir), renewed(old, cluster_id, config.block, time.time_ns()))
+    plant_database(
+        Path(config.data_dir), restore_database(old, cluster_id, config.block, time.time_ns())
+    )
     print(f"{config.data_dir} holds what was restored; next:")
     by_hand = f"{sys.executable} -P -m skep.manager.main --config {shlex.quote(path)}"
     print(f"  start this manager (systemctl start skep-manager, or: {by_hand}), and the workers")
@@ -118,14 +127,27 @@ def _first_manager(path: str, old_id: ClusterId, old: Database) -> None:
     print_places(old)
 
 
+def _print_lost(volumes: Iterable[Volume]) -> None:
+    for volume in volumes:
+        if not volume.lost:
+            continue
+        command = f"skep volume restore {shlex.quote(volume.name)}"
+        nodes = sorted({place.node_name for place in volume.lost} - {""})
+        where = f"was on {', '.join(nodes)}" if nodes else "is shared"
+        print(
+            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; its tasks "
+            "wait for one of:"
+        )
+        if not volume.is_bind:
+            print(f"    {command} FILE.tar")
+        print(f"    {command} --existing{f' --node {nodes[0]}' if nodes else ''}")
+        print(f"    {command} --empty")
+
+
 def print_places(old: Database) -> None:
-    """Print what to restore by hand: the places of volumes, and nodes' labels."""
-    names = {node.id: node.name for node in old.tables.all(Node)}
-    for volume in old.tables.all(Volume):
-        nodes = sorted({names.get(place.node_id, "a node that is gone") for place in volume.places})
-        if nodes:
-            print(f"  volume {volume.name} was on {', '.join(nodes)}: start that worker first, or")
-            print("    constrain its service to it, or it begins with an empty volume elsewhere")
+    """Print what to restore by hand: the data of volumes, and nodes' labels."""
+    restored = restore_database(old, ClusterId(""), 0, time.time_ns())
+    _print_lost(restored.tables.all(Volume))
     for node in old.tables.all(Node):
         if _is_marked(node):
             labels = "".join(f" --label-add {shlex.quote(f'{k}={v}')}" for k, v in node.labels)

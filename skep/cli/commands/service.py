@@ -116,6 +116,7 @@ def create(options: argparse.Namespace) -> None:
                 stable_s=spec.update.monitor_ns / SECOND_NS,
                 is_quiet=options.quiet,
             )
+        await _describe_storage(cluster, [service], options)
 
     session.run(options, script)
 
@@ -173,8 +174,20 @@ def scale(options: argparse.Namespace) -> None:
             written.append(await cluster.services.scale(service_id, replicas))
             print(f"{name} scaled to {replicas}", flush=True)
         await _wait(cluster, written, options)
+        await _describe_storage(cluster, written, options)
 
     session.run(options, script)
+
+
+async def _describe_storage(
+    cluster: Cluster, written: Sequence[Service], options: argparse.Namespace
+) -> None:
+    from skep.cli.cluster import storage_notes
+
+    specs = [service.spec for service in written if service.spec.replicas]
+    await storage_notes.print_placement(cluster, specs)
+    if not options.quiet:
+        await storage_notes.print_anonymous(cluster, specs)
 
 
 async def _warn_of_interruptions(
@@ -247,6 +260,7 @@ def update(options: argparse.Namespace) -> None:
         print(service.name, flush=True)
         await _warn_of_interruptions(cluster, [service], options)
         await _wait(cluster, [service], options)
+        await _describe_storage(cluster, [service], options)
 
     session.run(options, script)
 

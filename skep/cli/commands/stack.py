@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterable
 
 from skep import client, stackfile
-from skep.cli.cluster import deletion, session, stackwaiting, waiting
+from skep.cli.cluster import deletion, session, stackwaiting, storage_notes, waiting
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import (
@@ -137,6 +137,10 @@ async def report_and_wait(
     ):
         for name in names:
             output.note(f"{what} {name}{ends.get(name, '')}")
+    for new, old in answer.renamed:
+        output.note(
+            f"{new} replaces {old} and takes over its data; it starts once {old} has stopped"
+        )
     for scaled in answer.scaled_down:
         output.note(
             f"scaled {scaled.name} down from {scaled.before} to {scaled.after}, as the stack file "
@@ -153,6 +157,8 @@ async def report_and_wait(
         if each.name in (*answer.created, *answer.updated) and each.name not in later
     ]
     await waiting.warn_of_interruptions(cluster, changed, answer.created)
+    written = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
+    await storage_notes.print_placement(cluster, written, services)
     for name in answer.kept:
         output.note(f"kept {name}, which the stack no longer names; --prune removes it")
     for name in answer.jobs_kept:
@@ -175,6 +181,8 @@ async def report_and_wait(
         if answer.removed:
             gone = {name: name for name in answer.removed}
             await waiting.until_removed(cluster, gone, limits.total_s)
+        await storage_notes.print_unmounted(cluster, answer.stack.spec)
+    await storage_notes.print_anonymous(cluster, written)
 
 
 def _note(lines: Iterable[str]) -> None:
@@ -242,11 +250,11 @@ async def _own_volumes(cluster: Cluster, options: argparse.Namespace) -> tuple[V
     found = []
     for view in await cluster.volumes.list():
         stack, name = view.volume.stack, view.volume.name
-        if stack not in options.names:
+        if stack not in options.names or view.volume.is_bind:
             continue
         if others := set(view.services) - own:
             output.note(f"kept volume {name}, which {', '.join(sorted(others))} uses as well")
-        elif not name.startswith(f"{stack}_"):
+        elif not view.volume.is_of_its_stack:
             output.note(f"kept volume {name}, which isn't named like its stack")
         else:
             found.append(view)

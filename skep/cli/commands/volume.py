@@ -6,7 +6,7 @@ import argparse
 import contextlib
 import os
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any, BinaryIO
 
 from skep import client
@@ -94,12 +94,17 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
 
 def _text(places: list[dict[str, Any]]) -> str:
     return ", ".join(
-        f"{'lost with ' if 'is_lost' in at else ''}{at['node']} ({at['name']})" for at in places
+        f"{'lost with ' if 'is_lost' in at else ''}{at['node']} ({at['name']})"
+        if at["service"]
+        else "awaits a restore"
+        for at in places
     )
 
 
 async def _size(cluster: Cluster, view: VolumeView) -> int | None:
     """The size of a volume's files on all nodes; None where it can't be measured now."""
+    if view.volume.is_bind:
+        return None
     nodes = dict.fromkeys(str(at.node_id) for at in view.volume.places) or {"": None}
     try:
         return sum([await cluster.volumes.measure(view.volume.id, node=node) for node in nodes])
@@ -120,8 +125,8 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
     """Remove volumes with their files."""
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
-        # Managers refuse to remove one that is used.
-        if not options.force and not view.services:
+        # Managers reject a named volume that a service uses, even one that is scaled to zero.
+        if not options.force and (not view.services or view.volume.anonymous is not None):
             for where in await deletion.files_of(cluster, [view]):
                 deletion.confirm(f"Delete all files of volume {where}?")
         timeout_s = None if options.detach else options.timeout
@@ -152,26 +157,40 @@ def backup(options: argparse.Namespace) -> None:
 
 def restore(options: argparse.Namespace) -> None:
     """Replace a volume's files by those of a tar archive, or begin again without them."""
-    if options.empty == bool(options.file):
-        raise Failure("give either FILE, or --empty to begin without a backup", Exit.USAGE)
+    if sum(map(bool, (options.file, options.empty, options.existing))) != 1:
+        raise Failure(
+            "give either FILE, or --empty to begin without a backup, or --existing to continue "
+            "with the files that are there",
+            Exit.USAGE,
+        )
 
-    async def begin_again(cluster: Cluster) -> None:
-        await cluster.volumes.renew(options.name, node=options.node or "")
+    async def without_backup(cluster: Cluster) -> None:
+        volume = (await cluster.volumes.get(options.name)).volume
+        if options.existing and not options.node and any(at.service_name for at in volume.lost):
+            raise Failure(f"--existing needs --node: which node has {volume.name}?", Exit.USAGE)
+        _note_lost(await cluster.volumes.renew(options.name, node=options.node or ""))
 
-    if options.empty:
-        session.run(options, begin_again)
+    async def from_backup(cluster: Cluster, parts: Iterable[bytes]) -> None:
+        await cluster.volumes.restore(options.name, parts, node=options.node or "")
+        _note_lost(await cluster.volumes.get(options.name))
+
+    if not options.file:
+        session.run(options, without_backup)
         return
     try:
         with _opened(options.file) as file:
             parts = iter(lambda: file.read(READ_BYTES), b"")
-            session.run(
-                options,
-                lambda cluster: cluster.volumes.restore(
-                    options.name, parts, node=options.node or ""
-                ),
-            )
+            session.run(options, lambda cluster: from_backup(cluster, parts))
     except OSError as error:
         raise Failure(f"{options.file}: {error.strerror}", Exit.USAGE) from None
+
+
+def _note_lost(view: VolumeView) -> None:
+    for place in view.volume.lost:
+        output.note(
+            f"{place.service_name}.{place.slot} still waits for its copy of {view.volume.name} "
+            f"from {place.node_name}; restore that one as well"
+        )
 
 
 @contextlib.contextmanager

@@ -102,10 +102,10 @@ def volume(volume: Subparsers) -> None:
         text, count = "a tar archive; '-' is stdout or stdin", "?" if each is restore else None
         each.argument("file", "FILE", text, nargs=count)
         each.value("--node", "NODE", "the node whose files are meant, if several have some")
+    restore.switch("--empty", "start with an empty volume in place of a lost one")
     restore.switch(
-        "--empty",
-        "begin with an empty volume in place of one that was lost with its node, or with what "
-        "--node has of it",
+        "--existing",
+        "continue with the files that --node or the shared storage has of a lost volume",
     )
     backup.switch("--overwrite", "replace FILE if it exists")
 

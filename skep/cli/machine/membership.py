@@ -35,9 +35,9 @@ from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials, read_note, replace_file, write_identity
 from skep.manager.adapters.authority import write_founding_authority
+from skep.manager.control.core.losses import restore_database
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
 from skep.manager.store.core.command import Database
-from skep.manager.store.core.restore import renewed
 from skep.runtime.env import RandomIds
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
@@ -112,7 +112,7 @@ def _restore(
     """Give the manager the database of a backup, with this node in it, on which services can start.
     Raises Failure."""
     now_ns = time.time_ns()
-    database = renewed(old, ClusterId(place.cluster_id), block, now_ns)
+    database = restore_database(old, ClusterId(place.cluster_id), block, now_ns)
     before = next((node for node in old.tables.all(Node) if node.name == place.name), None)
     description = NodeDescription(hostname=place.name, address=place.addresses.advertised)
     database.tables.put(

@@ -23,6 +23,7 @@ from skep.domain.spec.service import (
     DOCKER,
     PROCESS,
     EndpointMode,
+    Fencing,
     HealthCheck,
     NetworkUse,
     PortMode,
@@ -196,6 +197,8 @@ def _described(options: argparse.Namespace) -> Edit:
         for field, value in given:
             if spec.schedule is not None or not field.startswith(_SCHEDULE):
                 spec = with_value(spec, field, value)
+            if field == "task.stop_after_disconnect_ns":
+                spec = replace(spec, fencing=Fencing.KEEP if value is None else None)
         run = _with_log(spec.task.run, options.log_driver, options.log_opt)
         capable = _with_capabilities(run.container, options.cap_add, options.cap_drop)
         spec = with_value(spec, "task.run", replace(run, container=capable))

@@ -78,7 +78,7 @@ def test_a_first_manager_gets_the_database_and_its_operator_the_next_steps(shell
     file = backup(shell)
     assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 0, shell.err
     assert "skep join-token manager" in shell.out
-    assert "volume data was on w1: start that worker first" in shell.out
+    assert "skep volume restore data --existing --node w1" in shell.out
     assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 5
     assert "holds a database already" in shell.err
 

@@ -1,0 +1,71 @@
+"""Prints what a change means for the data of services; `skep.explain.storage` has the text."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+
+from skep.cli.terminal import output
+from skep.client import Cluster, NotFound
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Task, Volume
+from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
+from skep.domain.storage import storage_of
+from skep.explain import storage
+
+
+async def print_placement(
+    cluster: Cluster, changed: Sequence[ServiceSpec], stack: Sequence[ServiceSpec] | None = None
+) -> None:
+    """Print fencing and placement of the `changed` services. Without the `stack` that they are
+    deployed with, they are compared with all services of the cluster."""
+    if not any(map(storage_of, changed)):
+        return
+    if stack is None:
+        stack = [view.service.spec for view in await cluster.services.list()]
+    volumes, nodes = await _volumes(cluster), await cluster.nodes.list()
+    _print(storage.placement_notes(changed, stack, volumes, nodes))
+
+
+async def print_anonymous(cluster: Cluster, specs: Sequence[ServiceSpec]) -> None:
+    """Print whether the anonymous volumes of these services are retained."""
+    names = [spec.name for spec in specs if spec.task.engine == DOCKER]
+    _print(storage.anonymous_volume_notes(specs, await _tasks(cluster, names)))
+
+
+async def print_unmounted(cluster: Cluster, stack: StackSpec) -> None:
+    """Print the retained volumes that no task mounts after a stack's deploy has completed."""
+    if all(spec.task.engine != DOCKER for spec in stack.services):
+        return
+    volumes = [volume for volume in await _volumes(cluster) if volume.stack == stack.name]
+    names = {name for volume in volumes if volume.anonymous for name in volume.anonymous.services}
+    tasks = await _tasks(cluster, names)
+    _print(storage.unmounted_volume_notes(stack.services, tasks, volumes))
+
+
+async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
+    """Print the slots that cannot leave these drained nodes."""
+    volumes = await _volumes(cluster)
+    if any(place.node_id == node.id for node in nodes for row in volumes for place in row.places):
+        specs = [view.service.spec for view in await cluster.services.list()]
+        tasks = await cluster.tasks.list()
+        for node in nodes:
+            _print(storage.drain_notes(node, specs, tasks, volumes))
+
+
+async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:
+    tasks: list[Task] = []
+    for name in services:
+        # A service that waits for its dependencies does not exist yet.
+        with contextlib.suppress(NotFound):
+            tasks += await cluster.tasks.list(service=name, is_all=True)
+    return tasks
+
+
+async def _volumes(cluster: Cluster) -> list[Volume]:
+    return [view.volume for view in await cluster.volumes.list()]
+
+
+def _print(lines: Iterable[str]) -> None:
+    for line in lines:
+        output.note(f"skep: {line}")

@@ -1,0 +1,198 @@
+"""What a deploy means for the data of its services, one line per fact."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
+from skep.domain.fencing import shared_storage_of
+from skep.domain.options.constraints import are_met
+from skep.domain.options.values import duration_text
+from skep.domain.rows.nodes import Node, has_engine
+from skep.domain.rows.objects import Task, Volume
+from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec
+from skep.domain.storage import (
+    Storage,
+    StorageKind,
+    is_anonymous,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    normalize_path,
+    storage_of,
+)
+
+
+def placement_notes(
+    changed: Sequence[ServiceSpec],
+    stack: Sequence[ServiceSpec],
+    volumes: Sequence[Volume],
+    nodes: Sequence[Node],
+) -> list[str]:
+    """Describe fencing, pinning, and tasks that name the same storage but get separate copies.
+
+    Args:
+        changed: The services that are being created or updated, as managers store them.
+        stack: All services that are deployed with them, including `changed`.
+        volumes: All volumes of the cluster.
+        nodes: All nodes of the cluster.
+    """
+    nodes = [node for node in nodes if node.runs_tasks]
+    lines: list[str] = []
+    for spec in changed:
+        lines += _fencing(spec, nodes)
+        if len(nodes) > 1:
+            lines += _locality(spec, stack, volumes, nodes)
+    return list(dict.fromkeys(lines))
+
+
+def anonymous_volume_notes(specs: Iterable[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
+    """Say for each service with anonymous volumes whether they are retained, and how to change
+    that. Volumes that only the image declares are known once one of the `tasks` is prepared."""
+    lines = []
+    for spec in specs:
+        own = [task for task in tasks if task.service_name == spec.name]
+        prepared = (task for task in own if task.status.volumes or task.healthy_ns is not None)
+        latest = max(prepared, key=lambda task: task.created_ns, default=None)
+        targets = {normalize_path(at.target) for at in spec.task.run.mounts if is_anonymous(at)}
+        targets.update(target for target, _ in (latest.status.volumes if latest else ()))
+        if targets and spec.task.engine == DOCKER:
+            has_retained = any(task.volumes for task in own if task.is_wanted)
+            lines.append(_anonymous(spec, ", ".join(sorted(targets)), has_retained=has_retained))
+    return lines
+
+
+def unmounted_volume_notes(
+    specs: Sequence[ServiceSpec], tasks: Sequence[Task], volumes: Iterable[Volume]
+) -> list[str]:
+    """Name those of a stack's retained anonymous volumes that no task mounts after a deploy,
+    for instance because a named volume has taken their place."""
+    mounted = {name for task in tasks if task.is_wanted for _, name in task.status.volumes}
+    mounted.update(mount.source for spec in specs for mount in spec.task.run.mounts)
+    stopped = {spec.name for spec in specs if spec.replicas == 0}
+    return [
+        f"warning: volume {volume.name} still has the data of {mount.services[-1]} at "
+        f"{mount.target}, but no task mounts it; mount it as an external volume, or delete it: "
+        f"skep volume rm {volume.name}"
+        for volume in volumes
+        if (mount := volume.anonymous) is not None
+        and volume.name not in mounted
+        and not (volume.lost or stopped.intersection(mount.services))
+    ]
+
+
+def drain_notes(
+    node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Iterable[Volume]
+) -> list[str]:
+    """Name the slots that are down while a node is drained, because their data is only there."""
+    by_name = {spec.name: spec for spec in specs if spec.mode is ServiceMode.REPLICATED}
+    slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
+    pinned = {
+        f"{place.service_name}.{place.slot}": volume.name
+        for volume in volumes
+        for place in volume.places
+        if place.node_id == node.id
+        and not place.is_network
+        and (place.service_name, place.slot) in slots
+        and (spec := by_name.get(place.service_name)) is not None
+        and (
+            volume.anonymous is not None
+            or any(at.is_local and at.may_be(volume.name) for at in storage_of(spec))
+        )
+    }
+    return [
+        f"warning: {slot} is down until {node.name} is active again, because {name} is only there"
+        for slot, name in sorted(pinned.items())
+    ]
+
+
+def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
+    storage = shared_storage_of(spec, nodes)
+    if spec.fencing is Fencing.DEFAULT and storage:
+        limit = duration_text(spec.task.stop_after_disconnect_ns or 0)
+        yield (
+            f"note: {spec.name} has one replica that writes to {storage[0].name}, so it gets "
+            f"'x-on-disconnect: stop-after {limit}': it fails over {limit} after its node is lost, "
+            "and stops if no manager leads for that long; set another duration, or 'keep' to opt "
+            "out"
+        )
+
+
+def _locality(
+    spec: ServiceSpec,
+    stack: Sequence[ServiceSpec],
+    volumes: Sequence[Volume],
+    nodes: Sequence[Node],
+) -> Iterator[str]:
+    group = [spec, *colocated_with(spec, stack, nodes)]
+    for storage in local_storage_of(spec, nodes):
+        users = [other for other in stack if _mounts(other, storage, nodes)]
+        if not users:
+            continue  # A host path that is only read.
+        names = ", ".join(sorted(user.name for user in users))
+        row = next((volume for volume in volumes if volume.name == storage.name), None)
+        if why := _why_split(users, group, row, nodes):
+            remedy = (
+                "use a network file system, or a shared volume"
+                if storage.kind is StorageKind.BIND
+                else "use 'driver: shared', or put {{.Task.Slot}} in its name if that is intended"
+            )
+            yield (
+                f"warning: tasks of {names} will not see the same files in {storage.name}: each "
+                f"node has a separate copy, and {why}; {remedy}"
+            )
+        elif len(users) > 1:
+            yield f"note: {names} share {storage.name}, so all their tasks run on one node"
+        elif storage.kind is StorageKind.BIND and spec.mode.is_counted:
+            yield (
+                f"note: {spec.name} stays on the node that has its data in {storage.name}; "
+                "'x-movable: true' on the mount lets it move without the data"
+            )
+
+
+def _mounts(spec: ServiceSpec, storage: Storage, nodes: Sequence[Node]) -> bool:
+    return any(shares_files(storage, other) for other in local_storage_of(spec, nodes))
+
+
+def _why_split(
+    users: Sequence[ServiceSpec],
+    group: Sequence[ServiceSpec],
+    volume: Volume | None,
+    nodes: Sequence[Node],
+) -> str:
+    """Why the tasks that mount some storage may run on several nodes; "" if they cannot."""
+    usable = {node.id for user in users for node in nodes if _can_run(user, node)}
+    names = {user.name for user in users}
+    used = {at.node_id for at in (volume.places if volume else ()) if at.service_name in names}
+    if len(usable | used) <= 1:
+        return ""
+    if spreading := next((user for user in users if must_spread(user)), None):
+        return f"{spreading.name} runs on several nodes"
+    if len(users) == 1:
+        return "its replicas are spread over the nodes" if users[0].replicas > 1 else ""
+    if len(used) > 1:
+        return "they already have data on several nodes"
+    candidates = [node for node in nodes if node.id in used or not used]
+    if not any(all(_can_run(spec, node) for spec in group) for node in candidates):
+        return "their constraints do not allow them on the same node"
+    return ""
+
+
+def _can_run(spec: ServiceSpec, node: Node) -> bool:
+    return has_engine(node, spec.task.engine) and are_met(spec.task.placement.constraints, node)
+
+
+def _anonymous(spec: ServiceSpec, targets: str, *, has_retained: bool) -> str:
+    subject = f"note: {spec.name}: anonymous volumes ({targets})"
+    if spec.task.scratch_volumes:
+        return f"{subject} are deleted with each task; remove 'x-scratch-volumes' to retain them"
+    if may_retain_anonymous_volumes(spec) and is_single_replica(spec):
+        return (
+            f"{subject} are retained and pin the service to its node; 'x-scratch-volumes: true' "
+            "deletes them with each task instead"
+        )
+    exception = ", except in the replica that already has data" if has_retained else ""
+    name = " with {{.Task.Slot}} in its name" if spec.mode is ServiceMode.REPLICATED else ""
+    return (
+        f"{subject} are scratch space, deleted with each task{exception}; mount a named "
+        f"volume{name} to keep the data"
+    )
