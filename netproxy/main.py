@@ -119,7 +119,7 @@ async def serve(options: Options) -> int:
     names = DnsClient(env, Path(options.state_dir) / "dns.sock")
     own = (ClusterId(options.cluster_id), NodeId(options.node_id))
     network = NodeNetwork(env, own, plane.dataplane, names, plane.dns_address)
-    identity = Identity(*own, options.managers, env.ids.new_id())
+    identity = Identity(*own, options.managers, env.ids.new_id(), options.address)
     progress, mailbox = Progress(), make_mailbox()
 
     def post(message: Message) -> None:

@@ -41,6 +41,7 @@ from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import write_log
 from skep.worker.adapters.description import NodeDescriber, StorageWatch
 from skep.worker.adapters.engines import Engines, EngineSettings
+from skep.worker.adapters.fingerprint import read_fingerprint
 from skep.worker.adapters.guard import Guards
 from skep.worker.adapters.installation import begin_installation
 from skep.worker.adapters.membership import Membership
@@ -199,6 +200,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         managers=config.managers,
         role=config.role,
         router=router_folder(config.netproxy),
+        fingerprint=read_fingerprint(Path(config.data_dir)),
     )
     agent = Agent(env, agent_config, equipment, escalated)
     _serve_metrics(config, credentials, agent, usages)
@@ -208,14 +210,14 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     agent.start()
     if not config.shared_dir:
-        env.spawn("storage/pool", pool.run())
+        env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
     for name, work in (
         ("identity", credentials.follow(env)),
         ("identity/renewal", membership.renew(escalated)),
         ("volumes/removals", removals.run()),
-        ("images", images.run()),
+        ("images", agent.run_once_confirmed(images.run)),
         ("memory", MemoryWatch(env, agent).run()),
-        ("history", _recorder(env, config, managers, agent, engines).run()),
+        ("history", agent.run_once_confirmed(_recorder(env, config, managers, agent, engines).run)),
     ):
         env.spawn(name, work)
     following = describer.follow(agent.describe)

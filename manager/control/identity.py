@@ -43,6 +43,7 @@ from skep.manager.control.core.audit import Note, discard, subject_of
 from skep.manager.control.core.find import find
 from skep.manager.control.core.nodes import check_content, check_jobs, forget
 from skep.manager.control.managers import CHANGE_DEADLINE_S, change_members
+from skep.manager.dispatcher.core.machines import check_is_node
 from skep.manager.dispatcher.core.nodes import remove_manager_role
 from skep.manager.identity.core import joining, rotation
 from skep.manager.leader.client import LeaderClient, catch_up
@@ -210,6 +211,7 @@ class IdentityService:
 
     async def _check_leave(self, request: LeaveRequest, caller: Caller) -> LeaveResponse:
         node = self._node_of(caller)
+        check_is_node(node, request.machine, self.store.wall_ns)
         check_content(self.store.tables, node, is_forced=request.is_forced)
         check_jobs(self.store.tables, node, is_forced=request.is_forced)
         return LeaveResponse()
@@ -223,6 +225,7 @@ class IdentityService:
 
         def write(tx: Transaction) -> None:
             if (found := tx.get(Node, caller.identity.name)) is not None:
+                check_is_node(found, request.machine, tx.now_ns)
                 check_content(tx, found, is_forced=request.is_forced)
                 forget(tx, found, "has left the cluster")
             joining.revoke(tx, NodeId(caller.identity.name), (Role.WORKER,), "it has left")

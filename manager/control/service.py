@@ -24,6 +24,7 @@ from skep.manager.control.core import (
     audit,
     autolock,
     cluster,
+    duplicates,
     files,
     images,
     networks,
@@ -58,6 +59,8 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
     "skep.v1.Control": (
         nodes.update_node,
         nodes.remove_node,
+        duplicates.accept_duplicate,
+        duplicates.dismiss_duplicate,
         services.create_service,
         services.update_service,
         services.rollback_service,

@@ -33,9 +33,10 @@ from skep.domain.rows.objects import Object, Registry, Service, Task
 from skep.domain.rows.pool import POOL_ID, StoragePool
 from skep.domain.rows.problems import Problem
 from skep.errors import CallError, Code, Retryable, StreamBroken
+from skep.manager.dispatcher.admission import Admission
 from skep.manager.dispatcher.core.assignments import affects_worker
 from skep.manager.dispatcher.core.dependencies import Dependencies
-from skep.manager.dispatcher.core.duplicates import NetproxyDuplicates, WorkerDuplicates
+from skep.manager.dispatcher.core.duplicates import NetproxyDuplicates
 from skep.manager.dispatcher.core.heartbeats import heartbeat_secret
 from skep.manager.dispatcher.core.liveness import PERIOD_S, SUSPICIOUS_S, return_within_s
 from skep.manager.dispatcher.core.nodes import (
@@ -44,7 +45,6 @@ from skep.manager.dispatcher.core.nodes import (
     directive_for,
     nodes_with_new_directive,
     record_managers,
-    register,
     volume_deleted,
 )
 from skep.manager.dispatcher.datagrams import HeartbeatServer
@@ -108,7 +108,7 @@ class Dispatcher(Actor[Tick]):
         self._takes_datagrams = takes_datagrams
         self._datagrams: HeartbeatServer | None = None
         self._draining = Draining(env.now, store, feed)
-        self._netproxies, self._workers = NetproxyDuplicates(), WorkerDuplicates()
+        self._netproxies, self._admission = NetproxyDuplicates(), Admission(env, store, term)
         self._sessions: dict[NodeId, Session] = {}
         self._turns = asyncio.Semaphore(SESSIONS_AT_ONCE)
         self._timer: Timer | None = None
@@ -233,20 +233,15 @@ class Dispatcher(Actor[Tick]):
         node_id, now = request.node_id, self.env.now()
         old = self._sessions.get(node_id)
         is_live = old is not None and now - old.active_at < SUSPICIOUS_S
-        try:
-            self._workers.check(now, request, is_live=is_live)
-        except CallError:
-            log.warning("node=%s a second session was refused", node_id)
-            raise
-        session_id = SessionId(self.env.ids.new_id())
         # A node that is refused isn't active: it gets no tasks, and reports nothing.
-        register(Transaction(self._store.tables, self._store.wall_ns), request)
+        checked = await self._admission.check(request, is_live=is_live)
+        session_id = SessionId(self.env.ids.new_id())
         # Before the write, so that the node isn't considered silent if the write takes long.
         self._active(node_id)
         caller = current_caller.get()
 
         def write(tx: Transaction) -> None:
-            register(tx, request)
+            self._admission.admit(tx, request, checked)
             record_founder(tx, caller)
 
         await self._store.update(write, term=self._term)
@@ -341,7 +336,7 @@ class Dispatcher(Actor[Tick]):
         """Record that a node has sent something; `is_session`: in its current session."""
         now = self.env.now()
         if is_session:
-            self._workers.session_active(now, node_id)
+            self._admission.rivals.session_active(now, node_id)
         session = self._sessions.get(node_id)
         if session is not None:
             session.active_at = now
@@ -349,6 +344,8 @@ class Dispatcher(Actor[Tick]):
                 self._datagrams.heartbeats.session_active(node_id, session.session_id)
         self._nodes.liveness.active(now, node_id)
         node = self._store.tables.get(Node, node_id)
+        if node is not None and node.is_changing_machine and session is not None:
+            session.end(CallError(Code.ABORTED, "another machine is now this node"))
         if node is not None and node.state is not NodeState.READY:
             self.env.spawn(f"node-up/{node_id}", self._nodes.record(node_id))
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from skep.api import codec
+from skep.domain.address import peer_host
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.messages.endpoints import (
     ENDPOINT_FORMAT,
@@ -28,7 +29,7 @@ from skep.domain.rows.objects import Network, Secret, Service, Task
 from skep.errors import CallError, Code, StreamBroken
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.manager.endpoints.core.routers import Routers
-from skep.manager.rpc.errors import already_exists
+from skep.manager.rpc.errors import already_exists, duplicate_error
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
@@ -70,6 +71,7 @@ class _Follower:
     router: RouterFiles | None = None
     lost: LostNodes | None = None
     has_labels: bool = False
+    address: str = ""
 
     @property
     def key(self) -> FollowerKey:
@@ -143,9 +145,14 @@ class EndpointServer:
                 version=follower.applied,
                 errors=follower.errors,
                 instance_id=follower.instance_id,
+                is_at_node_address=self._is_at_node_address(follower),
             )
             for follower in self._followers.values()
         )
+
+    def _is_at_node_address(self, follower: _Follower) -> bool:
+        node = self._store.tables.get(Node, follower.node_id)
+        return node is not None and follower.address == node.description.address
 
     async def ask(
         self, question: NetworkQuestion, node_id: NodeId | None, within_s: float
@@ -194,8 +201,12 @@ class EndpointServer:
         finally:
             self._pinged.discard(follower.key)
 
-    def _refuse_copy(self, node_id: NodeId, instance_id: str) -> None:
-        if instance_id in self._refused:
+    def _refuse_copy(self, node_id: NodeId, instance_id: str, address: str) -> None:
+        node = self._store.tables.get(Node, node_id)
+        if node is not None and node.is_duplicate_address(address):
+            raise duplicate_error(node)
+        is_at_node_address = node is not None and address == node.description.address
+        if instance_id in self._refused and not is_at_node_address:
             log.warning("netproxy=%s a copy was refused", node_id)
             raise already_exists(
                 f"another netproxy lives that has the id of node {node_id}; if its folder was "
@@ -211,10 +222,13 @@ class EndpointServer:
             ENDPOINT_FORMAT,
             self._cluster_id,
         )
-        self._refuse_copy(header.node_id, header.instance_id)
+        # Release 0.2.0 sends no address.
+        address = header.address or peer_host(stream.peer)
+        self._refuse_copy(header.node_id, header.instance_id, address)
         await self._catch_up()
         applied = header.applied_version
         follower = _Follower(header.node_id, header.instance_id, stream, applied, applied)
+        follower.address = address
         has_router = self._routers.files_for(header.node_id) is not None
         # One with a router lacks nothing if there are no labels.
         follower.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
@@ -252,7 +266,7 @@ class EndpointServer:
 
     async def _write(self, follower: _Follower, reader: asyncio.Task[None]) -> None:
         while not reader.done():
-            self._refuse_copy(*follower.key)
+            self._refuse_copy(*follower.key, follower.address)
             follower.wake.clear()
             # The frames are of one moment: between computing and sending them nothing is awaited
             # but the sending, and they carry their own version.

@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 
+from skep.domain.address import peer_host
 from skep.domain.base import ClusterId
-from skep.domain.identity import Caller, Identity, current_caller
+from skep.domain.identity import Caller, Identity, Role, current_caller
 from skep.domain.messages.joining import REMOVED
 from skep.domain.rows.authority import Authority, Certificate, Revocation, identity_id
+from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster
 from skep.domain.rows.people import Quota, User
 from skep.errors import CallError, Code
@@ -21,6 +23,7 @@ from skep.manager.identity import permissions
 from skep.manager.identity.core.joining import raft_id_of
 from skep.manager.identity.core.known import why_unknown
 from skep.manager.raft.core.members import Members
+from skep.manager.rpc.errors import duplicate_error
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
@@ -31,6 +34,8 @@ KNOWN_LIMIT = 10_000
 # How long a user waits for the answer that there are too many streams. Clients try again at once,
 # which takes a manager longer than to serve most streams.
 REFUSAL_S = 5.0
+# Open to duplicates: the dispatcher has better evidence than the address, which the node may take.
+SESSION = "skep.v1.Workers/Session"
 
 Refused = Callable[[Caller, str, bytes, str], None]
 """Called with each refused call: its caller, its method, its request, and why."""
@@ -85,6 +90,16 @@ class Authorizer:
         except CallError as error:
             self.on_refused(caller, method, request, error.message)
             raise
+        if (caller.identity.role.renews or caller.identity.role) is Role.WORKER:
+            self._reject_duplicate(caller, method)
+
+    def _reject_duplicate(self, caller: Caller, method: str) -> None:
+        """Raise CallError if a worker calls from the address of a duplicate of its node."""
+        node = self._store.tables.get(Node, caller.identity.name)
+        if node is None or not node.duplicates or method == SESSION:
+            return
+        if node.is_duplicate_address(peer_host(caller.address)):
+            raise duplicate_error(node)
 
     def guard(self, handler: StreamHandler) -> StreamHandler:
         """The same handler, ended as soon as its caller loses access, and refused beyond a user's

@@ -47,6 +47,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, str], ...]] = {
         (
             ADMINS,
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
+            "AcceptDuplicate DismissDuplicate "
             "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",
         ),
     ),

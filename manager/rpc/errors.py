@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from skep.domain.messages.joining import DUPLICATE, FORMER_NODE
+from skep.domain.rows.nodes import Duplicate, Node
 from skep.errors import CallError, Code
 
 
@@ -13,3 +15,15 @@ def failed_precondition(why: str, field: str = "") -> CallError:
 def already_exists(why: str, field: str = "") -> CallError:
     """Something else has the name, the port or the identity."""
     return CallError(Code.ALREADY_EXISTS, why, {"field": field} if field else None)
+
+
+def duplicate_error(node: Node, duplicate: Duplicate | None = None) -> CallError:
+    """Return the error for a call from a duplicate of the node."""
+    was_node = duplicate is not None and duplicate.was_node
+    return CallError(
+        Code.FAILED_PRECONDITION,
+        f"this machine is a duplicate of node {node.name} ({node.current_machine.address}). To "
+        "delete this copy and its volumes without affecting the node, run 'skep leave --force' "
+        f"here. To make it the node, run 'skep node accept-duplicate {node.name}' on a manager",
+        {DUPLICATE: FORMER_NODE if was_node else "copy"},
+    )

@@ -96,6 +96,7 @@ class Identity:
     node_id: NodeId
     managers: tuple[str, ...]
     instance_id: str = ""
+    address: str = ""
 
 
 @dataclass(slots=True)
@@ -299,6 +300,7 @@ class FollowActor(Actor[Message]):
             node_id=self._identity.node_id,
             applied_version=applied_version,
             instance_id=self._identity.instance_id,
+            address=self._identity.address,
             has_labels=any(each.router_labels for each in self._table.held.services.values()),
         )
 

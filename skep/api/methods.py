@@ -64,6 +64,8 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "GetNode": Method(control.GetRequest, nodes.Node),
         "UpdateNode": Method(control.UpdateNodeRequest, nodes.Node),
         "RemoveNode": Method(control.RemoveNodeRequest, control.RemoveResponse),
+        "AcceptDuplicate": Method(control.AcceptDuplicateRequest, nodes.Node),
+        "DismissDuplicate": Method(control.DismissDuplicateRequest, nodes.Node),
         "CreateService": Method(control.CreateServiceRequest, objects.Service),
         "GetService": Method(control.GetRequest, control.ServiceView),
         "ListServices": Method(control.ListServicesRequest, control.ListServicesResponse),

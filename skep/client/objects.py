@@ -16,10 +16,12 @@ from skep.client.errors import Conflict, InvalidArgument
 from skep.client.execution import ExecResult, Execution
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.control import (
+    AcceptDuplicateRequest,
     CreateNetworkRequest,
     CreateServiceRequest,
     DiagnoseNetworkRequest,
     DiagnoseNetworkResponse,
+    DismissDuplicateRequest,
     GetRequest,
     ListNetworksRequest,
     ListNetworksResponse,
@@ -143,6 +145,45 @@ class Nodes(Part):
             request_id=self._caller.ids.new_id(), ref=ref, is_forced=is_forced
         )
         return await self._caller.call("RemoveNode", request, RemoveResponse)
+
+    async def accept_duplicate(self, ref: str, duplicate: str = "", *, force: bool = False) -> Node:
+        """Make a duplicate the node, and lock out the machine that has been the node.
+
+        The node's tasks then start on the duplicate, with the data that it has.
+
+        Args:
+            ref: Name or ID of the node, which must be down.
+            duplicate: Address or ID prefix of the duplicate. Optional if there is only one.
+            force: Accept it even if the node stores shared volumes.
+
+        Returns:
+            The node. It becomes ready when the duplicate's agent next connects.
+
+        Raises:
+            NotFound: The node or the duplicate does not exist.
+            Refused: The node is not down, a task that must never run twice may still run there,
+                the node stores shared volumes, or several duplicates match.
+        """
+        request = AcceptDuplicateRequest(
+            request_id=self._caller.ids.new_id(), ref=ref, duplicate=duplicate, force=force
+        )
+        return await self._caller.call("AcceptDuplicate", request, Node)
+
+    async def dismiss_duplicate(self, ref: str, duplicate: str = "") -> Node:
+        """Delete the record of a duplicate. One that is still running is detected again.
+
+        Args:
+            ref: Name or ID of the node.
+            duplicate: Address or ID prefix of the duplicate. Optional if there is only one.
+
+        Raises:
+            NotFound: The node or the duplicate does not exist.
+            Refused: Several duplicates match.
+        """
+        request = DismissDuplicateRequest(
+            request_id=self._caller.ids.new_id(), ref=ref, duplicate=duplicate
+        )
+        return await self._caller.call("DismissDuplicate", request, Node)
 
 
 class Services(Part):

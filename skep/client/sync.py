@@ -98,6 +98,8 @@ class Nodes(Blocking[objects.Nodes]):
     update = blocking(objects.Nodes.update)
     upgrade = blocking(objects.Nodes.upgrade)
     remove = blocking(objects.Nodes.remove)
+    accept_duplicate = blocking(objects.Nodes.accept_duplicate)
+    dismiss_duplicate = blocking(objects.Nodes.dismiss_duplicate)
 
 
 class Services(Blocking[objects.Services]):

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable
+from functools import lru_cache
 
 from skep.domain.base import ClusterId, Struct
 from skep.errors import Rejected
@@ -130,3 +131,13 @@ class KnownManagers:
         if failures < len(self.reported):
             return self.reported
         return tuple(dict.fromkeys((*self.reported, *self._configured)))
+
+
+@lru_cache(maxsize=1024)
+def peer_host(address: str) -> str:
+    """The host in gRPC's name of a peer, such as "ipv4:10.0.0.7:41234" or "ipv6:[::1]:41234"."""
+    address = address.replace("%5B", "[").replace("%5D", "]")
+    kind, colon, rest = address.partition(":")
+    if not colon or kind not in ("ipv4", "ipv6"):
+        return address
+    return rest.rpartition(":")[0].strip("[]")

@@ -14,15 +14,28 @@ def _look(node: Node) -> str:
     return {NodeState.READY: "good", NodeState.DOWN: "bad"}.get(node.state, "")
 
 
+def duplicate_warning(node: Node) -> str:
+    """Return the warning about a node that has duplicates, with the commands that resolve it."""
+    labels = ", ".join(duplicate.label for duplicate in node.duplicates)
+    return (
+        f"skep: warning: {node.name}: duplicate locked out: {labels}. Shut the duplicate down and "
+        f"run 'skep node dismiss-duplicate {node.name}', or make it the node with "
+        f"'skep node accept-duplicate {node.name}'"
+    )
+
+
 def fields(
     managers: ListManagersResponse,
     called: str = "",
     outdated: Collection[str] | None = None,
+    *,
+    show_duplicates: bool = False,
 ) -> Fields[Node]:
     """The fields of nodes; `reachable` is null for workers.
 
     `called` is the address of the manager that answers, and `outdated` has the names of nodes
     without a certificate of the newest root; None if that isn't known. Only templates show them.
+    With `show_duplicates`, tables have a column for the addresses of duplicates.
     """
     reachable = {view.node_id for view in managers.managers if view.is_reachable}
     answering = {view.node_id for view in managers.managers if view.control_address == called}
@@ -61,6 +74,13 @@ def fields(
         Field("status", "STATUS", lambda node: node.state.value, str.capitalize, look=_look),
         Field("availability", "AVAILABILITY", lambda node: node.availability.value, str.capitalize),
         Field("", "MANAGER STATUS", manager_status),
+        Field(
+            "duplicates",
+            "DUPLICATES",
+            lambda node: [duplicate.machine.address for duplicate in node.duplicates],
+            ", ".join,
+            is_hidden=not show_duplicates,
+        ),
         Field("", "SELF", lambda node: str(node.id in answering).lower(), is_hidden=True),
         Field("", "ENGINE VERSION", engine, is_hidden=True),
         Field("", "TLS STATUS", tls_status, is_hidden=True),

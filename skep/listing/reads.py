@@ -54,7 +54,11 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
                 notes.append(f"{node.name} {text}; {drains.end_jobs(node)}")
     outdated = await _outdated(cluster) if request.has_certificates else None
     managers = await cluster.managers.snapshot()
-    return listing(kept, nodes.fields(managers, cluster.manager_address, outdated), notes)
+    warnings = [nodes.duplicate_warning(node) for node in kept if node.duplicates]
+    fields = nodes.fields(
+        managers, cluster.manager_address, outdated, show_duplicates=bool(warnings)
+    )
+    return listing(kept, fields, [*notes, *warnings])
 
 
 async def _outdated(cluster: Cluster) -> Collection[str] | None:

@@ -88,6 +88,8 @@ def nodes_and_services() -> list[dict[str, Any]]:
         read("GetNode", {"ref": "w1"}, {"role": "NODE_ROLE_WORKER"}),
         read("GetHistory", {"of": "HISTORY_OF_NODES", "step_s": "60"}, {"step_s": "60"}),
         write("UpdateNode", {"ref": "w1", "labels_set": {"a": "b"}}, {"labels": {"a": "b"}}),
+        write("AcceptDuplicate", {"ref": "w1"}, fails="NOT_FOUND"),
+        write("DismissDuplicate", {"ref": "w1"}, fails="NOT_FOUND"),
         write(
             "CreateService",
             {"spec": service("web", COMMAND, replicas=2)},

@@ -18,6 +18,7 @@ from skep.errors import Retryable
 from skep.runtime.actor import Actor, InboxFull, Mailbox
 from skep.runtime.env import Env, Timer
 from skep.worker.agent.engine_calls import EngineCalls
+from skep.worker.agent.lineage import Lineage
 from skep.worker.agent.state_store import StateStore
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import (
@@ -39,16 +40,18 @@ from skep.worker.core.events import (
     ScheduleSave,
     SendBatch,
     SessionClosed,
+    SessionOpened,
     StartCall,
     UpdateDependencies,
 )
 from skep.worker.core.session import AgentStarted
+from skep.worker.core.state import AgentState
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
 from skep.worker.requests.exec import Install, TakeImages, WorkOnTask, WorkOnVolume
-from skep.worker.session.actor import SessionMessage, SessionRestarted
+from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 
 log = logging.getLogger(__name__)
@@ -65,13 +68,14 @@ class FromIncarnation:
     event: AgentEvent
 
 
-AgentMessage = AgentEvent | SessionRestarted | FromIncarnation
+AgentMessage = AgentEvent | SessionRestarted | DuplicateRejected | FromIncarnation
 
 
 @dataclass(frozen=True)
 class AgentConfig:
     """This worker's identity. `managers` are the configured control addresses, which count until
-    the cluster has reported newer ones. `router` is the folder of the node's ingress router."""
+    the cluster has reported newer ones. `router` is the folder of the node's ingress router.
+    `fingerprint` identifies the agent's directory on this machine."""
 
     name: str
     node_id: NodeId
@@ -80,6 +84,7 @@ class AgentConfig:
     managers: tuple[str, ...]
     role: NodeRole = NodeRole.WORKER
     router: str = ""
+    fingerprint: str = ""
 
 
 @dataclass(frozen=True)
@@ -127,6 +132,7 @@ class AgentParts:
     contact: LeaderContact
     view: AgentView
     session: Mailbox[SessionMessage]
+    lineage: Lineage
 
 
 class AgentActor(Actor[AgentMessage]):
@@ -158,6 +164,11 @@ class AgentActor(Actor[AgentMessage]):
         """Take up the tasks on disk and in the engines, then have the session registered."""
         config = self._parts.config
         self._store = StateStore.open(self.env.disk, config.cluster_id, config.node_id)
+        if not self._parts.lineage.confirmed.is_set():
+            # This may be a copy, which must not start the tasks that the original had. Running
+            # tasks are left alone, and adopted once a leader assigns them.
+            log.warning("state=unconfirmed why=it was last used on another machine or address")
+            self._store.state = AgentState(term=self._store.state.term)
         self._equipment.dependencies.clear()
         if self._equipment.network is not None:
             self._equipment.network.assignment_of = self._assignment_of
@@ -165,7 +176,11 @@ class AgentActor(Actor[AgentMessage]):
         existing = [task for engine in engines for task in await engine.existing()]
         self._core = self._parts.view.core = AgentCore(self._store.state)
         self._execute(self._core.begin(self._now(), existing))
-        self._session.send(AgentStarted(self._core.highest_term))
+        await self._register()
+
+    async def _register(self) -> None:
+        claim = await self._parts.lineage.record_start()
+        self._session.send(AgentStarted(self._core.highest_term, claim))
 
     async def stopped(self) -> None:
         """Leave tasks running. A disk write under way can't be cancelled, so wait for it."""
@@ -184,7 +199,15 @@ class AgentActor(Actor[AgentMessage]):
         match message:
             case SessionRestarted():
                 self._step(SessionClosed())
-                self._session.send(AgentStarted(self._core.highest_term))
+                await self._register()
+            case SessionOpened():
+                self._parts.lineage.confirm()
+                self._step(message)
+            case DuplicateRejected(was_node):
+                # An unconfirmed copy has started nothing. If it shares a host with the original,
+                # the tasks that its engines list are the original's.
+                if was_node or self._parts.lineage.confirmed.is_set():
+                    self._execute(self._core.drop_all(self._now()))
             case FromIncarnation(incarnation, event):
                 # The new incarnation repeats what the earlier one had under way.
                 if incarnation is self:

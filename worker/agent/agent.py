@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from skep.domain.address import KnownManagers
@@ -22,6 +22,7 @@ from skep.worker.agent.actor import (
     AgentView,
     Equipment,
 )
+from skep.worker.agent.lineage import Lineage
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.events import ProcessesKilled, VolumesLost
 from skep.worker.core.session import DescriptionChanged, SessionCore, VolumeReported
@@ -56,7 +57,8 @@ class Agent:
         self._inbox = inbox
         self._session: Mailbox[SessionMessage] = Mailbox("session", SESSION_INBOX_LIMIT)
         contact = LeaderContact(env)
-        parts = AgentParts(config, equipment, contact, self.view, self._session)
+        self._lineage = Lineage(env, config.fingerprint, config.description.address)
+        parts = AgentParts(config, equipment, contact, self.view, self._session, self._lineage)
         self._request = RegisterRequest(
             format=SESSION_FORMAT,
             cluster_id=config.cluster_id,
@@ -102,6 +104,11 @@ class Agent:
     def start(self) -> None:
         """Start the actors. Must run on the loop."""
         self.supervisor.start()
+
+    async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work`. If the agent's state may be a copy, wait until a leader admits the agent."""
+        await self._lineage.confirmed.wait()
+        await work()
 
     @property
     def tasks(self) -> tuple[TaskMachine, ...]:

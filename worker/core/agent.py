@@ -134,6 +134,11 @@ class AgentCore:
                     self._run(at, event.task_id, machine.step(at, event))
         return self._taken()
 
+    def drop_all(self, at: Moment) -> list[AgentEffect]:
+        """Stop and remove all tasks, because another machine is this node."""
+        self._apply(at, AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=0))
+        return self._taken()
+
     @property
     def tasks(self) -> tuple[TaskMachine, ...]:
         """All tasks. Safe to read from another thread."""

@@ -21,6 +21,7 @@ from skep.domain.messages.session import (
     SESSION_FORMAT,
     Heartbeat,
     LeaderMessage,
+    MachineClaim,
     RegisterRequest,
     RegisterResponse,
     VolumeDeleted,
@@ -80,6 +81,7 @@ class AgentStarted:
     """The agent has started or restarted: register, refusing leaders below `highest_term`."""
 
     highest_term: int
+    machine: MachineClaim | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +293,8 @@ class SessionCore:
                 return []
             case LeaveSession(session_id) | SendBatch(session_id) if session_id != self.session_id:
                 return []
-            case AgentStarted(highest_term):
+            case AgentStarted(highest_term, machine):
+                self._request = replace(self._request, machine=machine)
                 self._raise_term(highest_term)
                 if self.phase is Phase.CONNECTING:
                     return []  # Nothing is sent yet.

@@ -16,7 +16,7 @@ from typing import Any
 
 from skep.api import codec
 from skep.domain.base import NodeId
-from skep.domain.messages.joining import REMOVED
+from skep.domain.messages.joining import DUPLICATE, FORMER_NODE, REMOVED
 from skep.domain.messages.session import ImageResponse, LeaderMessage, WorkerMessage
 from skep.errors import CallError, Fatal, Rejected, StreamBroken
 from skep.runtime.actor import Actor, InboxFull, Mailbox, Reply
@@ -69,6 +69,13 @@ class SessionRestarted:
 
 
 @dataclass(frozen=True, slots=True)
+class DuplicateRejected:
+    """Sent to the agent: this machine is a duplicate. `was_node`: it has been the node."""
+
+    was_node: bool
+
+
+@dataclass(frozen=True, slots=True)
 class _FromReader:
     """An event of a reader, which waits until it is handled."""
 
@@ -87,7 +94,7 @@ class SessionParts:
     inbox, waiting for room. `removed` is called when managers refuse the node for good."""
 
     node_id: NodeId
-    agent: Callable[[AgentEvent | SessionRestarted], Awaitable[None]]
+    agent: Callable[[AgentEvent | SessionRestarted | DuplicateRejected], Awaitable[None]]
     requests: LeaderRequests
     contact: LeaderContact
     save_managers: Callable[[tuple[str, ...]], Coroutine[Any, Any, None]]
@@ -239,6 +246,10 @@ class SessionActor(Actor[SessionMessage]):
             why, leader = error.message, error.details.get("leader", "")
             if REMOVED in error.details:
                 self._parts.removed(NodeRemoved(why))
+            if DUPLICATE in error.details:
+                # Its heartbeats would keep a dead node from being marked down.
+                self._heartbeats.close()
+                await self._parts.agent(DuplicateRejected(error.details[DUPLICATE] == FORMER_NODE))
         except (StreamBroken, Rejected, OSError) as error:
             why = str(error)
         await self._pass_on(Disconnected(connection, why, leader))

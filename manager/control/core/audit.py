@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
 
 from skep.api import codec
 from skep.api.methods import METHODS
+from skep.domain.address import peer_host
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Caller
 from skep.domain.rows.people import AuditEntry, ListAuditRequest, ListAuditResponse
@@ -38,7 +38,7 @@ def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> 
         caller=f"{identity.role.value} {identity.name}",
         call=method.removeprefix(FORWARDED),
         subject=subject[:TEXT_LIMIT],
-        address=_host(caller.address),
+        address=peer_host(caller.address),
         refusal=refusal[:TEXT_LIMIT],
     )
 
@@ -76,13 +76,3 @@ def listed(view: View, request: ListAuditRequest, version: int) -> ListAuditResp
     if request.limit > 0:
         found = found[-request.limit :]
     return ListAuditResponse(entries=tuple(found), version=version)
-
-
-@lru_cache(maxsize=1024)
-def _host(address: str) -> str:
-    """The host in gRPC's name of a peer, such as "ipv4:10.0.0.7:41234" or "ipv6:[::1]:41234"."""
-    address = address.replace("%5B", "[").replace("%5D", "]")
-    kind, colon, rest = address.partition(":")
-    if not colon or kind not in ("ipv4", "ipv6"):
-        return address
-    return rest.rpartition(":")[0].strip("[]")

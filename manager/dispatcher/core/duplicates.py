@@ -1,9 +1,9 @@
-"""Detects workers and netproxies with the same node id, as after copying a machine's state folder.
+"""Detects agents and netproxies that run at the same time with the same node ID.
 
-Each process start has its own instance id; earlier releases send none and are always accepted. The
-first instance keeps the node's id. If another one is seen beside it for longer than a stale
-connection could last, it is a duplicate, and is refused until the node has been away for long. A
-restarted process isn't a duplicate, even if its old connection still seems open.
+Each process has its own instance ID. One that is seen alongside the node's own for longer than a
+stale connection could last is a duplicate; a restarted process is not, even if its old connection
+still seems open. Duplicate agents are recorded in the store (see `machines`). Among netproxies,
+the one at the node's address wins, and otherwise the first one.
 """
 
 from __future__ import annotations
@@ -13,9 +13,7 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
-from skep.domain.messages.session import RegisterRequest
 from skep.manager.dispatcher.core.drain import REPORT_VALID_S
-from skep.manager.rpc.errors import already_exists
 
 # Longer than a manager takes to close an unresponsive stream and report that.
 BESIDE_S = 8.0
@@ -25,44 +23,47 @@ AWAY_S = 6.0
 GONE_S = 60.0
 # Managers report every version that a netproxy applies, up to a thousand a second.
 CHECK_PERIOD_S = 0.5
+# Rejected agent processes that are remembered per node.
+RIVALS_LIMIT = 32
 
 
 @dataclass(slots=True)
 class WorkerDuplicates:
-    """The workers that were refused a session in this term."""
+    """The agent processes that were denied a session in this term, by node and instance ID."""
 
-    _refused_at: dict[tuple[NodeId, str], float] = field(default_factory=dict)
-    _duplicates: set[str] = field(default_factory=set)
+    _rejected_at: dict[NodeId, dict[str, float]] = field(default_factory=dict)
     _active_at: dict[NodeId, float] = field(default_factory=dict)
+    _admitted: dict[NodeId, str] = field(default_factory=dict)
 
     def session_active(self, now: float, node_id: NodeId) -> None:
-        """Record activity in the node's own session. Instances that were refused well before it
-        are duplicates. The delay matters because messages of a dead worker may arrive after its
-        next start was refused."""
+        """Record activity in the node's own session."""
         self._active_at[node_id] = now
-        if not self._refused_at:
-            return
-        self._duplicates |= {
-            instance_id
-            for (refused_id, instance_id), at in self._refused_at.items()
-            if refused_id == node_id and now - at > BESIDE_S
-        }
 
-    def check(self, now: float, request: RegisterRequest, *, is_live: bool) -> None:
-        """Raise CallError if a worker can't have a session. `is_live`: the node has a session
-        that was active recently. A worker that lost its connection is accepted once the old
-        session is silent."""
-        node_id, instance_id = request.node_id, request.instance_id
-        is_there = now - self._active_at.get(node_id, -GONE_S) < GONE_S
-        if is_live or (instance_id in self._duplicates and is_there):
-            if instance_id:
-                self._refused_at.setdefault((node_id, instance_id), now)
-            raise already_exists(
-                f"node {node_id} has a live session; if its folder was copied to another machine, "
-                "give the copy an id of its own"
-            )
-        self._refused_at = {key: at for key, at in self._refused_at.items() if key[0] != node_id}
-        self._duplicates.discard(instance_id)
+    def rejected(self, now: float, node_id: NodeId, instance_id: str) -> None:
+        """Record that a process was denied a session. Only its first attempt is kept."""
+        if instance_id and instance_id != self._admitted.get(node_id):
+            attempts = self._rejected_at.setdefault(node_id, {})
+            attempts.setdefault(instance_id, now)
+            if len(attempts) > RIVALS_LIMIT:
+                del attempts[next(iter(attempts))]
+
+    def admitted(self, node_id: NodeId, instance_id: str) -> None:
+        """Record which process has the node's session."""
+        self._admitted[node_id] = instance_id
+        self.forget(node_id, instance_id)
+
+    def forget(self, node_id: NodeId, instance_id: str) -> None:
+        """Forget that a process was rejected."""
+        self._rejected_at.get(node_id, {}).pop(instance_id, None)
+
+    def has_persisted(self, now: float, node_id: NodeId, instance_id: str) -> bool:
+        """Whether a process was first rejected so long ago that this is not a delayed request."""
+        return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > BESIDE_S
+
+    def has_run_alongside(self, node_id: NodeId, instance_id: str) -> bool:
+        """Whether the node's session was active well after this process was first rejected. The
+        delay matters because messages of a dead agent may arrive after its successor's first."""
+        return self.has_persisted(self._active_at.get(node_id, -math.inf), node_id, instance_id)
 
 
 @dataclass(slots=True)
@@ -97,11 +98,17 @@ class NetproxyDuplicates:
         return self._verdict
 
     def _check(self, now: float) -> CopyVerdict:
-        valid = (each for at, each in self._reports.values() if now - at <= REPORT_VALID_S)
+        valid = [each for at, each in self._reports.values() if now - at <= REPORT_VALID_S]
         there = {(n.node_id, n.instance_id) for each in valid for n in each if n.instance_id}
+        at_home = {n.instance_id for each in valid for n in each if n.is_at_node_address}
         for node_id, instance_id in sorted(there):
             own = self._own.get(node_id)
-            if own is None or (now - own.at > AWAY_S and instance_id not in self._refused):
+            if (
+                own is None
+                or (instance_id in at_home and own.instance_id not in at_home)
+                or (now - own.at > AWAY_S and instance_id not in self._refused)
+            ):
+                self._refused.pop(instance_id, None)
                 own = self._own[node_id] = _Own(instance_id, now)
             if own.instance_id == instance_id:
                 own.at = now

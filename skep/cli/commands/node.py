@@ -187,6 +187,24 @@ def _set_role(options: argparse.Namespace, role: NodeRole) -> None:
     session.run(options, script)
 
 
+@session.on_cluster
+async def accept_duplicate(cluster: Cluster, options: argparse.Namespace) -> None:
+    """Make a duplicate the node."""
+    node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
+    print(node.name)
+    output.note(
+        f"{node.current_machine.address} becomes {node.name} when its agent next connects, with "
+        "the data that it has (local volumes that are newer than the copy start empty); "
+        f"{node.duplicates[-1].machine.address} is locked out"
+    )
+
+
+@session.on_cluster
+async def dismiss_duplicate(cluster: Cluster, options: argparse.Namespace) -> None:
+    """Delete the record of a duplicate."""
+    print((await cluster.nodes.dismiss_duplicate(options.ref, options.duplicate)).name)
+
+
 def rm(options: argparse.Namespace) -> None:
     """Remove nodes permanently."""
 

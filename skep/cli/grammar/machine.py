@@ -139,7 +139,20 @@ def node(node: Subparsers) -> None:
         ("demote", "make managers workers only; their tasks keep running"),
     ):
         command(node, name, f"node.{name}", text, target, waiting).refs("NODE")
+    _add_duplicates(node)
     _add_setup(node)
+
+
+def _add_duplicates(node: Subparsers) -> None:
+    text = "make a copy of a node the node, and lock out the original"
+    accept = command(node, "accept-duplicate", "node.accept_duplicate", text, target)
+    text = "delete the record of a copy of a node"
+    dismiss = command(node, "dismiss-duplicate", "node.dismiss_duplicate", text, target)
+    for parser in (accept, dismiss):
+        parser.argument("ref", "NODE")
+        text = "its address or ID; optional if there is only one"
+        parser.argument("duplicate", "DUPLICATE", text, nargs="?", default="")
+    accept.switch("-f --force", "even if the node stores shared volumes")
 
 
 def _add_setup(node: Subparsers) -> None:

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from skep.cli.errors import Exit, Failure
@@ -29,6 +30,7 @@ from skep.domain.messages.joining import (
     LeaveRequest,
     LeaveResponse,
 )
+from skep.domain.messages.session import MachineClaim
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import CallError, Code, Rejected, Retryable
@@ -39,6 +41,7 @@ from skep.manager.control.core.losses import restore_database
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
 from skep.manager.store.core.command import Database
 from skep.runtime.env import RandomIds
+from skep.worker.adapters.fingerprint import read_claim
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 # Programs start in a second or so; a busy machine may need some more.
@@ -301,9 +304,8 @@ def check_leaving(of: Layout) -> None:
     """Raise Failure, before anything is changed, if content of volumes would go with this node."""
     try:
         credentials = Credentials(of.agent_identity)
-        asyncio.run(
-            call(host.managers(of), credentials, "CheckLeave", LeaveRequest(), LeaveResponse)
-        )
+        request = LeaveRequest(machine=_read_claim(of))
+        asyncio.run(call(host.managers(of), credentials, "CheckLeave", request, LeaveResponse))
     except (CallError, Rejected, OSError) as error:
         # Whatever else keeps the node from leaving is reported by the steps that follow.
         if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
@@ -319,7 +321,7 @@ def leave(of: Layout, *, is_forced: bool) -> None:
         _end_tasks(of, agent)
         try:
             credentials = Credentials(of.agent_identity)
-            request = LeaveRequest(is_forced=is_forced)
+            request = LeaveRequest(is_forced=is_forced, machine=_read_claim(of))
             asyncio.run(call(host.managers(of), credentials, "Leave", request, LeaveResponse))
         except (CallError, Rejected, OSError) as error:
             is_refused = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
@@ -346,6 +348,12 @@ def leave(of: Layout, *, is_forced: bool) -> None:
         shutil.rmtree(folder, ignore_errors=True)
     for unit in (NETPROXY, AGENT):
         of.file(unit).unlink(missing_ok=True)
+
+
+def _read_claim(of: Layout) -> MachineClaim | None:
+    """Identify this machine, so that a copy of a node cannot remove the original."""
+    agent = host.read(of.file(AGENT))
+    return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 
 
 def _former_agent(of: Layout) -> dict[str, Any]:

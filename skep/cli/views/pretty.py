@@ -118,6 +118,8 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
     yield 0, "Message", node.message or None
     yield 0, "Availability", node.availability.value if node.runs_tasks else "runs no tasks"
     yield 0, "Address", of.address or node.control_address
+    for duplicate in node.duplicates:
+        yield 0, "Duplicate", f"{duplicate.label}, detected {ago(duplicate.seen_at_ns / SECOND_NS)}"
     yield 0, "Platform", "/".join(part for part in (of.os, of.arch) if part)
     if of.cpu_nano or of.memory_bytes:
         amounts = f"{of.cpu_nano / 1e9:g} CPUs, {of.memory_bytes / 2**30:.1f}G of memory"

@@ -87,6 +87,26 @@ class UpdateNodeRequest(Struct, frozen=True, kw_only=True):
     job_deadline_ns: int | None = None
 
 
+class AcceptDuplicateRequest(Struct, frozen=True, kw_only=True):
+    """Makes a duplicate the node `ref`, which must be down, and locks out the node's current
+    machine. `duplicate` is an address or ID prefix, and may be empty if there is only one. `force`
+    is required if the node stores shared volumes."""
+
+    request_id: str
+    ref: str
+    duplicate: str = ""
+    force: bool = False
+
+
+class DismissDuplicateRequest(Struct, frozen=True, kw_only=True):
+    """Deletes the record of a duplicate of the node `ref`. `duplicate` is an address or ID prefix,
+    and may be empty if there is only one."""
+
+    request_id: str
+    ref: str
+    duplicate: str = ""
+
+
 class RemoveRequest(Struct, frozen=True, kw_only=True):
     """Removes one object. For a service, `stack` is as in CreateServiceRequest, and is removed with
     its last one."""

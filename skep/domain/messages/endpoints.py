@@ -229,7 +229,7 @@ class EndpointUpdate(Struct, frozen=True, kw_only=True):
 class FollowRequest(Struct, frozen=True, kw_only=True):
     """The netproxy's first message. `applied_version` 0 requests a complete update; `instance_id`
     is new at each start. `has_labels`: it holds labels for the ingress router, which are only for
-    nodes where one runs."""
+    nodes where one runs. `address` is its machine's IP address."""
 
     format: int
     cluster_id: ClusterId
@@ -237,6 +237,7 @@ class FollowRequest(Struct, frozen=True, kw_only=True):
     applied_version: int = 0
     instance_id: str = ""
     has_labels: bool = False
+    address: str = ""
 
 
 class NetproxyApplied(Struct, frozen=True, kw_only=True):

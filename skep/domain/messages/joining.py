@@ -8,11 +8,18 @@ import re
 
 from skep.domain.base import ClusterId, NodeId, Struct, shielded
 from skep.domain.identity import IssuedIdentity
+from skep.domain.messages.session import MachineClaim
 from skep.domain.rows.nodes import Availability, NodeRole
 from skep.errors import Rejected
 
 REMOVED = "removed"
 """The detail of an error by which a node learns that it was removed for good."""
+
+DUPLICATE = "duplicate"
+"""The detail of an error by which a machine learns that it is a duplicate of a node. Its value is
+`FORMER_NODE` if the machine has been the node."""
+
+FORMER_NODE = "former-node"
 
 _PREFIX = "SKEP-1-"
 _DIGEST_BYTES = 32
@@ -104,9 +111,11 @@ class GetOwnNodeRequest(Struct, frozen=True, kw_only=True):
 class LeaveRequest(Struct, frozen=True, kw_only=True):
     """From a node whose tasks have all ended: removes it from the cluster. Refused if content of
     volumes would be lost with the node, unless it `is_forced`. CheckLeave, which comes
-    before the tasks end, only says whether Leave would be refused, or a running job interrupted."""
+    before the tasks end, only says whether Leave would be refused, or a running job interrupted.
+    Both are rejected if `machine` is a duplicate of the node."""
 
     is_forced: bool = False
+    machine: MachineClaim | None = None
 
 
 class LeaveResponse(Struct, frozen=True, kw_only=True):

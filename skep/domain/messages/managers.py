@@ -106,13 +106,14 @@ class ManagersChanged(Struct, frozen=True, kw_only=True):
 
 class NetproxyProgress(Struct, frozen=True, kw_only=True):
     """The version that a node's netproxy has applied, and its errors, as known to the manager that
-    it follows."""
+    it follows. `is_at_node_address` is set if it runs at the address that the node has."""
 
     node_id: NodeId
     version: int
     is_connected: bool = True
     errors: tuple[str, ...] = ()
     instance_id: str = ""
+    is_at_node_address: bool = False
 
 
 class CopyVerdict(Struct, frozen=True, kw_only=True):

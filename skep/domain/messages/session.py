@@ -11,7 +11,7 @@ import enum
 from skep.domain.base import ClusterId, NodeId, SessionId, Struct, TaskId, VolumeId, shielded
 from skep.domain.messages.execution import ExecStreamRequest
 from skep.domain.messages.logs import LogLine
-from skep.domain.rows.nodes import NodeDescription, NodeRole, RemovedVolume
+from skep.domain.rows.nodes import Machine, NodeDescription, NodeRole, RemovedVolume
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.pool import StorageDirective
 from skep.domain.spec.service import ServiceSpec
@@ -19,12 +19,34 @@ from skep.domain.spec.service import ServiceSpec
 # Format 1 was protobuf.
 SESSION_FORMAT = 2
 LOGS_FORMAT = 2
+# An agent that restarts more often without reaching a leader is recognized by its fingerprint.
+START_IDS_LIMIT = 32
+
+
+class MachineClaim(Struct, frozen=True, kw_only=True):
+    """An agent's report about its machine; see `Machine`. `start_ids` are its latest starts,
+    oldest first. A registration has `address` and `boot_id` in its description instead."""
+
+    fingerprint: str = ""
+    start_ids: tuple[str, ...] = ()
+    address: str = ""
+    boot_id: str = ""
+
+    @property
+    def machine(self) -> Machine:
+        """The machine as managers record it."""
+        return Machine(
+            address=self.address,
+            fingerprint=self.fingerprint,
+            start_id=self.start_ids[-1] if self.start_ids else "",
+            boot_id=self.boot_id,
+        )
 
 
 class RegisterRequest(Struct, frozen=True, kw_only=True):
     """The worker's first message. `highest_term` is the highest term of a leader that it has
     followed; `instance_id` is new at each start. `managers` are the addresses that a leader has
-    sent it last, which needn't be sent again."""
+    sent it last, which needn't be sent again. `machine` distinguishes the node from copies."""
 
     format: int
     cluster_id: ClusterId
@@ -35,6 +57,7 @@ class RegisterRequest(Struct, frozen=True, kw_only=True):
     highest_term: int = 0
     instance_id: str = ""
     managers: tuple[str, ...] = ()
+    machine: MachineClaim | None = None
 
 
 class Heartbeat(Struct, frozen=True, kw_only=True):

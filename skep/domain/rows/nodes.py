@@ -100,6 +100,32 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     owner: str = ""
 
 
+class Machine(Struct, frozen=True, kw_only=True):
+    """A machine that has a node's key. `fingerprint` is a hash of its hardware ID and its state
+    directory's inode, `start_id` identifies the latest start of its agent, and `boot_id` that of
+    its kernel. Agents of release 0.2.0 have no fingerprint."""
+
+    address: str = ""
+    fingerprint: str = ""
+    start_id: str = ""
+    boot_id: str = ""
+
+
+class Duplicate(Struct, frozen=True, kw_only=True):
+    """A machine with a copy of a node's state, which managers reject until an administrator
+    decides. `seen_at_ns` is when it was detected. If it `was_node`, it may have run tasks."""
+
+    id: str
+    machine: Machine
+    seen_at_ns: int = 0
+    was_node: bool = False
+
+    @property
+    def label(self) -> str:
+        """Its address and short ID, for messages."""
+        return f"{self.machine.address} ({self.id[:12]})"
+
+
 PROCESSES_LABEL = "skep.processes"
 """A node's label, which is "off" if its engine for processes must not be used."""
 
@@ -110,7 +136,12 @@ class Node(Object, frozen=True, kw_only=True):
     operator requested last. `storage_role` is what it does for shared volumes: it has a "copy" of
     them, is the "arbiter", or nothing. While it is drained, tasks of jobs that had begun may go on
     until `jobs_end_ns`. Until the files of `removed_volumes` are deleted, no task with a volume of
-    that name comes to the node."""
+    that name comes to the node.
+
+    `machine` is the machine that is the node, and `duplicates` are others that have used its key.
+    `previous_machine` was the node until its address or fingerprint changed, at
+    `machine_changed_at_ns`. While it `is_changing_machine`, the node has been handed over to
+    `machine`, which has not registered yet."""
 
     id: NodeId
     name: str
@@ -127,6 +158,22 @@ class Node(Object, frozen=True, kw_only=True):
     storage_role: str = ""
     jobs_end_ns: int | None = None
     removed_volumes: tuple[RemovedVolume, ...] = ()
+    machine: Machine | None = None
+    duplicates: tuple[Duplicate, ...] = ()
+    previous_machine: Machine | None = None
+    machine_changed_at_ns: int = 0
+    is_changing_machine: bool = False
+
+    @property
+    def current_machine(self) -> Machine:
+        """The machine that is the node, also if its agent reports no fingerprint."""
+        boot_id = lookup(self.description.notes, BOOT_NOTE) or ""
+        return self.machine or Machine(address=self.description.address, boot_id=boot_id)
+
+    def is_duplicate_address(self, address: str) -> bool:
+        """Whether an IP address belongs to one of the node's duplicates, and not to the node."""
+        is_recorded = any(duplicate.machine.address == address for duplicate in self.duplicates)
+        return is_recorded and address != self.current_machine.address
 
 
 def have_one_engine(one: Node, other: Node) -> bool:

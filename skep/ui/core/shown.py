@@ -62,6 +62,7 @@ class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
     cpus: float = 0
     labels: dict[str, str] = {}
     manager: ShownManager | None = None
+    duplicates: tuple[str, ...] = ()
 
 
 class ShownTask(Shown, frozen=True, kw_only=True, tag="task"):
@@ -235,6 +236,7 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
         memory_bytes=has.memory_bytes,
         cpus=has.cpu_nano / 1e9,
         labels=dict(node.labels),
+        duplicates=tuple(duplicate.label for duplicate in node.duplicates),
         manager=None
         if manager is None
         else ShownManager(

@@ -56,6 +56,7 @@ export function node(main, live, ref) {
     say(words, [stateOf(is).text || "ready", jobs, is.message, census(held)].filter(Boolean).join("  ·  "));
     const said = {
       Address: is.address,
+      Duplicates: is.duplicates?.length ? `${is.duplicates.join(", ")}; resolve with "skep node accept-duplicate" or "skep node dismiss-duplicate"` : "",
       System: is.system,
       Engines: (is.engines ?? []).join(", "),
       Processors: is.cpus ? String(is.cpus) : "",

@@ -202,7 +202,9 @@ function figure(name, text) {
 
 /** A node's state in words, as far as it is worth a word. */
 export function stateOf(node) {
-  if (node.state === "down") return { look: "bad", text: "down" };
+  const hasDuplicate = node.duplicates?.length > 0;
+  if (node.state === "down") return { look: "bad", text: hasDuplicate ? "down, has a duplicate" : "down" };
+  if (hasDuplicate) return { look: "busy", text: "has a duplicate" };
   if (node.state !== "ready" && node.runs_tasks !== false) return { look: "busy", text: "not connected yet" };
   const manager = node.manager;
   if (manager && !manager.is_reachable) return { look: "bad", text: "can't be reached" };

@@ -41,7 +41,7 @@ from skep.worker.core.agent import AgentCore
 from skep.worker.core.health import Health
 from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
-from tests.sim.ablations import history, identity, jobs, networks, stacks, storage
+from tests.sim.ablations import duplicates, history, identity, jobs, networks, stacks, storage
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.disk import DiskView
 
@@ -445,6 +445,7 @@ ABLATIONS = {
     "whole stacks": Ablation(storage.whole_stacks, "files", range(5), ("left behind",)),
     # A lost node that stores is replaced only if the other copies lack nothing.
     "whole copies": Ablation(storage.whole_copies, "copies", range(10, 20), ("writes are lost",)),
+    **duplicates.DUPLICATES,
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,

@@ -11,6 +11,7 @@ from skep.domain.messages.attach import AttachRequest
 from skep.domain.messages.endpoints import Diagnosis, NetworkQuestion, RouterFiles
 from skep.domain.messages.session import Assignment, NodeDirective
 from skep.domain.rows.nodes import (
+    BOOT_NOTE,
     SUBNETS_LIMIT,
     SUBNETS_NOTE,
     NodeDescription,
@@ -87,6 +88,10 @@ class Worker:
     ) -> None:
         self.world = world
         self.name = name
+        # What its next processes report about the machine.
+        self.node_id = NodeId(name)
+        self.address = f"127.{BLOCK}.0.{int(name[1:])}"
+        self.fingerprint = self.boot_id = ""
         self.managers = tuple(managers)
         self.engines: tuple[str, ...] = (PROCESS,)
         self.directed: Callable[[NodeDirective], None] = lambda _: None
@@ -128,21 +133,22 @@ class Worker:
 
     async def _agent(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
-        number = int(self.name[1:])
+        boot = ((BOOT_NOTE, self.boot_id),) if self.boot_id else ()
         config = AgentConfig(
             name=self.name,
-            node_id=NodeId(self.name),
+            node_id=self.node_id,
             cluster_id=CLUSTER,
             description=NodeDescription(
                 hostname=self.name,
-                address=f"127.{BLOCK}.0.{number}",
+                address=self.address,
                 cpu_nano=4_000_000_000,
                 memory_bytes=8 * GIB,
                 engines=self.engines,
                 plane=KERNEL,
-                notes=((SUBNETS_NOTE, str(SUBNETS_LIMIT)),),
+                notes=((SUBNETS_NOTE, str(SUBNETS_LIMIT)), *boot),
             ),
             managers=self.managers,
+            fingerprint=self.fingerprint,
         )
         network = TaskNetwork(env, ATTACH, KERNEL, self.engines)
         dependencies = self.dependencies
@@ -182,13 +188,13 @@ class Worker:
 
     async def _proxy(self, env: Env) -> None:
         died: asyncio.Future[BaseException] = asyncio.Future()
-        own = (CLUSTER, NodeId(self.name))
+        own = (CLUSTER, self.node_id)
         plane = self.plane = self._plane(env.fork_rng("plane"))
         names = FakeNames(env, self.kernel, self.plane_behavior, env.fork_rng("names"))
         node = NodeNetwork(env, own, plane, names, None)
         network = self.network = Watched(node)
         progress = self.progress = Progress()
-        identity = Identity(*own, self.managers, instance_id=env.ids.new_id())
+        identity = Identity(*own, self.managers, env.ids.new_id(), self.address)
         mailbox = make_mailbox()
         follower = Child(
             "follow", mailbox, lambda: FollowActor(env, mailbox, identity, network, progress)
@@ -201,7 +207,7 @@ class Worker:
         raise await died
 
     def _plane(self, rng: Random) -> FakePlane:
-        plane = FakePlane(self.kernel, NodeId(self.name), self.plane_behavior, rng)
+        plane = FakePlane(self.kernel, self.node_id, self.plane_behavior, rng)
         plane.connections = MachineConnections(self.connections, self.name)
         return plane
 

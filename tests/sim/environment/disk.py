@@ -153,6 +153,11 @@ class SimDisk:
             self._damaged.add(path)
             self._trace.fault("damage", f"{self.name} {path} {len(content.visible)}B {len(data)}B")
 
+    def copy_from(self, source: SimDisk) -> None:
+        """Take a snapshot of another disk's files."""
+        for path, content in source._files.items():
+            self._files[path] = _Content(bytearray(content.visible), [], bytearray(content.visible))
+
     def _tear(self, path: str, content: _Content) -> None:
         pending = len(content.pending)
         kept = self._rng.randint(0, pending)

@@ -52,6 +52,7 @@ def test_nodes_are_listed(shell: Shell) -> None:
         "role": "manager",
         "status": "ready",
         "availability": "active",
+        "duplicates": [],
         "leader": True,
         "reachable": True,
         "labels": {},

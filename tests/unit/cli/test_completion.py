@@ -155,7 +155,7 @@ def test_commands_and_groups() -> None:
     assert {"up", "service", "node", "context", "events"} <= set(offers(""))
     assert "__complete" not in offers("")
     assert offers("serv") == ["service"]
-    found = ["demote", "inspect", "ls", "promote", "ps"]
+    found = ["accept-duplicate", "demote", "dismiss-duplicate", "inspect", "ls", "promote", "ps"]
     found += ["rm", "setup-docker", "setup-podman", "update"]
     assert offers("node ") == found
 

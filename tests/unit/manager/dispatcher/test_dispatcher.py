@@ -39,7 +39,6 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code
 from skep.manager.dispatcher import nodestates
 from skep.manager.dispatcher.actor import Dispatcher
-from skep.manager.dispatcher.core.duplicates import GONE_S
 from skep.manager.dispatcher.core.heartbeats import INVITED_AT_ONCE
 from skep.manager.dispatcher.core.liveness import GRACE_S, first_end_s
 from skep.manager.dispatcher.core.nodes import ManagerRow
@@ -249,29 +248,6 @@ def test_a_copied_node_is_refused_and_one_that_lost_its_stream_gets_in_again() -
         with pytest.raises(CallError, match="took over"):
             await served
         assert setup.node().state is NodeState.READY
-
-    with_setup(body)
-
-
-def test_a_copied_node_does_not_get_in_when_the_true_one_is_started_again() -> None:
-    async def body(setup: Setup) -> None:
-        own, _ = setup.open(hello(instance_id="own"))
-        for number in range(10):
-            await asyncio.sleep(1.0)
-            own.deliver(WorkerMessage(heartbeat=Heartbeat(number=number)))
-            assert (await setup.refused(hello(instance_id="copy"))).code is Code.ALREADY_EXISTS
-        own.hang_up()
-        await asyncio.sleep(4.0)
-        assert (await setup.refused(hello(instance_id="copy"))).code is Code.ALREADY_EXISTS
-        again, _ = setup.open(hello(instance_id="again"))
-        await asyncio.sleep(0.1)
-        assert again.sent
-        # Once the original is gone, a copy may take its id.
-        again.hang_up()
-        await asyncio.sleep(GONE_S + 1.0)
-        copy, _ = setup.open(hello(instance_id="copy"))
-        await asyncio.sleep(0.1)
-        assert copy.sent
 
     with_setup(body)
 

@@ -76,3 +76,13 @@ def test_earlier_releases_have_no_instance() -> None:
     netproxies = NetproxyDuplicates()
     assert later(netproxies, 0, 30, "", "new") == NOTHING
     assert answer(netproxies, 31.0, M1, "") == NOTHING
+
+
+def test_the_netproxy_at_the_address_of_the_node_wins_even_if_it_comes_second() -> None:
+    netproxies = NetproxyDuplicates()
+    later(netproxies, 0, 5, "copy", "")
+    own = NetproxyProgress(node_id=N1, version=7, instance_id="own", is_at_node_address=True)
+    for now in range(6, 20):
+        netproxies.reported(float(now), M2, (own,))
+        verdict = answer(netproxies, float(now), M1, "copy")
+    assert verdict.refused == ("copy",)

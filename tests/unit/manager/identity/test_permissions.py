@@ -11,9 +11,10 @@ from typing import Any, cast
 import pytest
 
 from skep.api import methods
-from skep.domain.base import SECOND_NS, ClusterId, replace
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, replace
 from skep.domain.identity import FORWARDED, Caller, Identity, Role, current_caller
 from skep.domain.rows.authority import Certificate, Revocation, identity_id
+from skep.domain.rows.nodes import Duplicate, Machine, Node, NodeDescription, NodeRole
 from skep.domain.rows.objects import Cluster, Object
 from skep.domain.rows.people import FIRST_ADMIN, User, UserRole
 from skep.errors import CallError, Code
@@ -439,5 +440,25 @@ def test_an_expired_certificate_is_good_for_members_of_raft_alone() -> None:
         refusal = Manager(*ROWS).authorizer.why_no_peer
         assert refusal(late, raft_id_of(OLD), is_member=True) == ""
         assert "has expired" in refusal(late, 7, is_member=False)
+
+    run(test)
+
+
+def test_a_worker_may_only_register_from_the_address_of_a_duplicate() -> None:
+    async def test() -> None:
+        node = Node(
+            id=NodeId("w1"),
+            name="w1",
+            role=NodeRole.WORKER,
+            description=NodeDescription(hostname="w1", address="10.0.0.1"),
+            duplicates=(Duplicate(id="d", machine=Machine(address="10.0.0.2")),),
+        )
+        manager = Manager(*ROWS, node)
+        original = caller(Role.WORKER, "w1", address="ipv4:10.0.0.1:4000")
+        copy = replace(original, address="ipv4:10.0.0.2:4000")
+        for method in (name for name in METHODS if Role.WORKER in PERMISSIONS[name]):
+            assert manager.lets(original, method) == ""
+            is_rejected = "is a duplicate" in manager.lets(copy, method)
+            assert is_rejected is (method != "skep.v1.Workers/Session"), method
 
     run(test)

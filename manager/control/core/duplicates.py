@@ -1,0 +1,76 @@
+"""Administrators' decisions about the duplicates of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from skep.domain.base import replace
+from skep.domain.messages.control import AcceptDuplicateRequest, DismissDuplicateRequest
+from skep.domain.rows.nodes import Duplicate, Node, NodeState
+from skep.errors import CallError, Code
+from skep.manager.control.core.find import find
+from skep.manager.dispatcher.core import machines
+from skep.manager.rpc.errors import failed_precondition
+from skep.manager.store.core.transaction import Transaction
+
+
+def accept_duplicate(
+    tx: Transaction, request: AcceptDuplicateRequest, new_id: Callable[[], str]
+) -> Node:
+    """Make a duplicate the node, and lock out the machine that has been the node.
+
+    Raises:
+        CallError: The node or the duplicate does not exist, the node is not down, a task that must
+            never run twice may still run there, or the node stores shared volumes and `force` is
+            not set.
+    """
+    node = find(tx, Node, request.ref)
+    duplicate = _select(node, request.duplicate)
+    address = node.current_machine.address
+    if node.state is not NodeState.DOWN:
+        raise failed_precondition(
+            f"node {node.name!r} is {node.state.value} at {address}; shut that machine down first, "
+            "so that its tasks cannot run on both machines"
+        )
+    if (task := machines.find_unfenced_task(tx, node)) is not None:
+        raise failed_precondition(
+            f"{task.name} must never run twice, and may still run at {address}; try again once it "
+            f"has certainly stopped (skep service why {task.service_name})"
+        )
+    if node.storage_role and not request.force:
+        raise failed_precondition(
+            f"node {node.name!r} stores shared volumes, and its peers would not notice that the "
+            "duplicate's replica is outdated; remove the node and join the machine again, or use "
+            "--force if the copy was made after the node had stopped"
+        )
+    changed = machines.with_machine(node, duplicate.machine, tx.now_ns, new_id())
+    tx.update(changed)
+    return changed
+
+
+def dismiss_duplicate(tx: Transaction, request: DismissDuplicateRequest) -> Node:
+    """Delete the record of a duplicate. Raises CallError if the node or the record is not found."""
+    node = find(tx, Node, request.ref)
+    dismissed = _select(node, request.duplicate)
+    changed = replace(node, duplicates=tuple(each for each in node.duplicates if each != dismissed))
+    tx.update(changed)
+    return changed
+
+
+def _select(node: Node, ref: str) -> Duplicate:
+    """Return the duplicate with this address or ID prefix; for "", the only duplicate."""
+    if not node.duplicates:
+        raise CallError(Code.NOT_FOUND, f"node {node.name!r} has no duplicate")
+    matches = [each for each in node.duplicates if each.machine.address == ref] or [
+        each for each in node.duplicates if each.id.startswith(ref)
+    ]
+    if len(matches) == 1:
+        return matches[0]
+    choices = ", ".join(each.label for each in matches or node.duplicates)
+    if matches:
+        raise failed_precondition(
+            f"node {node.name!r} has several duplicates; specify one by ID: {choices}"
+        )
+    raise CallError(
+        Code.NOT_FOUND, f"node {node.name!r} has no duplicate {ref!r}; it has {choices}"
+    )

@@ -1,0 +1,126 @@
+"""Decides whether a registering agent gets its node's session, and records duplicates."""
+
+from __future__ import annotations
+
+import logging
+
+from skep.domain.base import replace
+from skep.domain.messages.session import MachineClaim, RegisterRequest
+from skep.domain.rows.nodes import Node
+from skep.errors import CallError, Code
+from skep.manager.dispatcher.core import machines
+from skep.manager.dispatcher.core.duplicates import WorkerDuplicates
+from skep.manager.dispatcher.core.machines import Verdict
+from skep.manager.dispatcher.core.nodes import register
+from skep.manager.rpc.errors import already_exists, duplicate_error
+from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.store import Store
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+
+class Admission:
+    """Admits agents during one term. See `skep.manager.dispatcher.core.machines` for the rules."""
+
+    def __init__(self, env: Env, store: Store, term: int) -> None:
+        self._env = env
+        self._store = store
+        self._term = term
+        self.rivals = WorkerDuplicates()
+
+    async def check(self, request: RegisterRequest, *, is_live: bool) -> Node | None:
+        """Check a registration, and record the machine if it is a duplicate.
+
+        Args:
+            request: The agent's first message.
+            is_live: Whether the node has a session that was active recently.
+
+        Returns:
+            The node's row on which the decision is based, for `admit`.
+
+        Raises:
+            CallError: The machine is a duplicate, has to wait, or its node was removed.
+            Rejected: The request is invalid.
+        """
+        tables, now = self._store.tables, self._env.now()
+        claim = machines.claim_of(request)
+        register(Transaction(tables, self._store.wall_ns), request)
+        node = tables.get(Node, request.node_id)
+        if node is None:
+            return None
+        verdict = machines.classify(node, claim, self._store.wall_ns)
+        rival = (node.id, request.instance_id)
+        # Without a lineage, a return to the previous address is a return of the previous machine
+        # only if both machines are running.
+        if verdict is Verdict.PREVIOUS and not (node.current_machine.start_id or is_live):
+            verdict = Verdict.CHANGED
+        if verdict is Verdict.PREVIOUS:
+            self.rivals.rejected(now, *rival)
+            # A single request may be a late one from an agent that has since exited.
+            if self.rivals.has_persisted(now, *rival):
+                self.rivals.forget(*rival)
+                await self._return_to_previous(node, claim)
+            raise _must_wait(f"node {node.name} has moved to another machine or address")
+        # A record that cannot be distinguished from the node would lock out the node.
+        is_rival = self.rivals.has_run_alongside(*rival) and claim.machine != node.current_machine
+        if verdict is Verdict.DUPLICATE or is_rival:
+            self.rivals.forget(*rival)
+            raise await self._record_duplicate(node, claim)
+        if is_live and not node.is_changing_machine:
+            self.rivals.rejected(now, *rival)
+            raise already_exists(
+                f"node {node.id} has a live session; if its directory was copied to this machine, "
+                "see 'skep node ls'"
+            )
+        if why := machines.why_must_wait(tables, node, claim, verdict):
+            raise _must_wait(why)
+        self.rivals.admitted(*rival)
+        return node
+
+    def admit(self, tx: Transaction, request: RegisterRequest, checked: Node | None) -> None:
+        """Write the registration. Raises CallError if the machines changed since `check`."""
+        claim = machines.claim_of(request)
+        if checked is None:
+            register(tx, request)
+        else:
+            _require_unchanged(tx, checked)
+        machines.record_machine(tx, request.node_id, claim)
+        register(tx, request)
+
+    async def _record_duplicate(self, node: Node, claim: MachineClaim) -> CallError:
+        """Record a duplicate unless its record is up to date, and return the error for it."""
+        changed = machines.with_duplicate(node, claim, self._store.wall_ns, self._env.ids.new_id)
+
+        def write(tx: Transaction) -> None:
+            tx.update(replace(_require_unchanged(tx, node), duplicates=changed.duplicates))
+
+        if changed != node:
+            await self._store.update(write, term=self._term)
+            log.warning("node=%s duplicate=%s rejected", node.id, claim.address)
+        return duplicate_error(changed, machines.find_duplicate(changed, claim))
+
+    async def _return_to_previous(self, node: Node, claim: MachineClaim) -> None:
+        duplicate_id = self._env.ids.new_id()
+
+        def write(tx: Transaction) -> None:
+            current = _require_unchanged(tx, node)
+            tx.update(machines.with_machine(current, claim.machine, tx.now_ns, duplicate_id))
+
+        await self._store.update(write, term=self._term)
+        log.warning(
+            "node=%s duplicate=%s rejected why=the original has returned",
+            *(node.id, node.current_machine.address),
+        )
+
+
+def _require_unchanged(tx: Transaction, checked: Node) -> Node:
+    """Return the node's row. Raises CallError if a concurrent write has changed its machines."""
+    node = tx.get(Node, checked.id)
+    if node is None or (node.machine, node.duplicates) != (checked.machine, checked.duplicates):
+        raise _must_wait(f"the record of node {checked.name} has just changed")
+    return node
+
+
+def _must_wait(why: str) -> CallError:
+    return CallError(Code.UNAVAILABLE, f"{why}; waiting to register")

@@ -1,0 +1,213 @@
+"""Decides which machine is a node when its state directory has been copied to another one.
+
+A copy has the node's key, so three other signals are compared with the machine on record:
+
+- the address;
+- the fingerprint, a hash of the hardware ID and the state directory's inode;
+- the lineage. An agent saves a new start ID before it connects, so the state of the machine on
+  record contains the recorded start ID. State that was copied before that start does not.
+
+Each signal can change for a legitimate reason: a new address, a new disk, a restored snapshot. A
+machine that differs in two is a duplicate. So is one that runs at the same time as the node, which
+`duplicates.WorkerDuplicates` detects. A recorded duplicate is recognized by its own start ID, so
+it stays out whatever else it changes, and the node's own lineage never matches it.
+
+Agents of release 0.2.0 send no fingerprint and no lineage. They are identified by their address.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+
+from skep.domain.base import SECOND_NS, NodeId, lookup, replace
+from skep.domain.messages.session import START_IDS_LIMIT, MachineClaim, RegisterRequest
+from skep.domain.rows.nodes import BOOT_NOTE, Duplicate, Machine, Node, NodeState
+from skep.domain.rows.objects import Task
+from skep.errors import Rejected
+from skep.manager.dispatcher.core.statuses import orphaned
+from skep.manager.rpc.errors import duplicate_error
+from skep.manager.services.revisions import spec_of
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+# Further duplicates of a node are rejected, but not recorded.
+DUPLICATES_LIMIT = 16
+TEXT_LIMIT = 64
+# An exact copy looks like a change of address while the original is away, so the original gets the
+# node back if it returns within this time. After that, it is more likely to be an old snapshot.
+RETURN_WITHIN_NS = 3600 * SECOND_NS
+
+
+class Verdict(enum.Enum):
+    """The relation of a machine to a node."""
+
+    SAME = "same"
+    """The machine on record."""
+    CHANGED = "changed"
+    """Presumably the machine on record, with another address or fingerprint."""
+    PREVIOUS = "previous"
+    """The machine that was on record before such a change."""
+    DUPLICATE = "duplicate"
+
+
+def claim_of(request: RegisterRequest) -> MachineClaim:
+    """Return the claim of a registering agent. Raises Rejected if too large."""
+    description = request.description
+    claim = replace(
+        request.machine or MachineClaim(),
+        address=description.address,
+        boot_id=lookup(description.notes, BOOT_NOTE) or "",
+    )
+    texts = (claim.address, claim.boot_id, claim.fingerprint, request.instance_id, *claim.start_ids)
+    if len(claim.start_ids) > START_IDS_LIMIT or any(len(text) > TEXT_LIMIT for text in texts):
+        raise Rejected(
+            f"machine: the limits are {START_IDS_LIMIT} start IDs and {TEXT_LIMIT} characters"
+        )
+    # Without a lineage, at least the process can be recognized.
+    return claim if claim.fingerprint else replace(claim, start_ids=(request.instance_id,))
+
+
+def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:
+    """Compare a machine with the node's records."""
+    own = node.current_machine
+    if find_duplicate(node, claim) is not None:
+        return Verdict.DUPLICATE
+    if not _has_had_agent(node):
+        return Verdict.SAME
+    is_moved = claim.address != own.address
+    is_copied = _has_other_fingerprint(claim, own)
+    is_forked = bool(own.start_id) and own.start_id not in claim.start_ids
+    if _is_previous(node, claim, now_ns):
+        return Verdict.PREVIOUS
+    if is_moved + is_copied + is_forked > 1:
+        return Verdict.DUPLICATE
+    return Verdict.CHANGED if is_moved or is_copied else Verdict.SAME
+
+
+def _has_had_agent(node: Node) -> bool:
+    return node.runs_tasks and node.state is not NodeState.UNKNOWN
+
+
+def _has_other_fingerprint(claim: MachineClaim, machine: Machine) -> bool:
+    are_known = bool(claim.fingerprint and machine.fingerprint)
+    return are_known and claim.fingerprint != machine.fingerprint
+
+
+def _is_previous(node: Node, claim: MachineClaim, now_ns: int) -> bool:
+    previous, own = node.previous_machine, node.current_machine
+    return (
+        previous is not None
+        and now_ns - node.machine_changed_at_ns < RETURN_WITHIN_NS
+        and claim.address == previous.address
+        and not _has_other_fingerprint(claim, previous)
+        and not (own.start_id and own.start_id in claim.start_ids)
+        and (not previous.start_id or previous.start_id in claim.start_ids)
+    )
+
+
+def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
+    """Return the recorded duplicate that a machine is, or was copied from, if any."""
+    own, machine = node.current_machine, claim.machine
+    for duplicate in node.duplicates:
+        if duplicate.machine == machine != own:
+            return duplicate
+    # The latest known start decides: an accepted copy descends from the machine that it replaced.
+    by_start_id = {duplicate.machine.start_id: duplicate for duplicate in node.duplicates}
+    for start_id in filter(None, reversed(claim.start_ids)):
+        if start_id == own.start_id:
+            break
+        if start_id in by_start_id:
+            return by_start_id[start_id]
+    return next((each for each in node.duplicates if _resembles(claim, each.machine, own)), None)
+
+
+def _resembles(claim: MachineClaim, other: Machine, own: Machine) -> bool:
+    """Whether a machine of unknown lineage is `other` rather than `own`."""
+    if claim.fingerprint and own.fingerprint:
+        return claim.fingerprint == other.fingerprint != own.fingerprint
+    return claim.address == other.address != own.address
+
+
+def why_must_wait(view: View, node: Node, claim: MachineClaim, verdict: Verdict) -> str:
+    """Return why a machine cannot be the node yet, or "".
+
+    A machine that may not be the one that last ran the node's tasks would report them as lost, and
+    they would be replaced while they still run. It waits as a replacement on another node does.
+    """
+    is_same_kernel = bool(claim.boot_id) and claim.boot_id == node.current_machine.boot_id
+    if not node.is_changing_machine and (verdict is Verdict.SAME or is_same_kernel):
+        return ""
+    if node.state is NodeState.READY:
+        return f"node {node.name} was just active on another machine or address"
+    if (task := find_unfenced_task(view, node)) is not None:
+        return f"{task.name} must never run twice, and may still run on the node's previous machine"
+    return ""
+
+
+def find_unfenced_task(view: View, node: Node) -> Task | None:
+    """Return a task of the node that must never run twice and may still be running."""
+    for task in view.tasks_of_node(node.id):
+        if task.is_terminal:
+            continue
+        spec = spec_of(view, task.service_id, task.revision)
+        if spec is not None and spec.task.is_exclusive:
+            return task
+    return None
+
+
+def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> None:
+    """Record the machine of an admitted agent. Call it before the node's description is updated."""
+    node = tx.get(Node, node_id)
+    if node is None:
+        return
+    own = node.current_machine
+    changed = replace(
+        node, machine=claim.machine if claim.fingerprint else None, is_changing_machine=False
+    )
+    is_changed = claim.address != own.address or _has_other_fingerprint(claim, own)
+    if is_changed and _has_had_agent(node):
+        changed = replace(changed, previous_machine=own, machine_changed_at_ns=tx.now_ns)
+    if node.is_changing_machine:
+        for task in tx.tasks_of_node(node.id):
+            if not task.is_terminal:
+                tx.update(orphaned(task, f"node {node.name} is now another machine", tx.now_ns))
+    if changed != node:
+        tx.update(changed)
+
+
+def with_duplicate(node: Node, claim: MachineClaim, now_ns: int, new_id: Callable[[], str]) -> Node:
+    """Return the node with a machine recorded as its duplicate, or with that record updated."""
+    known = find_duplicate(node, claim)
+    if known is not None and not _has_other_fingerprint(claim, known.machine):
+        updated = replace(known, machine=claim.machine)
+        duplicates = tuple(updated if each is known else each for each in node.duplicates)
+        return replace(node, duplicates=duplicates)
+    if len(node.duplicates) >= DUPLICATES_LIMIT:
+        return node
+    new = Duplicate(id=new_id(), machine=claim.machine, seen_at_ns=now_ns)
+    return replace(node, duplicates=(*node.duplicates, new))
+
+
+def with_machine(node: Node, machine: Machine, now_ns: int, duplicate_id: str) -> Node:
+    """Return the node handed over to `machine`. Its current machine becomes a duplicate."""
+    former = Duplicate(
+        id=duplicate_id, machine=node.current_machine, seen_at_ns=now_ns, was_node=True
+    )
+    others = [duplicate for duplicate in node.duplicates if duplicate.machine != machine]
+    return replace(
+        node,
+        machine=machine,
+        duplicates=(*others[: DUPLICATES_LIMIT - 1], former),
+        previous_machine=None,
+        is_changing_machine=True,
+    )
+
+
+def check_is_node(node: Node, claim: MachineClaim | None, now_ns: int) -> None:
+    """Raise CallError if a machine that acts for a node outside a session is not that node."""
+    if claim is None:
+        return
+    is_elsewhere = node.state is NodeState.READY and claim.address != node.current_machine.address
+    if is_elsewhere or classify(node, claim, now_ns) in (Verdict.DUPLICATE, Verdict.PREVIOUS):
+        raise duplicate_error(node)

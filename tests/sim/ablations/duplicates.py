@@ -1,0 +1,69 @@
+"""Safeguards against copies of a node's state."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.rows.nodes import Node
+from skep.manager.dispatcher.core import machines
+from skep.worker.agent.lineage import Lineage
+from skep.worker.core.agent import AgentCore
+from tests.sim.ablations.ablation import Ablation
+
+
+def _forget_duplicates(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(machines, "find_duplicate", lambda *_: None)
+    # Otherwise each attempt would add a record.
+    patch.setattr(machines, "DUPLICATES_LIMIT", 2)
+
+
+def _trust_copied_state(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lineage, "_is_at_home", lambda _: True)
+
+
+def _ignore_fingerprints(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(machines, "_has_other_fingerprint", lambda *_: False)
+
+
+def _skip_fencing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(machines, "find_unfenced_task", lambda *_: None)
+
+
+def _forget_previous_machine(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(machines, "RETURN_WITHIN_NS", 0)
+
+
+def _keep_tasks_when_rejected(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(AgentCore, "drop_all", lambda *_: [])
+
+
+def _serve_all_netproxies(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Node, "is_duplicate_address", lambda *_: False)
+
+
+_COPY_RUNS = ("the copy w6 starts", "the copy w7 starts")
+
+DUPLICATES = {
+    # A recorded duplicate stays out, even at the original's address.
+    "recorded duplicates": Ablation(_forget_duplicates, "duplicates", range(2), _COPY_RUNS),
+    # A copy starts none of the tasks in its copied state.
+    "copied assignments": Ablation(_trust_copied_state, "duplicates", range(2), _COPY_RUNS),
+    # Managers do not serve its netproxy.
+    "duplicate netproxies": Ablation(
+        _serve_all_netproxies, "duplicates", range(2), ("netproxy of a duplicate",)
+    ),
+    # A copy on another machine is recognized even while the original is away.
+    "fingerprints": Ablation(_ignore_fingerprints, "duplicate-accepted", range(2), _COPY_RUNS),
+    # A node changes machines only when its exclusive tasks have certainly stopped.
+    "fencing between machines": Ablation(
+        _skip_fencing, "duplicate-accepted", range(2), ("db runs twice",)
+    ),
+    # A machine that is no longer the node stops its tasks.
+    "former nodes": Ablation(
+        _keep_tasks_when_rejected, "duplicate-accepted", range(2), ("stops its tasks",)
+    ),
+    # The original gets the node back from an exact copy.
+    "returning originals": Ablation(
+        _forget_previous_machine, "original-returns", range(2), ("db runs on w1",)
+    ),
+}

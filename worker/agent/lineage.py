@@ -1,0 +1,82 @@
+"""The file `machine` in the agent's directory, which distinguishes a node from its copies.
+
+It lists the IDs of the agent's latest starts, and the address and fingerprint with which a leader
+last admitted it. See `skep.manager.dispatcher.core.machines` for how they are used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from skep.domain.base import Struct, decoder, encode, replace
+from skep.domain.messages.session import START_IDS_LIMIT, MachineClaim
+from skep.runtime import unreadable
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+PATH = "machine"
+# A slow disk must not keep the agent from registering before its node is considered down.
+SAVE_DEADLINE_S = 2.0
+
+
+class SavedLineage(Struct, frozen=True, kw_only=True):
+    """The file's content. `fingerprint` is empty until a leader has admitted the agent."""
+
+    start_ids: tuple[str, ...] = ()
+    fingerprint: str = ""
+    address: str = ""
+
+
+decode_lineage = decoder(SavedLineage)
+
+
+class Lineage:
+    """The lineage of one agent process. Without a `fingerprint`, none is kept."""
+
+    def __init__(self, env: Env, fingerprint: str, address: str) -> None:
+        self._env = env
+        self._fingerprint = fingerprint
+        self._address = address
+        saved = unreadable.load(env.disk, PATH, decode_lineage) if fingerprint else None
+        self._saved = saved or SavedLineage()
+        self._claim: MachineClaim | None = None
+        self.confirmed = asyncio.Event()
+        """Set unless the state directory may be a copy: it was last used with another address or
+        fingerprint, and no leader has admitted this agent yet."""
+        if not self._saved.fingerprint or self._is_at_home():
+            self.confirmed.set()
+
+    async def record_start(self) -> MachineClaim | None:
+        """Save a new start ID, once per process, and return the claim to register with.
+
+        An ID that could not be saved is left out: the next start would look like a fork.
+        """
+        if self._claim is None and self._fingerprint:
+            start_ids = (*self._saved.start_ids, self._env.ids.new_id())[-START_IDS_LIMIT:]
+            await self._save(replace(self._saved, start_ids=start_ids))
+            self._claim = MachineClaim(
+                fingerprint=self._fingerprint, start_ids=self._saved.start_ids
+            )
+        return self._claim
+
+    def confirm(self) -> None:
+        """Record that a leader has admitted this agent."""
+        self.confirmed.set()
+        if self._fingerprint and not self._is_at_home():
+            saved = replace(self._saved, fingerprint=self._fingerprint, address=self._address)
+            self._env.spawn("agent/lineage", self._save(saved))
+
+    def _is_at_home(self) -> bool:
+        return (self._saved.fingerprint, self._saved.address) == (self._fingerprint, self._address)
+
+    async def _save(self, saved: SavedLineage) -> None:
+        try:
+            await self._env.clock.within(
+                SAVE_DEADLINE_S, self._env.disk.replace(PATH, encode(saved))
+            )
+        except OSError as error:  # Includes TimeoutError.
+            log.warning("lineage=unsaved why=%r", error)
+        else:
+            self._saved = saved
