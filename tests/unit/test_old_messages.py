@@ -3,7 +3,8 @@ those of a new release by
 
     python -m tests.unit.test_old_messages
 
-and again if a message changes before the release is out.
+and again if a message changes before the release is out. At the release, copy
+`messages-unreleased.xz` to `messages-VERSION.xz`, which then never changes.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from typing import Any
 import msgspec
 import pytest
 
-import skep
 from skep.api import codec
 from skep.api.codec import bare
 from skep.api.descriptors import described
@@ -28,7 +28,7 @@ from tests.unit.test_old_files import DATA, differences, plain
 Samples = dict[str, list[tuple[bytes, Any]]]
 """For each type some messages, and what they say: the values of all fields, defaults included."""
 
-PRESENT = DATA / f"messages-{skep.__version__}.xz"
+PRESENT = DATA / "messages-unreleased.xz"
 SIMPLE: dict[Any, Any] = {int: 1 << 40, float: 0.5, str: "é", bytes: b"\xff"}
 
 
