@@ -498,6 +498,22 @@ def test_a_renamed_database_does_not_come_back(stage: Stage, ports: tuple[Port, 
         roll_back(stage, 1)
 
 
+def test_a_renamed_database_keeps_the_volume_of_its_image(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=()), service("web"))
+    task = stage.task("db.1")
+    status = replace(task.status, volumes=(("/data", "a" * 64),))
+    stage.store.commit(lambda tx: tx.update(replace(task, status=status)))
+    stage.settle()
+    needs = (after("web", "postgres", Condition.HEALTHY),)
+    new = (db(2, "postgres", mounts=()), service("web", CRASHING))
+    deploy(stage, *new, dependencies=needs, prune=True)
+    assert specified(stage) == {"web": 1, "postgres": 2}
+    assert stage.task("postgres.1").volumes == status.volumes
+    assert not exists(stage, "db")
+    with pytest.raises(CallError, match="earlier version of db on data"):
+        roll_back(stage, 1)
+
+
 def test_a_failed_rename_restores_the_version_that_last_wrote(stage: Stage) -> None:
     ports = (Port(target=5432, published=5432),)
     deploy(stage, db(1, ports=ports))
