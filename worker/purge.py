@@ -20,7 +20,7 @@ from skep.runtime.disk import RealDisk
 from skep.runtime.env import Disk, Env, real_env
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.agent.state_store import StateStore
-from skep.worker.core.stopping import policy_of, scratch_volumes
+from skep.worker.core.stopping import policy_of, retained_volumes
 from skep.worker.engine.protocol import Engine, ExistingTask
 
 log = logging.getLogger(__name__)
@@ -88,8 +88,7 @@ async def _purge_engine(engine: Engine, assignments: Assignments) -> None:
     async def end(task: ExistingTask) -> None:
         known = assignments.get(task.task_id)
         await engine.stop(task.task_id, None if known is None else policy_of(known))
-        scratch = () if known is None else scratch_volumes(known, task.volumes)
-        await engine.remove(task.task_id, *scratch)
+        await engine.remove(task.task_id, *retained_volumes(known, task.volumes))
 
     await asyncio.gather(*map(end, await engine.existing()))
 

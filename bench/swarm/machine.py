@@ -149,7 +149,7 @@ class SimulatedEngine:
             task.exit = Exit(exit_code=143, ended_ns=self._env.wall())
             task.ended.set()
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         """Forget a task."""
         self._tasks.pop(task_id, None)
 

@@ -129,7 +129,7 @@ class EngineCalls:
             case Call.STOP:
                 await engine.stop(task_id, policy_of(assignment))
             case Call.REMOVE:
-                await engine.remove(task_id, *effect.scratch_volumes)
+                await engine.remove(task_id, *effect.retained_volumes)
         return None
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:

@@ -159,12 +159,12 @@ AgentEvent = (
 @dataclass(frozen=True, slots=True)
 class StartCall:
     """Call the task's engine. DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call but
-    WAIT. PROBE runs the test `health`, and REMOVE also deletes the `scratch_volumes`."""
+    WAIT. PROBE runs the test `health`, and REMOVE spares the `retained_volumes`."""
 
     call: Call
     assignment: Assignment
     health: HealthCheck | None = None
-    scratch_volumes: tuple[str, ...] = ()
+    retained_volumes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,14 +26,15 @@ def policy_of(assignment: Assignment) -> StopPolicy | None:
     return stop_policy(assignment.spec.task.run)
 
 
-def scratch_volumes(assignment: Assignment, volumes: Pairs) -> tuple[str, ...]:
-    """The names of those anonymous `volumes` of a task that are deleted with it. It is unknown
-    whether the volumes of an orphan are retained, so they stay."""
-    task = assignment.task
-    if task.retains_volumes or task.revision == ORPHANED:
-        return ()
+def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str, ...]:
+    """The names of those anonymous `volumes` of a task that must outlive it. Without an assignment
+    from managers that is unknown, so all of them do."""
+    names = tuple(name for _, name in volumes)
+    if assignment is None or assignment.task.revision == ORPHANED:
+        return names
+    # A volume with an engine-generated name may also be mounted by that name.
     named = {mount.source for mount in assignment.spec.task.run.mounts}
-    return tuple(name for _, name in volumes if name not in named)
+    return tuple(name for name in names if assignment.task.retains_volumes or name in named)
 
 
 def with_volumes_of(assignment: Assignment, newest: Assignment) -> Assignment:

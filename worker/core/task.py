@@ -484,8 +484,8 @@ class TaskMachine:
         if self._calls.begin(call):
             health = self._health.check if self._health and call is Call.PROBE else None
             volumes = self.status.volumes if call is Call.REMOVE else ()
-            scratch = stopping.scratch_volumes(self.assignment, volumes) if volumes else ()
-            self._effects.append(StartCall(call, self.assignment, health, scratch))
+            retained = stopping.retained_volumes(self.assignment, volumes)
+            self._effects.append(StartCall(call, self.assignment, health, retained))
 
     def _schedule(self, at: Moment, call: Call, delay_s: float) -> None:
         self._calls.due[call] = at.now + delay_s

@@ -230,9 +230,9 @@ class Engine(Protocol):
         are ignored. Without a policy, the one that the task was prepared with applies. A new policy
         replaces that of a stop under way; the grace period counts from the first signal."""
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
-        """Remove everything of an ended or unstarted task. Anonymous volumes that may hold data
-        are deleted only if they are named in `scratch_volumes`."""
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
+        """Remove everything of an ended or unstarted task. Its anonymous volumes stay if they
+        are among the `retained_volumes`, or were retained when it was prepared."""
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
         """Run the health test once, within its timeout: None or Healthy, else its output."""

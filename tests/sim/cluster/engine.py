@@ -376,7 +376,7 @@ class FakeEngine:
         elif task is not None:
             await self._ended(task)
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         host = self._host
         task = host.find(task_id)
         if task is not None and task.state is ExistingState.PREPARED:

@@ -227,7 +227,7 @@ class FakeEngine:
         if task_id in self._machine.running:
             self._machine.end(task_id, 143)
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         await self._begin("remove", task_id)
         if task_id in self._machine.running:
             raise Rejected(f"{task_id} is running")

@@ -31,10 +31,10 @@ from skep.worker.engine.docker.adapters.hooks import Hooks
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.logs import open_log
 from skep.worker.engine.docker.adapters.prepare import Preparer
+from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
 from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.watch import Watch
-from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
@@ -42,7 +42,6 @@ from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
     ContainerRecord,
-    record_of_listed,
     start_in,
 )
 from skep.worker.engine.docker.core.state import is_live, started_of
@@ -215,16 +214,9 @@ class DockerEngine:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         """See `Engine.remove`. Raises Rejected for a running task."""
-        await self._work.whole(f"docker-remove-{task_id}", self._remove(task_id))
-        for name in scratch_volumes:
-            try:
-                await self._api.delete(f"volumes/{name}")
-            except ApiError as error:
-                # As with `docker rm --volumes`, one that another container uses stays.
-                if error.status not in (NOT_FOUND, CONFLICT):
-                    raise Retryable(f"volume {name} can't be removed: {error}") from error
+        await self._work.whole(f"docker-remove-{task_id}", self._remove(task_id, retained_volumes))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         """See `Engine.probe`. Raises Retryable if the engine doesn't answer."""
@@ -318,7 +310,8 @@ class DockerEngine:
     async def _end(self, task_id: TaskId) -> None:
         with contextlib.suppress(Rejected, Retryable):
             await self.stop(task_id)
-            await self.remove(task_id)
+            # Without an assignment, it is unknown whether its anonymous volumes are retained.
+            await self.remove(task_id, *dict(self._get(task_id).record.volumes).values())
 
     # ------------------------------------------------------------------ starting and ending
 
@@ -372,7 +365,7 @@ class DockerEngine:
         except ApiError as error:
             raise refusal(error, "its container can't be stopped") from error
 
-    async def _remove(self, task_id: TaskId) -> None:
+    async def _remove(self, task_id: TaskId, retained_volumes: Sequence[str]) -> None:
         await self._preparer.settled(task_id)
         task = self._tasks.find(task_id)
         try:
@@ -384,6 +377,7 @@ class DockerEngine:
                 if task.is_running:
                     raise Rejected(f"task {task_id} is running: stop it first")
                 await self._remove_containers(task_id)
+                await remove_scratch_volumes(self._api, task.record, retained_volumes)
                 if task.record.started is None and task.may_run:
                     await self._kill_unseen(task.record)
                 if task.record.exit is None:
@@ -420,12 +414,8 @@ class DockerEngine:
                     await self._work.in_thread(cgroups.kill_holders, each["Id"])
 
     async def _remove_container(self, listed: dict[str, Any]) -> None:
-        """Remove a container of a task, but no anonymous volume that may hold data."""
         task = self._tasks.find(TaskId(listed["Labels"].get(TASK_LABEL, "")))
-        record = record_of_listed(listed) if task is None else task.record
-        has_run = task is None and listed["State"] != "created" and bool(generated_volumes(listed))
-        keep = has_run or (record is not None and record.may_hold_data)
-        await self._api.remove(listed["Id"], keep_volumes=keep)
+        await remove_container(self._api, listed, None if task is None else task.record)
 
 
 def _existing(record: ContainerRecord) -> ExistingTask:

@@ -165,7 +165,7 @@ class ProcessEngine:
                 task.stop.change(policy)
         await asyncio.shield(task.stopping)
 
-    async def remove(self, task_id: TaskId, *scratch_volumes: str) -> None:
+    async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
         """See `Engine.remove`. Raises Rejected for a running task."""
         task = await self._find(task_id)
         if task is None:

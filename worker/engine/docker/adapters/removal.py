@@ -1,0 +1,38 @@
+"""Removes containers, and deletes their anonymous volumes only when those are known to be
+scratch."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.core.anonymous import generated_volumes
+from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError
+from skep.worker.engine.docker.core.records import ContainerRecord, record_of_listed
+
+
+async def remove_container(
+    api: Api, listed: Mapping[str, Any], record: ContainerRecord | None
+) -> None:
+    """Remove a container from a listing, but no anonymous volume that may hold data. `record` is
+    that of its task, if the engine knows the task. Raises ApiError and Retryable."""
+    has_run = record is None and listed["State"] != "created" and bool(generated_volumes(listed))
+    record = record or record_of_listed(listed)
+    keep = has_run or (record is not None and record.may_hold_data)
+    await api.remove(listed["Id"], keep_volumes=keep)
+
+
+async def remove_scratch_volumes(
+    api: Api, record: ContainerRecord, retained: Collection[str]
+) -> None:
+    """Delete the anonymous volumes of a removed container, except for the `retained` ones. Raises
+    ApiError and Retryable."""
+    for _, name in () if record.retains_volumes else record.volumes:
+        try:
+            if name not in retained:
+                await api.delete(f"volumes/{name}")
+        except ApiError as error:
+            # As with `docker rm --volumes`, a volume that another container uses stays.
+            if error.status not in (NOT_FOUND, CONFLICT):
+                raise
