@@ -1,0 +1,157 @@
+"""Data in anonymous volumes and bind mounts survives ordinary commands. Each node has a separate
+Docker engine, so a task that moves finds nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import textwrap
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.support.dockerd import Dockerd, busybox_files, dockerd
+from tests.support.imageshop import cluster_on
+from tests.support.local_cluster import LocalCluster, eventually
+from tests.support.netcluster import why_not
+
+pytestmark = pytest.mark.process
+
+IMAGE = "skep-test/database:1"
+WITHIN_S = 90.0
+COMMON = f"image: {IMAGE}, command: [sleep, '10000'], stop_grace_period: 0s"
+
+
+@dataclass
+class Site:
+    cluster: LocalCluster
+    engines: Mapping[str, Dockerd]
+    directory: Path
+
+    def deploy(self, stack: str, text: str, *flags: str) -> subprocess.CompletedProcess[str]:
+        """Deploy a stack file in which COMMON stands for the keys that all services have."""
+        file = self.directory / f"{stack}.yml"
+        quick = "update_config: {monitor: 100ms}"
+        file.write_text(textwrap.dedent(text).replace("COMMON", COMMON).replace("QUICK", quick))
+        return self.cluster.run("deploy", "-c", str(file), *flags, stack, within_s=WITHIN_S)
+
+    def deployed(self, stack: str, text: str, *flags: str) -> str:
+        result = self.deploy(stack, text, *flags)
+        assert result.returncode == 0, result.stderr
+        return result.stderr
+
+    def skep(self, *words: str) -> str:
+        return self.cluster.skep(*words, within_s=WITHIN_S)
+
+    def inside(self, task: str, line: str) -> str:
+        return self.skep("exec", task, "--", "sh", "-c", line)
+
+    def node_of(self, service: str) -> str:
+        [node] = {str(task["node"]) for task in self.cluster.running(service)}
+        return node
+
+    def engine_volumes(self) -> list[str]:
+        listings = (engine.get("/volumes")["Volumes"] or () for engine in self.engines.values())
+        return sorted(volume["Name"] for listing in listings for volume in listing)
+
+    def remove(self, stack: str) -> None:
+        self.skep("stack", "rm", "--volumes", "--force", stack)
+        eventually(lambda: not self.engine_volumes(), WITHIN_S, "no volume is left")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    if reason := why_not("containers"):
+        pytest.skip(reason)
+    directory = tmp_path_factory.mktemp("data")
+    with contextlib.ExitStack() as stack:
+        engines = {node: stack.enter_context(dockerd()) for node in ("w1", "w2")}
+        for engine in engines.values():
+            engine.make_image(IMAGE, busybox_files(), "VOLUME /data", "ENV PATH=/bin")
+        flags = ("--managers", "1", "--workers", "2")
+        cluster = stack.enter_context(cluster_on(engines, directory / "skep", *flags))
+        yield Site(cluster, engines, directory)
+
+
+def test_a_single_replica_keeps_its_anonymous_volumes(site: Site) -> None:
+    file = "services: {NAME: {COMMON, volumes: [/extra], environment: [V=1], deploy: {QUICK}}}"
+    notes = site.deployed("shop", file.replace("NAME", "db"))
+    assert "shop_db: anonymous volumes (/data, /extra) are retained" in notes
+    site.inside("shop_db.1", "echo image >/data/file; echo spec >/extra/file")
+    home, read = site.node_of("shop_db"), "cat /data/file /extra/file"
+    assert site.skep("volume", "ls", "-q").split() == site.engine_volumes()
+
+    site.deployed("shop", file.replace("NAME", "db").replace("V=1", "V=2"))
+    assert site.inside("shop_db.1", f"echo $V; {read}") == "2\nimage\nspec\n"
+    for replicas in (0, 2, 1):
+        site.skep("service", "scale", f"shop_db={replicas}")
+    assert site.inside("shop_db.1", read) == "image\nspec\n"
+    drained = site.cluster.run("node", "update", "--availability", "drain", "--wait", home)
+    assert f"shop_db.1 is down until {home} is active again" in drained.stderr
+    assert site.cluster.running("shop_db") == []
+    site.skep("node", "update", "--availability", "active", home)
+
+    rejected = site.deploy("shop", file.replace("NAME", "postgres"))
+    assert (rejected.returncode, "deploy with --prune" in rejected.stderr) == (5, True)
+    notes = site.deployed("shop", file.replace("NAME", "postgres"), "--prune")
+    assert "shop_postgres replaces shop_db" in notes
+    site.skep("stack", "rm", "shop")
+    site.deployed("shop", file.replace("NAME", "postgres"))
+    assert site.inside("shop_postgres.1", read) == "image\nspec\n"
+    site.remove("shop")
+
+
+def test_scratch_volumes_are_retained_once_a_single_replica_is_left(site: Site) -> None:
+    """The engine has named these volumes, as it has those of tasks from before an upgrade."""
+    notes = site.deployed("cache", "services: {kv: {COMMON, deploy: {replicas: 2, QUICK}}}")
+    assert "cache_kv: anonymous volumes (/data) are scratch space" in notes
+    assert (site.skep("volume", "ls", "-q"), len(site.engine_volumes())) == ("", 2)
+    site.skep("service", "scale", "cache_kv=1")
+    eventually(lambda: len(site.engine_volumes()) == 1, WITHIN_S, "the scratch volume is deleted")
+    [task] = site.cluster.running("cache_kv")
+    site.inside(str(task["id"]), "echo kept >/data/file")
+    for replicas in (0, 1):
+        site.skep("service", "scale", f"cache_kv={replicas}")
+    assert site.inside("cache_kv.1", "cat /data/file") == "kept\n"
+    assert site.skep("volume", "ls", "-q").split() == site.engine_volumes()
+
+    notes = site.deployed("cache", "services: {kv: {COMMON, tmpfs: /data, deploy: {QUICK}}}")
+    assert "still has the data of cache_kv at /data, but no task mounts it" in notes
+    site.remove("cache")
+
+
+def test_a_writable_bind_mount_pins_its_task(site: Site, tmp_path: Path) -> None:
+    file = f"services: {{db: {{COMMON, volumes: ['{tmp_path}:/data'], deploy: {{QUICK}}}}}}"
+    assert f"stays on the node that has its data in {tmp_path}" in site.deployed("pg", file)
+    home = site.node_of("pg_db")
+    # Without the pin, the next task would go to the emptier node.
+    here = ("--constraint", f"node.hostname=={home}", "--stop-grace-period", "0s")
+    create = ("service", "create", "-d", "--name", "load", "--replicas", "2", *here)
+    site.skep(*create, IMAGE, "--", "sleep", "10000")
+    site.skep("service", "update", "--force", "pg_db")
+    assert site.node_of("pg_db") == home
+    site.skep("service", "rm", "load")
+    (tmp_path / "file").write_text("kept")
+    site.remove("pg")
+    site.skep("volume", "rm", str(tmp_path))
+    assert (tmp_path / "file").read_text() == "kept"
+
+
+def test_all_replicas_see_the_files_that_a_job_has_written(site: Site) -> None:
+    file = f"""
+        services:
+          fill:
+            image: {IMAGE}
+            command: [sh, -c, echo hello >/data/conf]
+            volumes: ["conf:/data"]
+          web:
+            {{COMMON, volumes: ["conf:/data:ro"],
+              depends_on: {{fill: {{condition: service_completed_successfully}}}},
+              deploy: {{replicas: 2, placement: {{constraints: [node.hostname==w2]}}}}}}
+        volumes: {{conf: }}
+    """
+    assert "app_fill, app_web share app_conf" in site.deployed("app", file)
+    assert [site.inside(f"app_web.{slot}", "cat /data/conf") for slot in (1, 2)] == ["hello\n"] * 2
+    site.remove("app")
