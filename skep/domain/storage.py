@@ -63,7 +63,7 @@ class Storage(Struct, frozen=True):
     @property
     def is_local(self) -> bool:
         """Whether the data is on one node and the mount is not marked `x-movable`. A bind mount may
-        still be on a network file system, which only the node can tell."""
+        still be on a network file system, which only the node knows."""
         return self.kind is not StorageKind.SHARED and not self.mount.is_movable
 
     def may_be(self, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""What a deploy means for the data of its services, one line per fact."""
+"""Describes the effects of a deploy on the data of its services, one line per fact."""
 
 from __future__ import annotations
 

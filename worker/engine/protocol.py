@@ -39,7 +39,7 @@ class NodeFacts(Struct, frozen=True, kw_only=True):
 
 
 class Prepared(Struct, frozen=True, kw_only=True):
-    """What an engine has learned while preparing a task."""
+    """The result of preparing a task."""
 
     volumes: Pairs = ()
     """The container's anonymous volumes, as (target, name)."""

@@ -122,7 +122,7 @@ def is_lost_as_a_whole(volume: Volume) -> bool:
 
 
 def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
-    """Hold back a fenced service with a volume on NFS or a plugin. The new cluster cannot tell when
+    """Hold back a fenced service with a volume on NFS or a plugin. The new cluster cannot know when
     the old task has stopped."""
     for storage in writable_storage_of(service.spec) if service.spec.task.is_exclusive else ():
         if storage.kind is not StorageKind.SHARED or "{{" in storage.name:

@@ -39,7 +39,7 @@ _HAS_STORAGE = "it has writable storage, which that version may have changed"
 
 @dataclass(frozen=True)
 class RollbackPlan:
-    """What an automatic rollback does with a stack."""
+    """The outcome of an automatic rollback of a stack."""
 
     spec: StackSpec
     """The stack's spec after the rollback."""
@@ -48,7 +48,7 @@ class RollbackPlan:
     superseded: tuple[str, ...] = ()
     """Pruned services that are not restored, because a retained service has taken their place."""
     summary: PartialRollback | None = None
-    """What to tell users. None if the whole stack is restored."""
+    """The report for users. None if the whole stack is restored."""
 
 
 def plan_rollback(
@@ -238,7 +238,7 @@ def _is_superseded(
 
 
 def _taken_over(old: ServiceSpec, owner: ServiceSpec, previous: Mapping[str, ServiceSpec]) -> str:
-    """What `owner` has newly claimed of another service's spec; "" if nothing."""
+    """The resource of another service's spec that `owner` has newly claimed; "" if nothing."""
     if any(collide(ours, theirs) for ours in old.ports for theirs in owner.ports):
         return "published port"
     was_shared = owner.name in previous and write_same_storage(old, previous[owner.name])

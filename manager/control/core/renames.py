@@ -48,10 +48,10 @@ def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> li
     services that the new spec does not name."""
     renames = []
     for old in dropped:
-        newcomers = [new for new in stack.services if _is_newcomer(view, new, old)]
+        candidates = [new for new in stack.services if _may_succeed(view, new, old)]
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
-        heirs = [new for new in newcomers if _may_inherit(view, new, old, volumes)]
-        for new in newcomers:
+        heirs = [new for new in candidates if _may_inherit(view, new, old, volumes)]
+        for new in candidates:
             # Anonymous volumes are passed on only if it is clear from whom and to whom.
             rivals = (o for o in dropped if _may_inherit(view, new, o, _anonymous_volumes(view, o)))
             is_heir = heirs == [new] and sum(1 for _ in rivals) == 1
@@ -111,7 +111,7 @@ def _is_ready(view: View, task: Task, old: Service) -> bool:
     return any(has_room(view, node, task, instead_of=old.id) for node in nodes if node is not None)
 
 
-def _is_newcomer(view: View, new: ServiceSpec, old: Service) -> bool:
+def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     """Whether a service could take over from the old one, rather than run alongside it already."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False

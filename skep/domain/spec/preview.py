@@ -1,4 +1,4 @@
-"""What identifies a preview, and the allowances that let it use something outside itself.
+"""The identity of a preview, and the allowances that let it use something outside itself.
 
 An allowance is a string of the form KIND:VALUE, such as "network:proxy". `KIND:*` covers every
 value of a kind, and "all" covers everything. docs/previews.md lists what each kind permits.
