@@ -8,6 +8,7 @@ import logging
 from collections.abc import Hashable, Iterator
 
 from skep.domain.base import NetworkId, ServiceId, replace
+from skep.domain.checks.service import collide
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network, Object, Service, Task, TaskUser, Volume
@@ -80,6 +81,9 @@ class Allocator(Reconciler):
         if type(row) is Service:
             is_on_networks = _is_on_networks(row) or _is_on_networks(change.old)
             found = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
+            if row.successors:
+                successors = (self.store.tables.named(Service, name) for name in row.successors)
+                found += tuple(new.id for new in successors if new is not None)
             return (*found, *_USERS) if is_gone else found
         if type(row) is Volume:
             return _USERS if is_gone else ()
@@ -187,8 +191,11 @@ class Allocator(Reconciler):
         service = tx.get(Service, service_id)
         if service is None or service.is_removing:
             return
+        services = tx.all(Service)
+        if service.spec.ports and any(_keeps_ports_from(other, service) for other in services):
+            return
         try:
-            ports = ports_for(service, tx.all(Service))
+            ports = ports_for(service, services)
         except LookupError as error:
             log.warning("service=%s why=%s", service.name, error)
             return
@@ -199,6 +206,14 @@ class Allocator(Reconciler):
 def _remove_users(tx: Transaction) -> None:
     for user in unused(tx)[:CHANGES_LIMIT]:
         tx.remove(TaskUser, user.id)
+
+
+def _keeps_ports_from(old: Service, new: Service) -> bool:
+    """Whether a renamed service still publishes a port that its successor takes over."""
+    is_predecessor = new.name in old.successors and not old.is_removing
+    return is_predecessor and any(
+        collide(theirs, ours) for theirs in old.shown_ports for ours in new.spec.ports
+    )
 
 
 def _is_on_networks(row: Object | None) -> bool:

@@ -11,6 +11,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import ProblemCode
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, UpdateOrder
+from skep.domain.storage import has_writable_storage
 from skep.explain import drains, memory, remedies
 from skep.explain.text import clock, counted, short_id, span, times
 
@@ -218,6 +219,13 @@ def _starting(
     node = nodes.get(task.node_id) if task.node_id else None
     if node is not None and node.state is NodeState.DOWN:
         return f"its node {node.name} went down while it was to start; {_after_loss(task)}", ""
+    is_held = task.desired_state is DesiredState.READY and task.status.state is TaskState.READY
+    if is_held and has_writable_storage(service.spec, history):
+        return (
+            f"{_task(task, nodes)} has been ready for {since}, and starts when the service that "
+            "had its storage before has stopped",
+            "'skep service ls' lists that service until then",
+        )
     cause = task.status.cause
     may_start = cause is None or cause.code is not ProblemCode.PORT_HELD
     is_tested = may_start and service.spec.task.run.health is not None

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Task, Volume
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import (
@@ -96,17 +96,24 @@ def hand_over(tx: Transaction, pruned: Iterable[str]) -> None:
         if old is None or old.is_removing:
             continue
         successors = [new for other in old.successors if (new := tx.named(Service, other))]
-        waiting = [tasks for new in successors if (tasks := tx.tasks_of_service(new.id))]
-        if waiting and all(any(_is_ready(tx, task, old) for task in tasks) for tasks in waiting):
+        if successors and all(_is_prepared(tx, new, old) for new in successors):
             mark_removed(tx, old)
 
 
-def _is_ready(view: View, task: Task, old: Service) -> bool:
-    """Whether a task is prepared, or lacks only the resources that the old service holds."""
-    if not task.is_wanted:
-        return False
+def _is_prepared(view: View, new: Service, old: Service) -> bool:
+    """Whether a successor can take over. One without replicas or runs has nothing to prepare."""
+    if not _may_write(new) or (new.job is not None and not new.job.active):
+        return True
+    tasks = view.tasks_of_service(new.id)
+    return any(task.is_wanted and _can_take_over(view, task, old) for task in tasks)
+
+
+def _can_take_over(view: View, task: Task, old: Service) -> bool:
+    """Whether a task only waits for the old service: for its exit, or for the resources that it
+    holds. With an explicit start-first order, it does not wait, and must be running."""
     if task.node_id is not None or not task.status.error:
-        return task.status.state is TaskState.READY
+        is_held = task.desired_state is DesiredState.READY
+        return task.status.state is (TaskState.READY if is_held else TaskState.RUNNING)
     nodes = {other.node_id for other in view.tasks_of_service(old.id) if not other.is_terminal}
     return any(has_room(view, node, task, instead_of=old.id) for node in nodes if node is not None)
 

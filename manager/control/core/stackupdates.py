@@ -248,25 +248,26 @@ def _open(
 
 def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
     """Remove those services now whose published ports another one takes over, for instance since
-    the service has a new name. The others go at the end of the update."""
+    the service has a new name. The others go at the end of the update, or, if the other service
+    also takes over their storage, once it is prepared (`hand_over`)."""
     for name in removed:
         old = tx.named(Service, name)
-        if old is not None and any(
-            collide(mine, theirs) for mine in spec.ports for theirs in old.shown_ports
-        ):
+        if old is None or spec.name in old.successors:
+            continue
+        if any(collide(mine, theirs) for mine in spec.ports for theirs in old.shown_ports):
             mark_removed(tx, old)
 
 
 def obstacle(view: Transaction, spec: ServiceSpec) -> str:
     """Why a spec can't be used any more; "" if it can."""
-    found = revisions.published_clash(view, spec, _removing(view)) or revisions.missing_network(
-        view, spec
-    )
+    leaving = _leaving_for(view, spec)
+    found = revisions.published_clash(view, spec, leaving) or revisions.missing_network(view, spec)
     return revisions.missing_file(view, spec) if found is None else found[1]
 
 
-def _removing(view: View) -> list[str]:
-    return [service.name for service in view.all(Service) if service.is_removing]
+def _leaving_for(view: View, spec: ServiceSpec) -> list[str]:
+    """The services whose ports a spec may publish."""
+    return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]
 
 
 def complete(tx: Transaction, stack: Stack) -> None:

@@ -1,0 +1,256 @@
+"""Storage passes from one task or service to the next without a second writer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
+from skep.domain.filesystems import MOUNTS_NOTE
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.objects import Revision, Service, Task, Volume
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import (
+    Fencing,
+    Placement,
+    Port,
+    Resources,
+    ServiceMode,
+    ServiceSpec,
+    StackSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import CallError
+from skep.manager.store.core.transaction import Transaction
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import UNPULLABLE, db, deploy, run, shop
+from tests.trace.test_stack_order import exists, service, update
+
+__all__ = ["stage"]
+
+NFS = Mount(kind=MountKind.VOLUME, source="nfs", target="/d", driver_options=(("type", "nfs"),))
+BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
+PORT = (Port(target=5432, published=5432),)
+
+
+def running(stage: Stage, *names: str) -> list[Task]:
+    tasks = (task for name in names for task in stage.tasks(name))
+    return [task for task in tasks if task.status.state is TaskState.RUNNING]
+
+
+def nodes_of(stage: Stage, *names: str) -> set[str | None]:
+    return {task.node_id for task in running(stage, *names)}
+
+
+def on(*constraints: str, **more: Any) -> Placement:
+    return Placement(constraints=constraints, **more)
+
+
+# ------------------------------------------------------------------------------------- one writer
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        db(1, mounts=(NFS,), fencing=Fencing.KEEP),
+        service("db", update=UpdatePolicy(order=UpdateOrder.STOP_FIRST)),
+    ],
+)
+def test_a_drain_waits_for_the_old_task_however_long_it_takes(
+    stage: Stage, spec: ServiceSpec
+) -> None:
+    deploy(stage, spec)
+    [old] = stage.tasks("db")
+    stage.set_availability(str(old.node_id), Availability.DRAIN)
+    for _ in range(10):
+        stage.settle()
+        stage.work(lambda task, state: None if task.id == old.id else state)
+        stage.advance(60.0)
+    stopping, new = stage.tasks("db")
+    assert (stopping.desired_state, new.desired_state) == (
+        DesiredState.SHUTDOWN,
+        DesiredState.READY,
+    )
+    run(stage)
+    assert [task.id for task in running(stage, "db")] == [new.id]
+
+
+def test_a_new_service_waits_for_a_removed_writer(stage: Stage) -> None:
+    stage.create(db(1, mounts=(NFS,)))
+    run(stage)
+    stage.remove("db")
+    stage.create(db(1, "postgres", mounts=(NFS,)))
+    run(stage, 120, stalled=("db",))
+    assert stage.task("postgres.1").desired_state is DesiredState.READY
+    run(stage)
+    assert len(running(stage, "postgres")) == 1
+
+
+# ---------------------------------------------------------------------------------------- renames
+
+
+def test_a_rename_without_prune_is_rejected(stage: Stage) -> None:
+    deploy(stage, db(1))
+    with pytest.raises(CallError, match=r"both would write to it.*--prune"):
+        stage.deploy(shop(db(1, "postgres")))
+    assert not exists(stage, "postgres")
+
+
+def test_services_that_are_left_out_are_not_renamed(stage: Stage) -> None:
+    deploy(stage, db(1), db(1, "worker"))
+    deploy(stage, db(2, "worker"))
+    deploy(stage, db(1, "tools"), omitted=("db", "worker"))
+    assert len(running(stage, "db", "worker", "tools")) == 3
+
+
+@pytest.mark.parametrize(
+    "more", [{}, {"ports": PORT}, {"reservations": Resources(cpu_nano=5 * SECOND_NS)}]
+)
+def test_a_successor_starts_on_the_same_data_after_the_old_service(
+    stage: Stage, more: dict[str, Any]
+) -> None:
+    deploy(stage, db(1, **more))
+    home = nodes_of(stage, "db")
+    stage.deploy(shop(db(1, "postgres", **more)), is_prune=True)
+    run(stage, stalled=("db",))
+    assert stage.service("db").is_removing
+    assert running(stage, "postgres") == []
+    run(stage)
+    assert (exists(stage, "db"), nodes_of(stage, "postgres")) == (False, home)
+    assert update(stage).state is UpdateState.COMPLETED
+    assert stage.service("postgres").ports == more.get("ports", ())
+
+
+@pytest.mark.parametrize("ports", [(), PORT])
+def test_a_successor_that_cannot_be_prepared_leaves_the_old_task_running(
+    stage: Stage, ports: tuple[Port, ...]
+) -> None:
+    deploy(stage, db(1, ports=ports))
+    before = running(stage, "db")
+    stage.deploy(shop(db(UNPULLABLE, "postgres", ports=ports)), is_prune=True)
+    run(stage, 400)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert (running(stage, "db"), stage.service("db").ports) == (before, ports)
+
+
+# ---------------------------------------------------------------------------------------- fencing
+
+
+def fenced_after(stage: Stage) -> int | None:
+    return stage.service("db").spec.task.stop_after_disconnect_ns
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_fenced"),
+    [
+        ({}, True),
+        ({"replicas": 2}, False),
+        ({"fencing": Fencing.KEEP}, False),
+        ({"update": UpdatePolicy(order=UpdateOrder.START_FIRST)}, False),
+        ({"mode": ServiceMode.GLOBAL}, False),
+        ({"mounts": (replace(NFS, is_read_only=True),)}, False),
+        ({"mounts": (BIND,)}, False),
+    ],
+)
+def test_a_single_writer_of_shared_storage_is_fenced(
+    stage: Stage, changes: dict[str, Any], is_fenced: bool
+) -> None:
+    deploy(stage, db(1, **{"mounts": (NFS,), **changes}))
+    assert fenced_after(stage) == (DEFAULT_STOP_AFTER_NS if is_fenced else None)
+
+
+def test_scaling_keeps_the_fencing_and_the_task(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(NFS,)))
+    [task] = running(stage, "db")
+    stage.update(replace(stage.service("db").spec, replicas=2))
+    run(stage)
+    assert task in running(stage, "db")
+    stage.update(
+        replace(stage.service("db").spec, fencing=Fencing.KEEP, task=db(1, mounts=(NFS,)).task)
+    )
+    assert fenced_after(stage) is None
+
+
+def test_a_service_from_before_the_default_is_fenced_at_its_next_deploy(stage: Stage) -> None:
+    spec = db(1, mounts=(NFS,))
+    deploy(stage, replace(spec, fencing=Fencing.KEEP))
+
+    def forget_opt_out(tx: Transaction) -> None:
+        for row in (*tx.all(Service), *tx.all(Revision)):
+            tx.update(replace(row, spec=spec))
+
+    stage.store.commit(forget_opt_out)
+    for operation in (
+        replace(spec, replicas=0),
+        replace(spec, task=replace(spec.task, force_update=1)),
+    ):
+        stage.update(operation)
+        run(stage)
+        assert fenced_after(stage) is None
+    deploy(stage, spec)
+    assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
+
+
+# -------------------------------------------------------------------------------------- placement
+
+
+def test_a_bind_mount_from_before_an_upgrade_pins_its_task(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,)))
+    [home] = nodes_of(stage, "db")
+    [row] = stage.store.tables.all(Volume)
+    stage.store.commit(lambda tx: tx.remove(Volume, row.id))
+    stage.lead()
+    stage.settle()
+    stage.lose(str(home))
+    run(stage)
+    assert f"bind mount /srv/pg of this slot is on node {home}" in stage.task("db.1").status.error
+
+
+def test_a_network_mount_fails_over_only_to_nodes_that_have_it(stage: Stage) -> None:
+    for name in ("n1", "n3"):
+        stage.register(name, notes=((MOUNTS_NOTE, "network /srv"),))
+    stage.register("n2", notes=())
+    deploy(stage, db(1, mounts=(BIND,), placement=on("node.hostname == n1"), fencing=Fencing.KEEP))
+    deploy(stage, db(1, mounts=(BIND,), fencing=Fencing.KEEP))
+    stage.lose("n1")
+    run(stage)
+    assert stage.task("db.1").node_id == "n3"
+    stage.remove_node("n1")
+
+
+def test_a_stack_is_placed_as_a_whole(stage: Stage) -> None:
+    """Only the last service is constrained, and the first shares nothing with it."""
+    logs = Mount(kind=MountKind.BIND, source="/srv/logs", target="/logs")
+    read_logs = replace(logs, source="/srv/logs/web", is_read_only=True)
+    services = (
+        db(1),
+        db(1, "web", replicas=2, mounts=(*db(1).task.run.mounts, logs)),
+        db(1, "shipper", mounts=(read_logs,), placement=on("node.hostname == n2")),
+    )
+    stage.deploy(StackSpec(name="shop", services=services))
+    run(stage)
+    assert len(running(stage, "db", "web", "shipper")) == 4
+    assert nodes_of(stage, "db", "web", "shipper") == {"n2"}
+
+
+def test_services_on_different_nodes_may_use_the_same_host_path(stage: Stage) -> None:
+    specs = (
+        db(1, at, mounts=(BIND,), placement=on(f"node.hostname == {at}")) for at in ("n1", "n2")
+    )
+    deploy(stage, *specs)
+    assert nodes_of(stage, "n1", "n2") == {"n1", "n2"}
+
+
+def test_a_scale_down_keeps_the_slot_that_a_scale_up_would_restart(stage: Stage) -> None:
+    deploy(stage, db(1, replicas=2))
+    home = stage.task("db.1").node_id
+    stage.fail("db.1")
+    stage.settle()
+    deploy(stage, db(1, replicas=1))
+    assert [(task.slot, task.node_id) for task in running(stage, "db")] == [(1, home)]
