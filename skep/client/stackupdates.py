@@ -92,7 +92,7 @@ def failure(stack: Stack, update: StackUpdate, views: tuple[ServiceView, ...]) -
     """The error that the end of an update means."""
     failed = tuple(view for view in views if view.service.name == update.failed)
     is_job = any(view.service.spec.mode.is_job for view in failed)
-    # RolledBack signals to scripts that the stack works again, which a failed retained service doesn't.
+    # RolledBack means that the stack works again, which is not so if a retained service has failed.
     is_restored = update.state.is_rollback and not (update.partial and update.partial.failed)
     kind: type[WaitError] = RolledBack if is_restored else UpdatePaused
     # A first deploy has no update that could go on, or be taken back.

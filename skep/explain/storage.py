@@ -9,7 +9,7 @@ from skep.domain.fencing import shared_storage_of
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.rows.nodes import Node, has_engine
-from skep.domain.rows.objects import Task, Volume
+from skep.domain.rows.objects import Task, Volume, VolumePlace
 from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec
 from skep.domain.storage import (
     Storage,
@@ -40,6 +40,7 @@ def placement_notes(
     lines: list[str] = []
     for spec in changed:
         lines += _fencing(spec, nodes)
+        lines += _held_back(spec, volumes, nodes)
         if len(nodes) > 1:
             lines += _locality(spec, stack, volumes, nodes)
     return list(dict.fromkeys(lines))
@@ -81,28 +82,45 @@ def unmounted_volume_notes(
 
 
 def drain_notes(
-    node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Iterable[Volume]
+    node: Node, specs: Iterable[ServiceSpec], tasks: Iterable[Task], volumes: Sequence[Volume]
 ) -> list[str]:
     """Name the slots that are down while a node is drained, because their data is only there."""
-    by_name = {spec.name: spec for spec in specs if spec.mode is ServiceMode.REPLICATED}
     slots = {(task.service_name, task.slot) for task in tasks if task.is_wanted}
     pinned = {
-        f"{place.service_name}.{place.slot}": volume.name
-        for volume in volumes
-        for place in volume.places
-        if place.node_id == node.id
-        and not place.is_network
-        and (place.service_name, place.slot) in slots
-        and (spec := by_name.get(place.service_name)) is not None
-        and (
-            volume.anonymous is not None
-            or any(at.is_local and at.may_be(volume.name) for at in storage_of(spec))
-        )
+        f"{spec.name}.{place.slot}": volume.name
+        for spec in specs
+        if spec.mode is ServiceMode.REPLICATED
+        for volume, place in _pins(spec, volumes)
+        if place.node_id == node.id and (spec.name, place.slot) in slots
     }
     return [
         f"warning: {slot} is down until {node.name} is active again, because {name} is only there"
         for slot, name in sorted(pinned.items())
     ]
+
+
+def _pins(spec: ServiceSpec, volumes: Iterable[Volume]) -> Iterator[tuple[Volume, VolumePlace]]:
+    """The data that keeps slots of a service on their nodes."""
+    local = [storage for storage in storage_of(spec) if storage.is_local]
+    for volume in volumes:
+        is_retained = volume.anonymous is not None and may_retain_anonymous_volumes(spec)
+        if is_retained or any(storage.may_be(volume.name) for storage in local):
+            own = (place for place in volume.places if place.service_name == spec.name)
+            yield from ((volume, place) for place in own if not place.is_network)
+
+
+def _held_back(
+    spec: ServiceSpec, volumes: Sequence[Volume], nodes: Sequence[Node]
+) -> Iterator[str]:
+    by_id = {node.id: node for node in nodes}
+    for volume, place in _pins(spec, volumes) if spec.mode.is_counted else ():
+        node = by_id.get(place.node_id)
+        if node is not None and not are_met(spec.task.placement.constraints, node):
+            yield (
+                f"warning: {spec.name}.{place.slot} cannot move to a node that meets its "
+                f"constraints, because {volume.name} is only on {node.name}; it gets no new task "
+                "until the constraints allow that node"
+            )
 
 
 def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:

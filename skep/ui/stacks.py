@@ -6,7 +6,7 @@ import errno
 import posixpath
 import re
 from base64 import b64decode
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 import yaml
@@ -15,6 +15,7 @@ from skep import client, stackfile
 from skep.client import Cluster
 from skep.domain.base import Struct, replace
 from skep.domain.checks.service import check_stack
+from skep.domain.fencing import with_default_fencing
 from skep.domain.releases import with_kept
 from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
@@ -23,6 +24,7 @@ from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.stackerrors import placed
 from skep.explain.stacks import downgrade_warning
+from skep.explain.storage import anonymous_volume_notes, placement_notes
 from skep.explain.text import counted, listed
 from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
@@ -175,15 +177,32 @@ async def difference(cluster: Cluster, stack: ReadStack, *, is_prune: bool) -> D
         views, networks = (), set()
     present = {view.service.name: view.service.spec for view in views}
     renewed = await _renewed_configs(cluster, stack, present.values()) if present else frozenset()
-    services = [
-        _compare(stack, renewed, present.get(spec.name), spec) for spec in stack.spec.services
-    ]
+    specs, notes = await _with_storage(cluster, stack, present)
+    services = [_compare(stack, renewed, present.get(spec.name), spec) for spec in specs]
     gone = sorted(present.keys() - {spec.name for spec in stack.spec.services})
     services += [ServiceChange(name=at, what="removed" if is_prune else "kept") for at in gone]
     return Difference(
-        effects=tuple(_effects(stack, services, networks)),
+        effects=(*_effects(stack, services, networks), *notes),
         services=tuple(services),
     )
+
+
+async def _with_storage(
+    cluster: Cluster, stack: ReadStack, present: Mapping[str, ServiceSpec]
+) -> tuple[Sequence[ServiceSpec], list[str]]:
+    """The stack's services with the default fencing that managers will add, and notes on what the
+    deploy means for their data."""
+    if not any(spec.task.run.mounts for spec in stack.spec.services):
+        return stack.spec.services, []
+    nodes = await cluster.nodes.list()
+    volumes = [view.volume for view in await cluster.volumes.list()]
+    kept = stack.spec.replicas_kept
+    scaled = (with_kept(new, present.get(new.name, new), kept) for new in stack.spec.services)
+    specs = [with_default_fencing(spec, nodes) for spec in scaled]
+    return specs, [
+        *placement_notes(specs, specs, volumes, nodes),
+        *anonymous_volume_notes(specs, ()),
+    ]
 
 
 def _effects(

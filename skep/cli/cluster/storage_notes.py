@@ -19,7 +19,8 @@ async def print_placement(
 ) -> None:
     """Print fencing and placement of the `changed` services. Without the `stack` that they are
     deployed with, they are compared with all services of the cluster."""
-    if not any(map(storage_of, changed)):
+    # An image's volumes are not in the spec, and can only conflict with constraints.
+    if not any(storage_of(spec) or _is_constrained_container(spec) for spec in changed):
         return
     if stack is None:
         stack = [view.service.spec for view in await cluster.services.list()]
@@ -51,6 +52,10 @@ async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
         tasks = await cluster.tasks.list()
         for node in nodes:
             _print(storage.drain_notes(node, specs, tasks, volumes))
+
+
+def _is_constrained_container(spec: ServiceSpec) -> bool:
+    return spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
 
 
 async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:

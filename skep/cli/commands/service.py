@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure, as_failure
@@ -107,16 +107,16 @@ def create(options: argparse.Namespace) -> None:
         _warn(service)
         await _warn_of_conflicts(cluster, service)
         print(service.id, flush=True)
-        if not options.detach:
-            # A service that crashes at once also runs for a moment.
-            await waiting.converge(
-                cluster,
-                {service.id: service.revision},
-                waiting.Limits(options.timeout),
-                stable_s=spec.update.monitor_ns / SECOND_NS,
-                is_quiet=options.quiet,
-            )
-        await _describe_storage(cluster, [service], options)
+        async with _storage_notes(cluster, [service], options):
+            if not options.detach:
+                # A service that crashes at once also runs for a moment.
+                await waiting.converge(
+                    cluster,
+                    {service.id: service.revision},
+                    waiting.Limits(options.timeout),
+                    stable_s=spec.update.monitor_ns / SECOND_NS,
+                    is_quiet=options.quiet,
+                )
 
     session.run(options, script)
 
@@ -173,19 +173,23 @@ def scale(options: argparse.Namespace) -> None:
         for service_id, (name, replicas) in zip(ids, targets, strict=True):
             written.append(await cluster.services.scale(service_id, replicas))
             print(f"{name} scaled to {replicas}", flush=True)
-        await _wait(cluster, written, options)
-        await _describe_storage(cluster, written, options)
+        async with _storage_notes(cluster, written, options):
+            await _wait(cluster, written, options)
 
     session.run(options, script)
 
 
-async def _describe_storage(
+@contextlib.asynccontextmanager
+async def _storage_notes(
     cluster: Cluster, written: Sequence[Service], options: argparse.Namespace
-) -> None:
+) -> AsyncIterator[None]:
+    """Print what a change means for data, around the wait for it: an image's volumes are known
+    only afterwards."""
     from skep.cli.cluster import storage_notes
 
     specs = [service.spec for service in written if service.spec.replicas]
     await storage_notes.print_placement(cluster, specs)
+    yield
     if not options.quiet:
         await storage_notes.print_anonymous(cluster, specs)
 
@@ -259,8 +263,8 @@ def update(options: argparse.Namespace) -> None:
         await _warn_of_conflicts(cluster, service)
         print(service.name, flush=True)
         await _warn_of_interruptions(cluster, [service], options)
-        await _wait(cluster, [service], options)
-        await _describe_storage(cluster, [service], options)
+        async with _storage_notes(cluster, [service], options):
+            await _wait(cluster, [service], options)
 
     session.run(options, script)
 

@@ -1,0 +1,87 @@
+"""The lines in which a deploy says what happens to data."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.fencing import with_default_fencing
+from skep.domain.rows.objects import Volume
+from skep.domain.spec.service import Placement, ServiceMode, ServiceSpec
+from skep.domain.spec.storage import SHARED, Mount
+from skep.explain.storage import anonymous_volume_notes, placement_notes
+from tests.unit.domain.test_storage import bind, service, volume
+from tests.unit.manager.build import node
+from tests.unit.manager.scheduler.test_volumes import placed_at
+
+NODES = [
+    replace(row, description=replace(row.description, engines=("docker",)))
+    for row in map(node, ("n1", "n2"))
+]
+
+
+def named(name: str, mount: Mount, only_on: str = "", **fields: Any) -> ServiceSpec:
+    spec = replace(service(mount, **fields), name=name)
+    placement = Placement(constraints=(f"node.id == {only_on}",) if only_on else ())
+    return replace(spec, task=replace(spec.task, placement=placement))
+
+
+def notes(*specs: ServiceSpec, volumes: tuple[Volume, ...] = ()) -> str:
+    return "\n".join(placement_notes(specs, specs, volumes, NODES))
+
+
+@pytest.mark.parametrize(
+    ("specs", "reason"),
+    [
+        ([named("a", volume("data"), replicas=2)], "its replicas are spread"),
+        ([named("a", bind("/srv/x"), replicas=2)], "its replicas are spread"),
+        ([named("a", volume("data"), mode=ServiceMode.GLOBAL)], "a runs on several nodes"),
+        ([named("a", bind("/srv"), "n1"), named("b", bind("/srv"), "n2")], "their constraints"),
+    ],
+)
+def test_separate_copies_get_a_warning(specs: list[ServiceSpec], reason: str) -> None:
+    [line] = notes(*specs).splitlines()
+    assert "will not see the same files" in line
+    assert reason in line
+
+
+def test_copies_that_already_exist_get_a_warning() -> None:
+    specs = (named("a", volume("data")), named("b", volume("data"), replicas=2))
+    assert notes(*specs) == "note: a, b share data, so all their tasks run on one node"
+    split = placed_at("data", ("a", 1, "n1"), ("b", 2, "n2"))
+    assert "already have data on several nodes" in notes(*specs, volumes=(split,))
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [
+        named("a", volume("data")),
+        named("a", volume("data"), "n1", replicas=2),
+        named("a", volume("data-{{.Task.Slot}}"), replicas=2),
+        named("a", volume("data", driver=SHARED), replicas=2),
+        named("a", bind("/etc/ssl", is_read_only=True), replicas=2),
+        named("a", bind("/var/run/docker.sock"), replicas=2),
+    ],
+)
+def test_storage_without_surprises_gets_no_line(spec: ServiceSpec) -> None:
+    assert notes(spec) == ""
+
+
+def test_a_constraint_that_excludes_the_data_gets_a_warning() -> None:
+    pinned = (placed_at("data", ("a", 1, "n1")),)
+    assert "a.1 cannot move" in notes(named("a", volume("data"), "n2"), volumes=pinned)
+
+
+def test_default_fencing_is_stated_with_its_cost() -> None:
+    line = notes(with_default_fencing(named("a", volume("data", driver=SHARED)), NODES))
+    assert "'x-on-disconnect: stop-after 5m'" in line
+    assert "stops if no manager leads for that long" in line
+
+
+def test_anonymous_volumes_are_retained_or_scratch() -> None:
+    single = service(volume())
+    lines = anonymous_volume_notes([single, replace(single, replicas=2)], ())
+    assert ["are retained" in line for line in lines] == [True, False]
+    assert ["scratch space" in line for line in lines] == [False, True]

@@ -1,0 +1,47 @@
+"""Network file systems in a node's mount table."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.filesystems import MOUNTS_NOTE, Filesystem, describe_mounts, filesystem_of
+from tests.unit.manager.build import node
+
+
+def mountinfo(*mounts: tuple[str, str]) -> str:
+    return "".join(f"30 1 0:5 / {path} rw shared:1 - {kind} source rw\n" for path, kind in mounts)
+
+
+TABLE = mountinfo(
+    ("/", "ext4"),
+    ("/mnt/nas", "autofs"),
+    ("/mnt/nas", "nfs4"),
+    ("/mnt/nas/cache", "tmpfs"),
+    ("/mnt/idle", "autofs"),
+    (r"/mnt/team\040share", "cifs"),
+    ("/var/lib/docker/volumes/media/_data", "nfs"),
+)
+
+
+@pytest.mark.parametrize(
+    ("path", "expected"),
+    [
+        ("/mnt/nas", Filesystem.NETWORK),
+        ("/mnt/nas/pg", Filesystem.NETWORK),
+        ("/mnt/team share/pg", Filesystem.NETWORK),
+        ("/mnt/nas2", Filesystem.LOCAL),
+        ("/mnt", Filesystem.LOCAL),
+        ("/mnt/nas/cache/x", Filesystem.LOCAL),
+        ("/mnt/idle/pg", Filesystem.AUTOMOUNT),
+        ("/var/lib/docker/volumes/media/_data", Filesystem.LOCAL),
+    ],
+)
+def test_the_innermost_mount_decides(path: str, expected: Filesystem) -> None:
+    notes = ((MOUNTS_NOTE, describe_mounts(TABLE)),)
+    reporting = replace(node("n1"), description=replace(node("n1").description, notes=notes))
+    assert filesystem_of(reporting, path) is expected
+
+
+def test_a_table_that_is_too_long_is_not_reported_in_part() -> None:
+    assert describe_mounts(mountinfo(*((f"/mnt/{n}", "nfs") for n in range(2000)))) == ""
