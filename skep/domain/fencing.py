@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.filesystems import is_network_path
 from skep.domain.rows.nodes import Node
-from skep.domain.spec.service import Fencing, ServiceSpec, UpdateOrder
+from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import Storage, StorageKind, is_single_replica, writable_storage_of
 
 DEFAULT_STOP_AFTER_NS = 300 * SECOND_NS
@@ -20,25 +20,31 @@ DEFAULT_STOP_AFTER_NS = 300 * SECOND_NS
 of a sole manager. Kubernetes tolerates an unreachable node for the same time."""
 
 
-def shared_storage_of(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
-    """Return the writable storage of a service that tasks on other nodes can write to as well."""
-    writable = writable_storage_of(spec)
-    has_bind = any(storage.kind is StorageKind.BIND for storage in writable)
+def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
+    """Return the storage that only one task of a service writes to, and that a replacement on
+    another node would write to as well: that of a single replica, or of one slot."""
+    if spec.mode is not ServiceMode.REPLICATED:
+        return []
+    exclusive = [
+        storage
+        for storage in writable_storage_of(spec)
+        if is_single_replica(spec) or ".Task.Slot" in storage.name
+    ]
+    has_bind = any(storage.kind is StorageKind.BIND for storage in exclusive)
     nodes = tuple(nodes) if has_bind else ()
     return [
         storage
-        for storage in writable
+        for storage in exclusive
         if storage.kind is StorageKind.SHARED
         or (storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name))
     ]
 
 
 def with_default_fencing(spec: ServiceSpec, nodes: Iterable[Node]) -> ServiceSpec:
-    """Return the spec to store for a deploy: fenced if it has a single replica that writes to
-    shared storage and does not opt out."""
+    """Return the spec to store for a deploy: fenced if it has `storage_to_fence` and does not opt
+    out."""
     spec = without_default_fencing(spec)
-    is_needed = is_single_replica(spec) and bool(shared_storage_of(spec, nodes))
-    return _fence(spec) if is_needed else spec
+    return _fence(spec) if storage_to_fence(spec, nodes) else spec
 
 
 def with_fencing_of(spec: ServiceSpec, current: ServiceSpec) -> ServiceSpec:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
-from skep.domain.fencing import shared_storage_of
+from skep.domain.fencing import storage_to_fence
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.rows.nodes import Node, has_engine
@@ -124,14 +124,14 @@ def _held_back(
 
 
 def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
-    storage = shared_storage_of(spec, nodes)
+    storage = storage_to_fence(spec, nodes)
     if spec.fencing is Fencing.DEFAULT and storage:
         limit = duration_text(spec.task.stop_after_disconnect_ns or 0)
         yield (
-            f"note: {spec.name} has one replica that writes to {storage[0].name}, so it gets "
-            f"'x-on-disconnect: stop-after {limit}': it fails over {limit} after its node is lost, "
-            "and stops if no manager leads for that long; set another duration, or 'keep' to opt "
-            "out"
+            f"note: {spec.name} gets 'x-on-disconnect: stop-after {limit}', so that "
+            f"{storage[0].name} never has two writers: it fails over {limit} after its node is "
+            "lost, and stops if no manager leads for that long; set another duration, or 'keep' to "
+            "opt out"
         )
 
 

@@ -151,6 +151,7 @@ def fenced_after(stage: Stage) -> int | None:
     [
         ({}, True),
         ({"replicas": 2}, False),
+        ({"replicas": 2, "mounts": (replace(NFS, source="nfs-{{.Task.Slot}}"),)}, True),
         ({"fencing": Fencing.KEEP}, False),
         ({"update": UpdatePolicy(order=UpdateOrder.START_FIRST)}, False),
         ({"mode": ServiceMode.GLOBAL}, False),
