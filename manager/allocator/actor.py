@@ -80,7 +80,7 @@ class Allocator(Reconciler):
             return _ADDRESSES if is_gone or is_new(row) or has_ended else ()
         if type(row) is Service:
             is_on_networks = _is_on_networks(row) or _is_on_networks(change.old)
-            found = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
+            found: tuple[str, ...] = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
             if row.successors:
                 successors = (self.store.tables.named(Service, name) for name in row.successors)
                 found += tuple(new.id for new in successors if new is not None)
