@@ -161,6 +161,10 @@ class Tasks:
             if task.is_running and state not in LIVE:
                 task.has_died = True
                 work.append(self.settle(task, why if state else ""))
+            elif task.is_running:
+                # Docker keeps listing a container as running if it exited while the disk was full
+                # (findings/docker-list-after-full-disk.sh).
+                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, why))
             elif task.record.started is None and task.may_run and state != "created":
                 work.append(self._adopt_whole(task, is_there=state is not None))
             elif task.record.exit is not None and state in LIVE:
