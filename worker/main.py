@@ -15,6 +15,7 @@ import os
 import platform
 import signal
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -49,22 +50,28 @@ from skep.worker.adapters.memory import MemoryWatch
 from skep.worker.adapters.meter import Meter
 from skep.worker.adapters.metrics import (
     AgentMetrics,
+    DiskMetrics,
     NodeMetrics,
     Sessions,
     TaskMetrics,
     read_machine,
 )
 from skep.worker.adapters.pool import PoolKeeper
+from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
 from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.taskjobs import TaskJobs, Usages
 from skep.worker.adapters.volumes import VolumeWork
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
+from skep.worker.core.agent import AgentCore
+from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT
 from skep.worker.engine.adapters import kernelfiles
+from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.process.adapters.proc import read_boot_id
+from skep.worker.engine.protocol import TaskLeftovers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from skep.worker.images.adapters.peers import node_links
 from skep.worker.images.managers import ManagerCalls
@@ -84,13 +91,13 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     `netproxy` is the address of the node's netproxy ("unix:/path"), `plane` its data plane.
     `docker` is the address of the node's Docker engine ("unix:///var/run/docker.sock"), or "" for a
     node without containers. Their files are in `containers_dir`, by default beside the tasks'
-    folder. Unused images that this agent has pulled are removed after `image_unused_s`, and while
-    the disk is fuller than `disk_percent`; 0 disables either. `identity` is the folder of the
-    node's identity; see `skep.identity.adapters.credentials`. Plain processes run as `process_user`
-    unless their service names a user; "" is the agent's own. With `follows_role` the agent starts
-    and stops the machine's manager as the node's role changes. `shared_dir` is a folder that all
-    nodes share, and that has a folder `volumes`; by default, the storage that the cluster provides
-    is mounted beside the agent's folder."""
+    folder. Unused images that this agent has pulled are removed after `image_unused_s`, and
+    leftovers while a disk is fuller than `disk_percent`; 0 disables either. `identity` is the
+    folder of the node's identity; see `skep.identity.adapters.credentials`. Plain processes run as
+    `process_user` unless their service names a user; "" is the agent's own. With `follows_role` the
+    agent starts and stops the machine's manager as the node's role changes. `shared_dir` is a
+    folder that all nodes share, and that has a folder `volumes`; by default, the storage that the
+    cluster provides is mounted beside the agent's folder."""
 
     name: str
     node_id: str
@@ -105,7 +112,7 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     docker: str = ""
     containers_dir: str = ""
     image_unused_s: Annotated[float, msgspec.Meta(ge=0)] = CleanupPolicy().unused_s
-    disk_percent: Annotated[int, msgspec.Meta(ge=0, le=100)] = CleanupPolicy().disk_percent
+    disk_percent: Annotated[int, msgspec.Meta(ge=0, le=100)] = DEFAULT_DISK_PERCENT
     role: NodeRole = NodeRole.WORKER
     identity: str
     process_user: str = ""
@@ -183,6 +190,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         env, volumes.remove, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)
     )
     usages = _usages(engines)
+    reclaimer = _reclaimer(env, config, engines, images, lambda: agent.view.core)
     equipment = replace(
         engines.equipment,
         guard=Guards(Path(config.data_dir)).keep,
@@ -191,6 +199,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         volumes=volumes.begin,
         tasks=TaskJobs(env, lambda: agent.tasks, usages, engines.docker).begin,
         images=images.take,
+        task_changed=reclaimer.measure_soon,
     )
     agent_config = AgentConfig(
         name=config.name,
@@ -203,11 +212,10 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         fingerprint=read_fingerprint(Path(config.data_dir)),
     )
     agent = Agent(env, agent_config, equipment, escalated)
-    _serve_metrics(config, credentials, agent, usages)
+    _serve_metrics(config, credentials, agent, usages, reclaimer)
     telemetry.watch_records(lambda: unreadable.count(describer.records))
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    _stop_on_signals(stop)
     agent.start()
     if not config.shared_dir:
         env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
@@ -220,10 +228,9 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         ("history", agent.run_once_confirmed(_recorder(env, config, managers, agent, engines).run)),
     ):
         env.spawn(name, work)
-    following = describer.follow(agent.describe)
+    following = describer.follow(agent.describe, reclaimer)
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
-    gc.collect()
-    gc.freeze()
+    _freeze_heap()
 
     await stop.wait()
     is_removed = any(isinstance(each, NodeRemoved) for each in failures)
@@ -239,6 +246,17 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     return _exit_code(config, failures)
 
 
+def _freeze_heap() -> None:
+    """Exclude the objects of the start from garbage collection."""
+    gc.collect()
+    gc.freeze()
+
+
+def _stop_on_signals(stop: asyncio.Event) -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+
+
 def _images(
     env: Env, config: ConfigFile, managers: ManagerCalls, credentials: Credentials
 ) -> NodeImages:
@@ -248,9 +266,31 @@ def _images(
         host=config.address,
         port=IMAGES_PORT,
         engine=config.docker,
-        disk_percent=config.disk_percent,
     )
     return NodeImages(env, settings, managers, node_links(credentials))
+
+
+def _reclaimer(
+    env: Env,
+    config: ConfigFile,
+    engines: Engines,
+    images: NodeImages,
+    core: Callable[[], AgentCore | None],
+) -> Reclaimer:
+    """Monitors the node's disks, and removes leftovers under pressure."""
+    tasks: dict[str, TaskLeftovers] = {PROCESS: engines.process.leftovers}
+    cleaner = None if engines.docker is None else engines.docker.cleaner
+    if engines.docker is not None:
+        tasks[engines.docker.name] = engines.docker.leftovers
+    holders = () if cleaner is None else (images, cleaner)
+    leftovers = Leftovers(tuple(map(str, engines.records)), tasks, core, holders)
+    measure = partial(Work(env, "disk", 1).in_thread, read_usage)
+    reclaimer = Reclaimer(env, leftovers, measure, config.disk_percent)
+    if cleaner is not None:
+        cleaner.on_disk_full = lambda paths: reclaimer.note_out_of_space(
+            (*paths, *images.data_paths)
+        )
+    return reclaimer
 
 
 def _recorder(
@@ -270,10 +310,11 @@ def _usages(engines: Engines, read: kernelfiles.Read = kernelfiles.read) -> Usag
 
 
 def _serve_metrics(
-    config: ConfigFile, credentials: Credentials, agent: Agent, usages: Usages
+    config: ConfigFile, credentials: Credentials, agent: Agent, usages: Usages, reclaimer: Reclaimer
 ) -> None:
     REGISTRY.register(AgentMetrics(agent))
     REGISTRY.register(NodeMetrics(partial(read_machine, Path(config.data_dir))))
+    REGISTRY.register(DiskMetrics(reclaimer))
     REGISTRY.register(TaskMetrics(agent, usages))
     telemetry.serve(config.metrics, credentials)
     telemetry.watch_certificate(credentials)
@@ -312,7 +353,7 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
         plane=config.plane,
         docker=config.docker,
         process_user=config.process_user,
-        cleanup=CleanupPolicy(unused_s=config.image_unused_s, disk_percent=config.disk_percent),
+        cleanup=CleanupPolicy(unused_s=config.image_unused_s),
         shared=shared_folder(config),
         launcher=launcher,
     )

@@ -90,6 +90,14 @@ groups:
           summary: "The agent on {{ $labels.instance }} has no session with a leader"
           action: Check that it reaches the managers' control port
 
+      - alert: SkepNodeDiskFills
+        expr: skep_node_disk_warning > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A disk of {{ $labels.instance }} is nearly full"
+          action: skep node ls
+
       - alert: SkepAgentDisk
         expr: increase(skep_worker_save_failures_total[10m]) > 0
         labels: {severity: critical}

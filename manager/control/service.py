@@ -40,6 +40,7 @@ from skep.manager.control.core import (
     storage,
     volumes,
 )
+from skep.manager.control.core.diskalerts import with_disk_alerts
 from skep.manager.control.core.find import find
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.requests import once
@@ -161,7 +162,7 @@ class Control:
                     user = rights.limited_user(tx, caller)
                     had = None if user is None else self._owners.at(tx).of(user.id)
                     answer = change(tx, images.pinned(tx, request, pins), **given)
-                    answer = images.noted(tx, answer, pins)
+                    answer = with_disk_alerts(tx, images.noted(tx, answer, pins))
                     rights.check_processes(tx)
                     if user is not None and had is not None and change is not people.renew_user:
                         rights.check_writes(tx, user)

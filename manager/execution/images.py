@@ -18,6 +18,8 @@ from skep.domain.messages.execution import ExecMessage, ExecOutput, ExecSpec, Ex
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
+    ImageNeeds,
+    ImageNeedsRequest,
     ImageReport,
     ImageReportResponse,
     ImageSources,
@@ -33,6 +35,7 @@ from skep.errors import CallError, Code, Retryable
 from skep.identity.certificates import read_caller
 from skep.manager.control.core import ownimages, sharedimages
 from skep.manager.control.core.audit import Note
+from skep.manager.control.core.imageneeds import image_needs
 from skep.manager.control.core.rights import limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import Execs
@@ -189,6 +192,7 @@ class ImageCalls:
             **self._method("LocatePulled", self._locate_pulled),
             **self._method("CheckReader", self._check_reader),
             **self._method("Report", self._report),
+            **self._method("Needs", self._needs),
         }
 
     def _method(
@@ -211,6 +215,9 @@ class ImageCalls:
     async def _locate_pulled(self, data: bytes, node_id: str) -> PulledSources:
         digest = codec.decode(LocatePulledRequest, data).digest
         return sharedimages.pulled_sources(self.store.tables, digest, node_id)
+
+    async def _needs(self, data: bytes, node_id: str) -> ImageNeeds:
+        return image_needs(self.store.tables, codec.decode(ImageNeedsRequest, data).references)
 
     async def _check_reader(self, data: bytes, node_id: str) -> CheckReaderResponse:
         request = codec.decode(CheckReaderRequest, data)

@@ -70,7 +70,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, str], ...]] = {
     ),
     "skep.v1.Managers": ((MANAGERS, "Report Diagnose Figures FollowHistory"),),
     "skep.v1.Workers": ((WORKERS, "Session PublishLogs"),),
-    "skep.v1.Images": ((WORKERS, "Locate LocatePulled CheckReader Report"),),
+    "skep.v1.Images": ((WORKERS, "Locate LocatePulled CheckReader Report Needs"),),
     "skep.v1.History": ((WORKERS, "Report"),),
     "skep.v1.ExecutionWorkers": ((WORKERS, "RunExec"),),
     "skep.v1.Endpoints": ((WORKERS, "Follow"),),

@@ -170,6 +170,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "LocatePulled": Method(images.LocatePulledRequest, images.PulledSources),
         "CheckReader": Method(images.CheckReaderRequest, images.CheckReaderResponse),
         "Report": Method(images.ImageReport, images.ImageReportResponse),
+        "Needs": Method(images.ImageNeedsRequest, images.ImageNeeds),
     },
     "History": {
         "Report": Method(history.HistoryReport, history.HistoryReportResponse),

@@ -93,7 +93,7 @@ def explain(scene: Scene) -> Story:
         service=scene.name,
         is_well=is_well,
         summary=summary,
-        findings=with_context(findings, scene.at),
+        findings=with_context((*findings, *_disk_warnings(scene)), scene.at),
     )
 
 
@@ -360,6 +360,24 @@ def _ports(scene: Scene) -> list[Finding]:
         if port.published is None:
             found.append(Finding(about=f"port {port.target}", what="it has no published port yet"))
     return found
+
+
+def _disk_warnings(scene: Scene) -> list[Finding]:
+    """Nearly full disks of nodes that run the service, or of any node while it needs one. They
+    don't make a service unhealthy."""
+    is_short = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
+    node_ids = {task.node_id for task in scene.tasks if task.is_wanted}
+    return [
+        Finding(
+            about=f"node {node.name}",
+            what=node.description.disk_warning,
+            advice="free some space there, or enlarge the disk; Skep never deletes volumes",
+        )
+        for node in scene.nodes
+        if node.description.disk_warning
+        and node.state is NodeState.READY
+        and (is_short or node.id in node_ids)
+    ]
 
 
 def _nodes(scene: Scene) -> list[Finding]:

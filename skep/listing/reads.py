@@ -42,9 +42,9 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
     found = await cluster.nodes.list(is_stale=request.is_stale)
     kept = filters.nodes(found, _filters(request))
     notes = [
-        f"skep: warning: {node.name}: {node.description.disk_problem}"
+        f"skep: warning: {node.name}: {node.description.disk_alert}"
         for node in kept
-        if node.description.disk_problem
+        if node.description.disk_alert
     ]
     for node in kept:
         if node.jobs_end_ns is not None:

@@ -23,6 +23,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import (
     NetworkUse,
     Resources,
+    RestartCondition,
     RestartPolicy,
     RunSpec,
     ServiceSpec,
@@ -329,9 +330,11 @@ def test_who_forks_without_end_is_held_and_goes_without_a_trace(yard: Yard) -> N
     reason="Podman's own database is on the full disk, so that it can't remove what has filled it",
 )
 def test_a_full_disk_is_told_and_overcome(yard: Yard) -> None:
-    """A container fills its node's disk, so that another one's image has no room."""
+    """A container fills its node's disk and exits, and is removed to make room for an image."""
     fill = ("dd", "if=/dev/zero", "of=/fill", "bs=1M")
-    hog = yard.create(yard.spec("hog", command=fill), is_awaited=False)
+    spec = yard.spec("hog", command=fill)
+    once = replace(spec.task, restart=RestartPolicy(condition=RestartCondition.NONE))
+    hog = yard.create(replace(spec, task=once), is_awaited=False)
     eventually(lambda: yard.harmed(hog), CONVERGED_S, "the disk is full")
     status = yard.harmed(hog)[0].status
     assert (status.state, status.exit_code) == (TaskState.FAILED, 1)
@@ -339,13 +342,5 @@ def test_a_full_disk_is_told_and_overcome(yard: Yard) -> None:
     assert re.search("node's disk(, or a volume,)? is full", status.error)
     with served(Registry()) as registry:
         image = registry.put("team/late", "1", make_image({"big": os.urandom(2_000_000)}))
-        late = yard.create(yard.spec("late", image), is_awaited=False)
-
-        def is_told() -> bool:
-            found = [task.status for task in yard.tasks(late)]
-            return any("no space left on this node's disk" in s.message + s.error for s in found)
-
-        eventually(is_told, CONVERGED_S, "there is no room for the image")
-        yard.net.remove(hog.name)
-        yard.converges(late)
-    yard.is_left_as_found(late)
+        late = yard.create(yard.spec("late", image))
+    yard.is_left_as_found(hog, late)

@@ -445,7 +445,7 @@ def test_a_listing_leaves_what_is_being_prepared_to_whoever_does_so(
         (bench.places.folder / "t1" / "container.json").unlink()
         bench.renew()
         # Its container exists, and is recorded when the preparation has ended.
-        bench.engine._tasks.preparing.add(T1)
+        bench.engine._tasks.preparing[T1] = 0.0
         assert list(await bench.engine.existing()) == []
 
     on_bench(tmp_path, docker, body)

@@ -23,8 +23,8 @@ SOON_S = 60.0
 RACK = "north-by-north-west"
 CHANGES = {
     "skep/domain/rows/nodes.py": (
-        '    disk_problem: str = ""\n',
-        '    disk_problem: str = ""\n    rack: str = ""\n',
+        "    is_engine_disk_full: bool = False\n",
+        '    is_engine_disk_full: bool = False\n    rack: str = ""\n',
     ),
     "worker/main.py": (
         "        hostname=config.name,\n",

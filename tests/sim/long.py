@@ -47,6 +47,7 @@ SCENARIOS = {
     "drains": "tests.sim.scenarios.storms:drains",
     "attachments": "tests.sim.scenarios.attachments:attachments",
     "damaged-records": "tests.sim.scenarios.damaged_records:damaged_records",
+    "disk-pressure": "tests.sim.scenarios.disk_pressure:disk_pressure",
     "files": "tests.sim.scenarios.files:files",
     "lost-volumes": "tests.sim.scenarios.files:lost_volumes",
     "removed-volumes": "tests.sim.scenarios.files:removed_volumes",

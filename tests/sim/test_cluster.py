@@ -113,6 +113,7 @@ STEPS = (
     "crowds",
     "cut-off",
     "damaged-records",
+    "disk-pressure",
     "drained-jobs",
     "duplicate-accepted",
     "duplicates",

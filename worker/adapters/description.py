@@ -32,6 +32,8 @@ from skep.errors import CallError, Code, Rejected, Retryable
 from skep.runtime import unreadable
 from skep.runtime.env import Channel, Env
 from skep.worker.adapters.pool import PoolKeeper
+from skep.worker.adapters.reclaimer import Reclaimer
+from skep.worker.core.diskspace import DiskCondition
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.core.description import DockerNotes, away
 
@@ -59,12 +61,6 @@ NETWORK_PERIOD_S = 5.0
 AWAY_S = 10.0
 DOCKER_PERIOD_S = 2.0
 
-DISK_PERIOD_S = 2.0
-# Enough for the files in which the agent and the netproxy of a large cluster save their state.
-DISK_LEAST_BYTES = 8 << 20
-# Tasks are accepted again only with this much more, so that the state doesn't change all the time.
-DISK_ENOUGH = 1.25
-
 
 class NodeDescriber:
     """Describes a node by its `base` and the notes of others. `netproxy` is an address, or ""."""
@@ -86,7 +82,7 @@ class NodeDescriber:
         self._network_notes: Pairs = ()
         self._docker_notes = DockerNotes()
         self._record_notes: Pairs = ()
-        self._disk_problem = ""
+        self._disks = DiskCondition()
         self.records: Sequence[Path] = ()
         """The folders in which unreadable records may lie aside."""
         self.on_netproxy: Callable[[], None] = lambda: None
@@ -100,8 +96,10 @@ class NodeDescriber:
         self._storage_notes = await self._storage.notes()
         return self._description()
 
-    def follow(self, on_change: Callable[[NodeDescription], None]) -> list[asyncio.Task[None]]:
-        """Call `on_change` with each further description."""
+    def follow(
+        self, on_change: Callable[[NodeDescription], None], reclaimer: Reclaimer
+    ) -> list[asyncio.Task[None]]:
+        """Call `on_change` with each further description. Starts the `reclaimer`."""
 
         def network_changed(notes: Pairs) -> None:
             self._network_notes = notes
@@ -116,8 +114,8 @@ class NodeDescriber:
             self._storage_notes = notes
             on_change(self._description())
 
-        def disk_changed(problem: str) -> None:
-            self._disk_problem = problem
+        def disk_changed(condition: DiskCondition) -> None:
+            self._disks = condition
             on_change(self._description())
 
         async def follow_records() -> None:
@@ -133,7 +131,7 @@ class NodeDescriber:
         following = [
             self._env.spawn("description/network", network),
             self._env.spawn("description/storage", storage),
-            self._env.spawn("description/disk", follow_disk(self._env, disk_changed)),
+            *reclaimer.start(disk_changed),
             self._env.spawn("description/records", follow_records()),
         ]
         if self._docker is not None:
@@ -153,7 +151,9 @@ class NodeDescriber:
                 *self._storage_notes,
                 *self._record_notes,
             ),
-            disk_problem=self._disk_problem,
+            disk_problem=self._disks.problem,
+            disk_warning=self._disks.warning,
+            is_engine_disk_full=self._disks.is_engine_disk_full,
         )
 
 
@@ -243,25 +243,6 @@ async def follow_network(
             continue
         finally:
             await channel.close()
-
-
-async def follow_disk(env: Env, on_change: Callable[[str], None]) -> None:
-    """Call `on_change` when the disk of the agent's state becomes full, with what to say about it,
-    and with "" when it has room again."""
-    problem = ""
-    while True:
-        try:
-            free = await env.disk.free_bytes()
-        except OSError as error:
-            log.warning("disk why=%s", error)
-        else:
-            is_full = free < DISK_LEAST_BYTES * (DISK_ENOUGH if problem else 1.0)
-            if is_full is not bool(problem):
-                full = f"the disk of {env.disk.folder} is full; free some space"
-                problem = full if is_full else ""
-                log.warning("disk is_full=%s free=%d", is_full, free)
-                on_change(problem)
-        await env.clock.sleep(env.until_tick(DISK_PERIOD_S))
 
 
 async def _ask_netproxy(channel: Channel, deadline_s: float) -> Pairs:

@@ -16,7 +16,9 @@ from prometheus_client.registry import Collector
 
 from skep.domain.messages.execution import TaskUsage
 from skep.domain.rows.states import TaskState
+from skep.worker.adapters.reclaimer import Reclaimer
 from skep.worker.agent.agent import Agent
+from skep.worker.core.diskspace import DiskCondition
 from skep.worker.core.task import TaskMachine
 
 _NS = 1e-9
@@ -36,6 +38,12 @@ _COUNTERS = (
     ("block_written_bytes", "Written to block devices.", "written_bytes"),
     ("network_received_bytes", "Received from networks.", "received_bytes"),
     ("network_sent_bytes", "Sent to networks.", "sent_bytes"),
+)
+_FILE_SYSTEM_GAUGES = (
+    ("used_bytes", "Space in use.", "used_bytes"),
+    ("free_bytes", "Space available to unprivileged users.", "free_bytes"),
+    ("used_inodes", "Inodes in use.", "used_inodes"),
+    ("free_inodes", "Free inodes; 0 if the file system has no inode limit.", "free_inodes"),
 )
 
 
@@ -93,6 +101,32 @@ class NodeMetrics(Collector):
             ("disk_free_bytes", "Free space on that disk.", machine.disk_free_bytes),
         ):
             yield GaugeMetricFamily(f"skep_node_{name}", text, value=value)
+
+
+class DiskMetrics(Collector):
+    """The usage of each file system that Skep stores data on, and what was removed from them."""
+
+    def __init__(self, reclaimer: Reclaimer) -> None:
+        self._reclaimer = reclaimer
+
+    def collect(self) -> Iterator[Metric]:
+        usages = self._reclaimer.usages
+        for name, text, field in _FILE_SYSTEM_GAUGES:
+            gauge = GaugeMetricFamily(f"skep_node_filesystem_{name}", text, labels=("path",))
+            for usage in usages:
+                gauge.add_metric((usage.path,), getattr(usage, field))
+            yield gauge
+        yield GaugeMetricFamily(
+            "skep_node_disk_warning",
+            "Whether a file system is full or nearly full.",
+            value=self._reclaimer.condition != DiskCondition(),
+        )
+        reclaimed = CounterMetricFamily(
+            "skep_node_reclaimed", "Removals under disk pressure.", labels=("kind",)
+        )
+        for kind, count in tuple(self._reclaimer.reclaimed.items()):
+            reclaimed.add_metric((kind,), count)
+        yield reclaimed
 
 
 class TaskMetrics(Collector):

@@ -96,7 +96,7 @@ class Equipment:
     `install` upgrades the node, `volumes` works on volumes' files, `tasks` observes tasks and
     copies their files, and `images` takes those that are pushed. `guard` makes sure that tasks that
     must never run twice are stopped even if the agent can't do it. `directed` is called with what
-    the cluster wants of the node.
+    the cluster wants of the node, and `task_changed` whenever a task changes its state.
     """
 
     engines: Mapping[str, Engine]
@@ -109,6 +109,7 @@ class Equipment:
     volumes: WorkOnVolume | None = None
     tasks: WorkOnTask | None = None
     images: TakeImages | None = None
+    task_changed: Callable[[], None] = lambda: None
 
 
 @dataclass
@@ -242,6 +243,7 @@ class AgentActor(Actor[AgentMessage]):
                 self._set_timer((task_id, call), due, lambda: CallDue(task_id, call, due))
             case LogTransition(task_id, old, new, why):
                 self._parts.view.transitions += 1
+                self._equipment.task_changed()
                 log.info("task=%s from=%s to=%s why=%s", task_id, old.value, new.value, why)
             case ForgetTask(task_id):
                 self._forget(task_id)

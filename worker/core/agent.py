@@ -145,6 +145,11 @@ class AgentCore:
         return tuple(self._tasks.values())
 
     @property
+    def orphans(self) -> tuple[ExistingTask, ...]:
+        """Tasks that engines have but the saved state doesn't, until a leader has decided."""
+        return tuple(self._orphans.values())
+
+    @property
     def session_id(self) -> SessionId | None:
         """The present session, if there is one."""
         return self._session.session_id if self._session else None

@@ -7,7 +7,7 @@ saves on disk what it needs for tasks that it started before a restart.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from skep.domain.base import Pairs, Struct, TaskId
@@ -18,6 +18,7 @@ from skep.domain.spec.hooks import Hook
 from skep.domain.spec.imagename import ImageName
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
+from skep.errors import Rejected
 
 Report = Callable[[str], None]
 """Reports a call's progress to users. Never waits; the newest report counts."""
@@ -175,6 +176,60 @@ class NodeOffers(Protocol):
 
     def use(self, name: ImageName, login: RegistryLogin | None) -> None:
         """Note that a task uses such an image, which the engine has already."""
+
+    async def expendable(
+        self, images: Mapping[str, Collection[str]], *, include_needed: bool
+    ) -> set[str]:
+        """Select the images that this node may delete.
+
+        Args:
+            images: For each image, under any key, its digests and its full names with tags.
+            include_needed: Also select images that a service or a retained revision needs, if they
+                can be fetched again right now.
+
+        Returns:
+            The keys of the selected images.
+
+        Raises:
+            Retryable: No manager responds.
+        """
+
+
+class LogsReclaimed(Rejected):
+    """A finished task's logs were removed under disk pressure."""
+
+    def __init__(self) -> None:
+        super().__init__("its logs were removed to free disk space")
+
+
+class TaskLeftovers(Protocol):
+    """The disk space that an engine's tasks no longer need."""
+
+    @property
+    def data_paths(self) -> tuple[str, ...]:
+        """The directories in which the engine stores tasks; () while they are unknown."""
+
+    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+        """Remove the container and logs of a finished task if they use at least `min_bytes`.
+
+        The engine still reports the task and its exit until `Engine.remove`. Returns whether
+        anything was removed. Raises Retryable, Rejected or OSError if the removal fails.
+        """
+
+    def remove_rotated_logs(self) -> AsyncGenerator[None]:
+        """Remove running tasks' rotated log files, yielding after each task that had any."""
+
+
+class ImageLeftovers(Protocol):
+    """Images that Skep has stored on this node."""
+
+    @property
+    def data_paths(self) -> tuple[str, ...]:
+        """The directories that hold the images; () while they are unknown."""
+
+    def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
+        """Remove unused images that `NodeOffers.expendable` selects, yielding after each removal.
+        Raises Retryable or OSError."""
 
 
 class HookRun(Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from skep.errors import CallError, Rejected, StreamBroken
 from skep.runtime.env import Channel, Env, Stream
-from skep.worker.engine.protocol import Engine
+from skep.worker.engine.protocol import Engine, LogsReclaimed
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -83,6 +83,8 @@ async def ask_engines(engines: Mapping[str, Engine], ask: Callable[[Engine], Awa
     for engine in engines.values():
         try:
             return await ask(engine)
+        except LogsReclaimed:
+            raise
         except Rejected as error:
             problem = str(error)
     raise Rejected(problem)

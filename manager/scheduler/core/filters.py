@@ -288,7 +288,7 @@ FILTERS: tuple[Filter, ...] = (
     ),
     Filter(
         "disk",
-        lambda load, demand: not load.node.description.disk_problem,
+        lambda load, demand: not load.node.description.is_disk_full_for(demand.spec.engine),
         lambda count: f"disk full on {_nodes(count)}",
     ),
     # Not a matter of compatibility: a node whose storage is away for a while keeps its tasks.

@@ -148,6 +148,7 @@ async def report_and_wait(
         )
     _note(images.warnings(answer.stack.spec.services, dict(answer.image_problems)))
     _note(await conflicts.warnings(cluster, answer.stack.spec.services))
+    _note([f"skep: warning: {node}: {alert}" for node, alert in answer.disk_alerts])
     services = answer.stack.spec.services
     changes = () if answer.stack.update is None else answer.stack.update.services
     later = {change.name for change in changes if change.is_waiting}

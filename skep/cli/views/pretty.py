@@ -127,7 +127,7 @@ def _node(node: Node, managers: ListManagersResponse) -> Iterator[Line]:
     yield 0, "Engines", ", ".join(of.engines) or None
     yield 0, "Data plane", DATA_PLANES.get(of.plane, of.plane) or None
     yield 0, "Ingress address", node.ingress_address or None
-    yield 0, "Disk", of.disk_problem or None
+    yield 0, "Disk", of.disk_alert or None
     yield from label_lines("Notes", of.notes)
 
 

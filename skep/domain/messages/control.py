@@ -376,6 +376,8 @@ class DeployStackResponse(Struct, frozen=True, kw_only=True):
     preview_notes: tuple[str, ...] = ()
     renamed: Pairs = ()
     """Services that take over the storage of a removed one, as (new name, old name)."""
+    disk_alerts: Pairs = ()
+    """Nodes of the stack with full or nearly full disks, as (name, alert)."""
 
 
 class ListStacksRequest(Struct, frozen=True, kw_only=True):

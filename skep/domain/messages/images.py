@@ -144,6 +144,29 @@ class ImageReportResponse(Struct, frozen=True, kw_only=True):
     """Acknowledges an `ImageReport`."""
 
 
+class ImageNeedsRequest(Struct, frozen=True, kw_only=True):
+    """A node checks which images are still needed before it deletes any. Each reference is a digest
+    ("sha256:...") or a full name with a tag ("docker.io/library/nginx:1.27")."""
+
+    references: tuple[str, ...] = ()
+
+
+class NeededImage(Struct, frozen=True, kw_only=True):
+    """One use of a requested `reference` by a service or a retained revision. The image can be
+    fetched again if it `is_stored` in the cluster's image store, or if its registry still serves
+    `source`. With neither, it can't."""
+
+    reference: str
+    source: str = ""
+    is_stored: bool = False
+
+
+class ImageNeeds(Struct, frozen=True, kw_only=True):
+    """The response to an `ImageNeedsRequest`. References that it omits are not needed."""
+
+    images: tuple[NeededImage, ...] = ()
+
+
 class ReadBlobRequest(Struct, frozen=True, kw_only=True):
     """The first message of a node that reads a blob of an image from another one, from an offset
     on. `repository` and `login` are as in CheckReaderRequest. If it `is_complete`, the other node

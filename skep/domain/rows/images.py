@@ -68,7 +68,7 @@ class Image(Object, frozen=True, kw_only=True):
 def own_images(spec: ServiceSpec) -> Iterator[ImageName]:
     """The cluster's own images that a service uses: the one that it runs, those that it mounts, and
     those of steps before its start."""
-    for text, digest in _images(spec):
+    for text, digest in named_images(spec):
         if (name := own_image(text, digest)) is not None:
             yield name
 
@@ -84,13 +84,13 @@ def image_users(specs: Iterable[ServiceSpec]) -> dict[str, tuple[str, ...]]:
 
 def pulled_images(spec: ServiceSpec) -> Iterator[ImageName]:
     """The images of registries that a service uses, as far as their digests are known."""
-    for text, digest in _images(spec):
+    for text, digest in named_images(spec):
         if (digest or "@" in text) and registry_of(text) not in ("", OWN_SERVER):
             name = parse_image(text)
             yield name if name.digest else replace(name, digest=digest)
 
 
-def _images(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def named_images(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """The names of a service's images, and digests that aren't in these."""
     run = spec.task.run
     yield run.image, run.image_digest

@@ -68,7 +68,9 @@ in Nomad."""
 
 class NodeDescription(Struct, frozen=True, kw_only=True):
     """A node's description of itself, sent when it registers. `plane` is the data plane of its
-    netproxy, "" without one. With a `disk_problem` it can neither start nor stop tasks."""
+    netproxy, "" without one. With a `disk_problem` it can neither start nor stop tasks. A
+    `disk_warning` names other disks that are full or nearly full. While `is_engine_disk_full`, the
+    node can't start containers."""
 
     hostname: str
     address: str = ""
@@ -80,6 +82,21 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     notes: Pairs = ()
     plane: str = ""
     disk_problem: str = ""
+    disk_warning: str = ""
+    is_engine_disk_full: bool = False
+
+    @property
+    def disk_alert(self) -> str:
+        """All that is wrong with the node's disks, and what to do; "" if nothing is."""
+        if not self.disk_warning:
+            return self.disk_problem
+        if self.disk_problem:
+            return f"{self.disk_warning}, {self.disk_problem}"
+        return f"{self.disk_warning}; free some space"
+
+    def is_disk_full_for(self, engine: str) -> bool:
+        """Whether a full disk keeps tasks of this engine from starting on the node."""
+        return bool(self.disk_problem) or (self.is_engine_disk_full and engine != PROCESS)
 
     @property
     def has_netproxy(self) -> bool:

@@ -47,7 +47,7 @@ class ShownManager(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
     """A node. `state` and `availability` are the values of `skep.domain.rows.nodes`. While it is
-    drained, running jobs may end until `jobs_end`."""
+    drained, running jobs may end until `jobs_end`. `disk_alert` names full or nearly full disks."""
 
     state: str
     availability: str = "active"
@@ -63,6 +63,8 @@ class ShownNode(Shown, frozen=True, kw_only=True, tag="node"):
     labels: dict[str, str] = {}
     manager: ShownManager | None = None
     duplicates: tuple[str, ...] = ()
+    disk_alert: str = ""
+    is_disk_full: bool = False
 
 
 class ShownTask(Shown, frozen=True, kw_only=True, tag="task"):
@@ -242,6 +244,8 @@ def of_node(node: Node, manager: ManagerView | None) -> ShownNode:
         else ShownManager(
             role=manager.role.value, is_reachable=manager.is_reachable, lag=manager.lag or 0
         ),
+        disk_alert=has.disk_alert,
+        is_disk_full=bool(has.disk_problem) or has.is_engine_disk_full,
     )
 
 

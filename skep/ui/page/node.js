@@ -53,7 +53,7 @@ export function node(main, live, ref) {
     const atWork = is.jobs_end ? held.filter((each) => each.is_at_work) : [];
     showActions(is, atWork.length > 0);
     const jobs = atWork.length ? `waits for jobs until ${clock(is.jobs_end)}: ${atWork.map((each) => each.name).join(", ")}` : "";
-    say(words, [stateOf(is).text || "ready", jobs, is.message, census(held)].filter(Boolean).join("  ·  "));
+    say(words, [stateOf(is).text || "ready", jobs, is.message, is.disk_alert, census(held)].filter(Boolean).join("  ·  "));
     const said = {
       Address: is.address,
       Duplicates: is.duplicates?.length ? `${is.duplicates.join(", ")}; resolve with "skep node accept-duplicate" or "skep node dismiss-duplicate"` : "",

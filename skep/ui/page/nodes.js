@@ -208,8 +208,10 @@ export function stateOf(node) {
   if (node.state !== "ready" && node.runs_tasks !== false) return { look: "busy", text: "not connected yet" };
   const manager = node.manager;
   if (manager && !manager.is_reachable) return { look: "bad", text: "can't be reached" };
+  if (node.is_disk_full) return { look: "bad", text: "disk full" };
   if (node.availability === "drain") return { look: "busy", text: "drained" };
   if (node.availability === "pause") return { look: "busy", text: "paused" };
+  if (node.disk_alert) return { look: "busy", text: "low disk space" };
   if (manager?.role === "leader") return { look: "", text: "leads" };
   if (manager?.lag) return { look: "", text: `${manager.lag} behind` };
   return { look: "", text: "" };

@@ -41,7 +41,16 @@ from skep.worker.core.agent import AgentCore
 from skep.worker.core.health import Health
 from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
-from tests.sim.ablations import duplicates, history, identity, jobs, networks, stacks, storage
+from tests.sim.ablations import (
+    disks,
+    duplicates,
+    history,
+    identity,
+    jobs,
+    networks,
+    stacks,
+    storage,
+)
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.environment.disk import DiskView
 
@@ -446,6 +455,7 @@ ABLATIONS = {
     # A lost node that stores is replaced only if the other copies lack nothing.
     "whole copies": Ablation(storage.whole_copies, "copies", range(10, 20), ("writes are lost",)),
     **duplicates.DUPLICATES,
+    **disks.DISKS,
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,

@@ -266,6 +266,10 @@ class EngineHost:
         if self._tasks.pop(task_id, None) is not None:
             self.world.trace.note("engine", f"{self.machine} removes {task_id}")
 
+    def crash(self, task_id: TaskId) -> None:
+        """End a running task with an error."""
+        self._end(task_id, 1, "crashed")
+
     def turn_bad(self, behavior: TaskBehavior) -> None:
         """From now on tasks behave like this, including those that already run."""
         self.behavior = behavior

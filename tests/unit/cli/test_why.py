@@ -114,7 +114,7 @@ def answer(
     view = with_phase(view)
     scene = Scene(view=view, tasks=tasks, nodes=nodes, revisions=revisions, now_ns=NOW)
     story = explain(scene)
-    assert story.is_well == (not story.findings)
+    assert story.is_well == all("% full" in finding.what for finding in story.findings)
     found = [story.summary]
     for each in story.findings:
         found.append(f"{each.about}: {each.what}" + (f" -> {each.advice}" if each.advice else ""))
@@ -853,6 +853,14 @@ def test_a_node_whose_engine_does_not_answer() -> None:
     assert answer([preparing], nodes=nodes)[1] == (
         f"web.1: task task1-005-xy on w1 has been preparing for 5 s; {why}"
     )
+
+
+def test_a_nearly_full_disk_is_named_only_for_services_on_its_node() -> None:
+    low = replace(W1.description, disk_warning="the disk of /var/lib/docker is over 80% full")
+    nodes = (replace(W1, description=low), W2)
+    (finding,) = answer([task()], nodes=nodes)[1:]
+    assert finding.startswith("node w1: the disk of /var/lib/docker is over 80% full -> free some")
+    assert answer([task(node_id=W2.id)], nodes=nodes)[1:] == []
 
 
 def test_a_node_with_a_full_disk() -> None:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -21,17 +21,18 @@ from skep.domain.messages.images import (
 )
 from skep.domain.messages.session import NodeDirective, RegistryLogin
 from skep.domain.rows.images import PORT_NOTE, Blob
-from skep.domain.spec.imagename import ImageName
+from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Env, Listener, Transport
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
+from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
 from skep.worker.images.adapters.pulled import PulledImages
 from skep.worker.images.adapters.pushes import Answer, Pushes
-from skep.worker.images.adapters.store import BlobStore
+from skep.worker.images.adapters.store import UNUSED_S, BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from skep.worker.images.managers import ManagerCalls
 
@@ -39,6 +40,8 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 15.0
 CLEAN_PERIOD_S = 300.0
+# Under disk pressure, fetched blobs are deleted once the engine has had this long to read them.
+PRESSURE_UNUSED_S = 30.0
 THREADS = 4
 # Pulls that are under way then begin again.
 OFFERED_LIMIT = 20_000
@@ -46,18 +49,17 @@ OFFERED_LIMIT = 20_000
 
 class ImageSettings(Struct, frozen=True, kw_only=True):
     """`host` and `port` are where other nodes get images. `engine` is the engine's address, or "":
-    a node without one keeps none. While the disk is fuller than `disk_percent`, images that no
-    service uses are given up; 0: never."""
+    a node without one keeps none."""
 
     folder: str
     host: str
     port: int
     engine: str
-    disk_percent: int = 0
 
 
 class NodeImages(ReadOnly):
-    """See the module. `links` connects nodes with each other."""
+    """See the module. `links` connects nodes with each other. `has_image` checks whether the node's
+    engine has an image."""
 
     def __init__(
         self, env: Env, settings: ImageSettings, managers: ManagerCalls, links: Transport
@@ -75,6 +77,9 @@ class NodeImages(ReadOnly):
         self.pulled = PulledImages(
             env, self.store, self._work, self.peers, self._transfers, managers, settings.engine
         )
+        self.needs = NeedChecker(env, managers, self.pulled.digest)
+        self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
+        self.data_paths: tuple[str, ...] = (settings.folder,)
         # The blobs that the engine may get, with one of the images that they are of.
         self._offered: dict[str, tuple[str, Blob]] = {}
         # Whether managers know that this node has the image; None before they have said anything.
@@ -137,6 +142,11 @@ class NodeImages(ReadOnly):
     def use(self, name: ImageName, login: RegistryLogin | None) -> None:
         self.pulled.know(name, login)
 
+    async def expendable(
+        self, images: Mapping[str, Collection[str]], *, include_needed: bool
+    ) -> set[str]:
+        return await self.needs.expendable(images, include_needed=include_needed)
+
     async def _blobs_of(self, digest: str) -> tuple[Blob, ...]:
         known = await self._work.in_thread(self.store.image, digest)
         if known:
@@ -188,7 +198,7 @@ class NodeImages(ReadOnly):
             is_done = all([await self._keep(digest) for digest in tuple(self._wanted or ())])
             if self._env.now() >= clean_at and self._wanted is not None:
                 clean_at = self._env.now() + CLEAN_PERIOD_S
-                await self._clean(self._wanted)
+                await self._clean()
             with contextlib.suppress(TimeoutError):
                 pause_s = CLEAN_PERIOD_S if is_done else RETRY_S
                 await self._env.clock.within(pause_s, self._directed.wait())
@@ -218,22 +228,62 @@ class NodeImages(ReadOnly):
             wanted[digest] = not why
         return not why
 
-    async def _clean(self, wanted: Collection[str]) -> None:
-        limit = self._settings.disk_percent
-        self._there &= set(wanted)
+    async def _clean(self) -> None:
+        wanted = self._wanted or {}
         self._problems = {each: why for each, why in self._problems.items() if each in wanted}
         try:
-            used, total = await self._work.in_thread(self.store.use)
-            is_full = bool(limit) and used * 100 > total * limit
-            # Registries still have theirs.
-            pulled = () if is_full else await self.pulled.kept()
-            freed = await self._work.in_thread(self.store.clean, (*wanted, *pulled))
-            if freed:
-                log.info("images freed=%d", freed)
-            elif wanted and is_full:
-                await self._report(ImageReport(needs_room=True))
-        except (OSError, CallError) as error:
+            keeper_of = set(await self.pulled.kept())
+            cached = set(await self._work.in_thread(self.store.all_pulled))
+            expendable = await self._expendable_cached(cached - keeper_of, include_needed=True)
+            expendable |= await self._in_engine(cached - keeper_of - expendable)
+            await self._delete_all_but(cached - expendable, UNUSED_S)
+        except (OSError, CallError, Retryable) as error:
             log.warning("images cleaned=no why=%s", error)
+
+    async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
+        """See `skep.worker.engine.protocol.ImageLeftovers`. Copies that the cluster wants on this
+        node stay until the managers give them up."""
+        if self._wanted is None:
+            return
+        cached = set(await self._work.in_thread(self.store.all_pulled))
+        expendable = await self._expendable_cached(cached, include_needed=include_needed)
+        try:
+            if include_needed and cached - expendable:
+                keeper_of = set(await self.pulled.kept())
+                expendable |= await self._in_engine(cached - keeper_of - expendable)
+            if await self._delete_all_but(cached - expendable, PRESSURE_UNUSED_S):
+                yield
+            if self._wanted and include_needed:
+                await self._report(ImageReport(needs_room=True))
+        except CallError as error:
+            raise Retryable(f"no manager responds: {error.message}") from error
+
+    async def _expendable_cached(self, digests: set[str], *, include_needed: bool) -> set[str]:
+        images = {digest: (digest,) for digest in digests}
+        return await self.needs.expendable(images, include_needed=include_needed)
+
+    async def _in_engine(self, digests: set[str]) -> set[str]:
+        """The needed images that this node's engine has too. It keeps them for as long as their
+        registry doesn't serve them."""
+        needs = await self.needs.needs({digest: (digest,) for digest in digests})
+        return {
+            digest
+            for digest in digests
+            for need in needs[digest]
+            if need.source and await self.has_image(parse_image(need.source))
+        }
+
+    async def _delete_all_but(self, cached: set[str], fetched_s: float) -> int:
+        keep = (*(self._wanted or ()), *cached)
+        self._there &= set(self._wanted or ())
+        freed = await self._work.in_thread(self.store.clean, keep, UNUSED_S, fetched_s)
+        if freed:
+            log.info("images freed=%d", freed)
+        return freed
 
     async def _report(self, report: ImageReport) -> None:
         await self._managers.call("Images/Report", report, ImageReportResponse)
+
+
+async def _has_no_image(_name: ImageName) -> bool:
+    return False

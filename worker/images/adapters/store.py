@@ -16,6 +16,8 @@ import contextlib
 import hashlib
 import itertools
 import os
+import re
+import threading
 import time
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
@@ -33,6 +35,7 @@ UNUSED_S = 3600.0
 RESERVE_BYTES = 1 << 30
 RESERVE_PART = 20
 PIECE_BYTES = 1 << 20
+_HASH = re.compile("[0-9a-f]{64}")
 
 
 class NoRoom(Retryable):
@@ -49,6 +52,8 @@ class BlobStore:
         self._pulled, self._logins = root / "pulled", root / "logins"
         # Two pushes may bring the same at the same time.
         self._numbers = itertools.count()
+        # A blob must not be deleted between being found and being marked as used.
+        self._using = threading.Lock()
 
     def prepare(self) -> None:
         """Make the folders. Raises OSError."""
@@ -64,7 +69,7 @@ class BlobStore:
 
     def size(self, digest: str) -> int | None:
         """The size of a complete blob, which counts as used; None if it isn't there."""
-        with contextlib.suppress(FileNotFoundError):
+        with self._using, contextlib.suppress(FileNotFoundError):
             os.utime(self.path(digest))
             return self.path(digest).stat().st_size
         return None
@@ -120,12 +125,6 @@ class BlobStore:
         free, total = found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
         if free - size < min(RESERVE_BYTES, total // RESERVE_PART):
             raise NoRoom(f"{free >> 20} MiB are free")
-
-    def use(self) -> tuple[int, int]:
-        """The used and the total bytes of the disk."""
-        found = os.statvfs(self._root)
-        total = found.f_blocks * found.f_frsize
-        return total - found.f_bavail * found.f_frsize, total
 
     # ------------------------------------------------------------------------------- pushes
 
@@ -183,20 +182,26 @@ class BlobStore:
         """Those of these blobs that aren't there as a whole."""
         return [blob for blob in blobs if self.size(blob.digest) != blob.size_bytes]
 
-    def clean(self, keep: Collection[str], unused_s: float = UNUSED_S) -> int:
-        """Delete everything but the images with these digests, and what was in use lately. Returns
-        how many bytes that were."""
-        before = time.time() - unused_s
+    def clean(
+        self, keep: Collection[str], unused_s: float = UNUSED_S, fetched_s: float = UNUSED_S
+    ) -> int:
+        """Delete everything but the images with these digests and what was used within `unused_s`.
+        Blobs that this node has fetched go after `fetched_s` if that is shorter, unlike those of a
+        push, which may still be under way. Returns the number of bytes deleted."""
+        now = time.time()
         wanted = {_hash(digest) for digest in keep}
         kept = (blob for each in keep for blob in (*self.image(each), *self.pulled(each)))
         wanted |= {_hash(blob.digest) for blob in kept}
         scopes = (*self._pushed.iterdir(), *self._logins.iterdir())
         folders = (self._blobs, self._parts, self._images, self._pulled, *scopes)
+        pushed = {file.name for scope in self._pushed.iterdir() for file in _files(scope)}
         freed = 0
         for file in (file for folder in folders for file in _files(folder)):
-            with contextlib.suppress(FileNotFoundError):
+            is_fetched = file.parent in (self._blobs, self._parts) and _HASH.fullmatch(file.name)
+            age_s = min(unused_s, fetched_s) if is_fetched and file.name not in pushed else unused_s
+            with self._using, contextlib.suppress(FileNotFoundError):
                 found = file.stat()
-                if file.name not in wanted and found.st_mtime < before:
+                if file.name not in wanted and found.st_mtime < now - age_s:
                     file.unlink()
                     freed += found.st_size
         return freed

@@ -49,12 +49,20 @@ def test_tasks_with_a_host_port_exclude_their_successors_also_without_its_number
 
 _FULL = node()
 _FULL = replace(_FULL, description=replace(_FULL.description, disk_problem="it is full"))
+_ENGINE_FULL = node()
+_ENGINE_FULL = replace(
+    _ENGINE_FULL,
+    description=replace(
+        _ENGINE_FULL.description, engines=("process", "docker"), is_engine_disk_full=True
+    ),
+)
 REFUSALS: list[tuple[Node, TaskSpec, str]] = [
     (node(state=NodeState.DOWN), PLAIN, "1 node not available for new tasks"),
     (node(state=NodeState.UNKNOWN), PLAIN, "1 node not available for new tasks"),
     (node(availability=Availability.PAUSE), PLAIN, "1 node not available for new tasks"),
     (node(availability=Availability.DRAIN), PLAIN, "1 node not available for new tasks"),
     (_FULL, PLAIN, "disk full on 1 node"),
+    (_ENGINE_FULL, replace(PLAIN, engine="docker"), "disk full on 1 node"),
     (node(), wants(memory_bytes=9 * GIB), "insufficient resources on 1 node"),
     (node(), replace(PLAIN, engine="docker"), "engine missing on 1 node"),
     (replace(node(), labels=((PROCESSES_LABEL, "off"),)), PLAIN, "engine missing on 1 node"),

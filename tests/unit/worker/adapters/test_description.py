@@ -14,7 +14,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, Service, real_env
 from skep.worker.adapters import description
-from skep.worker.adapters.description import follow_disk, follow_network, network_notes
+from skep.worker.adapters.description import follow_network, network_notes
 
 DEADLINE_S = 30.0
 NOTES = (("network.encryption", "none: not here"), ("network.plane", "in user space"))
@@ -112,26 +112,6 @@ def _noting(calls: Service, asked: asyncio.Queue[None]) -> Service:
         return await answer(data)
 
     return Service({name: noted})
-
-
-def test_a_full_disk_is_reported_until_it_has_clearly_more_room(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    least = description.DISK_LEAST_BYTES
-    free = iter([least, least - 1, 0, least, least * 2])
-    monkeypatch.setattr(description, "DISK_PERIOD_S", 0.001)
-
-    async def free_bytes(_: RealDisk) -> int:
-        try:
-            return next(free)
-        except StopIteration:
-            raise asyncio.CancelledError from None
-
-    monkeypatch.setattr(RealDisk, "free_bytes", free_bytes)
-    said: list[str] = []
-    with pytest.raises(asyncio.CancelledError):
-        asyncio.run(follow_disk(_env(tmp_path), said.append))
-    assert said == [f"the disk of {tmp_path}/disk is full; free some space", ""]
 
 
 def test_without_an_address_nothing_is_followed(tmp_path: Path) -> None:

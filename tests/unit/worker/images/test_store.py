@@ -157,3 +157,10 @@ def test_a_blob_with_other_content_is_refused(store: BlobStore) -> None:
     with pytest.raises(Rejected, match="a blob should be"):
         store.complete(part, digest_of(b"abd"))
     assert not part.exists()
+
+
+def test_under_pressure_fetched_blobs_are_deleted_before_those_of_a_push(store: BlobStore) -> None:
+    push(store, *sent(LAYER))
+    fetched = store.add(b"fetched")
+    assert store.clean((), fetched_s=-1.0) == fetched.size_bytes
+    assert store.size(digest_of(LAYER)) == len(LAYER)

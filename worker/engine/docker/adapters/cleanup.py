@@ -6,10 +6,8 @@ leaves an image that is never removed, which is the safer mistake."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import shutil
-from collections.abc import Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,9 +22,9 @@ from skep.worker.engine.docker.core.cleanup import (
     ImageRecord,
     LocalContainer,
     LocalImage,
+    Plan,
     PulledImage,
     Removal,
-    is_full,
     orphans,
     plan,
     read_record,
@@ -37,54 +35,48 @@ from skep.worker.engine.docker.core.cleanup import (
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.image import ImageFacts
 from skep.worker.engine.docker.core.records import TASK_LABEL
+from skep.worker.engine.protocol import NodeOffers
 
 log = logging.getLogger(__name__)
 
 RECORD_FILE = "images.json"
 FIRST_ROUND_S = 60.0
 ROUND_PERIOD_S = 600.0
-# A full disk stays full for a while if nothing can be removed; a round costs two listings.
-URGENT_PERIOD_S = 10.0
 
 
 @dataclass(frozen=True)
 class OwnLabel:
     """The label and its value that this node's containers have. `tasks` returns the known tasks, or
-    None while some may be unknown."""
+    None while some may be unknown. `preparing_since` returns the monotonic start times of the
+    preparations under way, which may have an image but no container yet."""
 
     label: str
     node_id: str
     tasks: Callable[[], Collection[str] | None]
-
-
-def disk_usage(path: str) -> tuple[int, int]:
-    """The used and total bytes of the disk that has `path`. Raises OSError."""
-    usage = shutil.disk_usage(path)
-    return usage.used, usage.total
+    preparing_since: Callable[[], Iterable[float]] = tuple
 
 
 class Cleaner:
-    """See the module. `start` it once, on the loop; before that it only keeps its record."""
+    """See the module. `start` it once, on the loop; before that it only keeps its record.
 
-    def __init__(
-        self,
-        api: Api,
-        env: Env,
-        owner: OwnLabel,
-        policy: CleanupPolicy,
-        usage: Callable[[str], tuple[int, int]] = disk_usage,
-    ) -> None:
+    Implements `skep.worker.engine.protocol.ImageLeftovers`. No image is removed until `offers` is
+    set, which knows what the cluster needs. `on_disk_full` is called when a pull runs out of space.
+    """
+
+    def __init__(self, api: Api, env: Env, owner: OwnLabel, policy: CleanupPolicy) -> None:
         self._api = api
         self._env = env
         self._owner = owner
         self._policy = policy
-        self._usage = usage
+        self.data_paths: tuple[str, ...] = ()
+        self.offers: NodeOffers | None = None
+        self.on_disk_full: Callable[[tuple[str, ...]], None] = lambda _: None
         # Images that aren't in the record are never removed.
         self._record = unreadable.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
         # Held while an image is removed, and while a task takes one.
         self._taking = asyncio.Lock()
         self._removed: set[str] = set()
-        self._urgent = asyncio.Event()
+        self._taken_at: dict[str, float] = {}
         self._work: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -128,6 +120,7 @@ class Cleaner:
         )
         async with self._taking:
             self._removed.discard(facts.id)
+            self._taken_at[facts.id] = self._env.now()
             self._record = with_pulled(self._record, pulled)
         await self._save()
 
@@ -135,49 +128,70 @@ class Cleaner:
         """Record that a task uses an image. False if it has just been removed."""
         async with self._taking:
             self._record = with_used(self._record, {image_id}, self._env.wall())
+            self._taken_at[image_id] = self._env.now()
             return image_id not in self._removed
-
-    def disk_is_full(self) -> None:
-        """Begin the next round at once."""
-        self._urgent.set()
 
     # ------------------------------------------------------------------------------- rounds
 
     async def _run(self) -> None:
-        await self._rest(FIRST_ROUND_S)
+        await self._env.clock.sleep(FIRST_ROUND_S)
         while True:
-            is_urgent = self._urgent.is_set()
-            self._urgent.clear()
             try:
-                await self.clean(is_urgent=is_urgent)
+                await self.clean()
             except (Retryable, Rejected, ApiError, OSError) as error:
                 log.warning("cleanup=failed why=%s", error)
-            if is_urgent:
-                await self._env.clock.sleep(URGENT_PERIOD_S)
-            await self._rest(ROUND_PERIOD_S)
+            await self._env.clock.sleep(ROUND_PERIOD_S)
 
-    async def _rest(self, delay_s: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            await self._env.clock.within(delay_s, self._urgent.wait())
-
-    async def clean(self, *, is_urgent: bool = False) -> None:
-        """Do one round. An urgent one makes room even if the disk seems to have some. Raises
-        Retryable, ApiError, OSError."""
+    async def clean(self) -> None:
+        """Remove orphaned containers, and images that have long been unused. Raises Retryable,
+        ApiError, OSError."""
+        listed_at = self._listing_time()
         containers = await self._listing("containers/json", list[LocalContainer], all=1)
+        await self._remove_orphans(containers, self._env.wall())
+        removals = (await self._plan(containers)).removals
+        try:
+            for removal in await self._expendable(removals, include_needed=True):
+                await self._remove(removal, listed_at)
+        finally:
+            await self._save()
+
+    async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
+        """See `skep.worker.engine.protocol.ImageLeftovers`."""
+        listed_at = self._listing_time()
+        try:
+            containers = await self._listing("containers/json", list[LocalContainer], all=1)
+            plan_ = await self._plan(containers)
+        except ApiError as error:
+            raise Retryable(f"the engine can't list its images: {error}") from error
+        removals = (*plan_.removals, *plan_.spare)
+        for removal in await self._expendable(removals, include_needed=include_needed):
+            if await self._remove(removal, listed_at):
+                await self._save()
+                yield
+
+    def _listing_time(self) -> float:
+        """The time before which every task that took an image has its container in a listing that
+        starts now."""
+        return min(self._owner.preparing_since(), default=self._env.now())
+
+    async def _plan(self, containers: list[LocalContainer]) -> Plan:
         async with self._taking:
             images = await self._images()
-            now_ns = self._env.wall()
-            plan_ = plan(self._record, self._policy, now_ns, images, containers)
+            plan_ = plan(self._record, self._policy, self._env.wall(), images, containers)
             self._record = plan_.record
-        for removal in plan_.removals:
-            await self._remove(removal, now_ns)
-        if plan_.spare and (is_urgent or await self._is_full()):
-            for removal in plan_.spare:
-                await self._remove(removal, now_ns)
-                if not await self._is_full():
-                    break
-        await self._save()
-        await self._remove_orphans(containers, now_ns)
+            self._taken_at = {
+                image.id: self._taken_at[image.id] for image in images if image.id in self._taken_at
+            }
+        return plan_
+
+    async def _expendable(
+        self, removals: Sequence[Removal], *, include_needed: bool
+    ) -> list[Removal]:
+        if self.offers is None or not removals:
+            return []
+        references = {removal.image.id: removal.references for removal in removals}
+        image_ids = await self.offers.expendable(references, include_needed=include_needed)
+        return [removal for removal in removals if removal.image.id in image_ids]
 
     async def _remove_orphans(self, containers: list[LocalContainer], now_ns: int) -> None:
         owner, tasks = self._owner, self._owner.tasks()
@@ -193,24 +207,25 @@ class Cleaner:
                 continue
             log.info("container=%s removed=yes why=it belongs to no task", container)
 
-    async def _remove(self, removal: Removal, planned_ns: int) -> None:
+    async def _remove(self, removal: Removal, listed_at: float) -> bool:
         image = removal.image
         async with self._taking:
-            now = next((each for each in self._record.images if each.id == image.id), None)
-            if now is None or now.used_ns >= planned_ns:
-                return  # A task has taken it in the meantime.
+            is_taken = image.id in self._taken_at and self._taken_at[image.id] >= listed_at
+            if is_taken or not self.has_pulled(image.id):
+                return False  # A task has taken it in the meantime.
             try:
                 for name in removal.names or (image.id,):
                     await self._delete(f"images/{name}")
             except ApiError as error:
                 # Another container, or an image based on this one, needs it.
                 log.info("image=%s removed=no why=%s", image.names[0], error.message)
-                return
+                return False
             self._removed.add(image.id)
             self._record = without(self._record, {image.id})
         log.info(
             "image=%s removed=yes size=%d why=%s", image.names[0], image.size_bytes, removal.why
         )
+        return True
 
     async def _delete(self, path: str, **params: Any) -> None:
         """Remove something that may be gone already. Large images take minutes on a slow disk."""
@@ -220,16 +235,6 @@ class Cleaner:
         except ApiError as error:
             if error.status != NOT_FOUND:
                 raise
-
-    async def _is_full(self) -> bool:
-        if not self._policy.disk_percent:
-            return False
-        root = str((await self._api.info()).get("DockerRootDir", "/"))
-        try:
-            used, total = await asyncio.to_thread(self._usage, root)
-        except OSError:
-            return False  # The engine runs on another machine.
-        return is_full(used, total, self._policy)
 
     async def _images(self) -> list[LocalImage]:
         return await self._listing("images/json", list[LocalImage])

@@ -29,6 +29,7 @@ from skep.worker.engine.docker.adapters.cleanup import Cleaner, OwnLabel
 from skep.worker.engine.docker.adapters.files import Files, let_go_of_memory
 from skep.worker.engine.docker.adapters.hooks import Hooks
 from skep.worker.engine.docker.adapters.images import Images
+from skep.worker.engine.docker.adapters.leftovers import ContainerLeftovers
 from skep.worker.engine.docker.adapters.logs import open_log
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
@@ -36,7 +37,7 @@ from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
 from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.watch import Watch
 from skep.worker.engine.docker.core.create import stop_signal
-from skep.worker.engine.docker.core.description import notes_of, why_unfit
+from skep.worker.engine.docker.core.description import data_paths, notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
@@ -53,6 +54,7 @@ from skep.worker.engine.protocol import (
     HookRun,
     LogQuery,
     LogReader,
+    LogsReclaimed,
     NodeFacts,
     Prepared,
     Report,
@@ -84,11 +86,14 @@ class DockerEngine:
         self._work = Work(env, "docker-engine", THREADS)
         node_id = setting.owner.node_id
         self._tasks = Tasks(env, api, self._files, self._work, setting)
-        self._cleaner: Cleaner | None = None
+        self.leftovers = ContainerLeftovers(
+            api, self._tasks, self._files, self._work, self._remove_containers
+        )
+        self.cleaner: Cleaner | None = None
         if setting.cleanup is not None:
-            label = OwnLabel(NODE_LABEL, node_id, self._tasks.ids)
-            self._cleaner = Cleaner(api, env, label, setting.cleanup)
-        self.images = Images(api, env, self._cleaner)
+            label = OwnLabel(NODE_LABEL, node_id, self._tasks.ids, self._tasks.preparing.values)
+            self.cleaner = Cleaner(api, env, label, setting.cleanup)
+        self.images = Images(api, env, self.cleaner)
         self.watch = Watch(api, env, f"{NODE_LABEL}={node_id}")
         self._trials = Trials(api, self._files, self._work)
         self._preparer = Preparer(api, self.images, self._files, self._work, setting, self._trials)
@@ -111,6 +116,9 @@ class DockerEngine:
             info = await self._api.info()
         except ApiError as error:
             raise Retryable(f"the Docker engine doesn't report its state: {error}") from error
+        self.leftovers.data_paths = data_paths(info)
+        if self.cleaner is not None:
+            self.cleaner.data_paths = self.leftovers.data_paths
         if why := why_unfit(info):
             raise Retryable(why)
         self._notes = traits, notes_of(info, await self._api.version())
@@ -159,7 +167,7 @@ class DockerEngine:
             return Prepared(volumes=known.record.volumes)
         undo = f"docker-undo-{task_id}"
         await self._work.ended(undo)  # It would take away what this attempt makes.
-        self._tasks.preparing.add(task_id)
+        self._tasks.preparing[task_id] = self._env.now()
         try:
             attached = await self._preparer.attach(assignment)
             record = await self._preparer.make(assignment, node, attached, report)
@@ -168,7 +176,7 @@ class DockerEngine:
             self._work.keep(undo, self._tasks.leave(task_id))
             raise
         finally:
-            self._tasks.preparing.discard(task_id)
+            self._tasks.preparing.pop(task_id, None)
         self._tasks.add(KnownTask(record, may_run=False))
         return Prepared(volumes=record.volumes)
 
@@ -247,6 +255,8 @@ class DockerEngine:
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = self._get(task_id)
+        if task.record.is_reclaimed:
+            raise LogsReclaimed
         name = task.record.container_id or task.record.name
         if task.record.started is None:
             name = await self._hooks.failed_step(task) or name
@@ -273,8 +283,8 @@ class DockerEngine:
         if self._is_closed:
             return
         self._is_closed = True
-        if self._cleaner is not None:
-            await self._cleaner.close()
+        if self.cleaner is not None:
+            await self.cleaner.close()
         endless = [task.stopping for task in self._tasks] + [self._watching]
         for each in endless:
             if each is not None:
@@ -297,8 +307,8 @@ class DockerEngine:
         if self._watching is None and not self._is_closed:
             following = self.watch.run(self._on_listing, self._tasks.on_event)
             self._watching = self._work.keep("docker-watch", following)
-            if self._cleaner is not None:
-                self._cleaner.start()
+            if self.cleaner is not None:
+                self.cleaner.start()
 
     async def _on_listing(self, listing: Sequence[dict[str, Any]]) -> None:
         await self._tasks.on_listing(listing)

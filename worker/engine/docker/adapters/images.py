@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import logging
 import os
-import re
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -33,6 +33,7 @@ from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
 from skep.worker.engine.docker.adapters.cleanup import Cleaner
+from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.image import ImageFacts, facts_of, runs_on
 from skep.worker.engine.docker.core.pull import (
@@ -58,7 +59,6 @@ REPORT_PERIOD_S = 3.0
 _LEAVING = "layer not known"
 _HUB_LOGIN = "https://index.docker.io/v1/"
 _HANDLERS = "/proc/sys/fs/binfmt_misc"
-_LOCAL_TAG = re.compile("sha256-[0-9a-f]{64}")
 
 
 @dataclass
@@ -164,6 +164,17 @@ class Images:
                 f"{RESOLVE_DEADLINE_S:g} s"
             ) from None
 
+    async def served_digest(self, name: ImageName, login: RegistryLogin | None) -> str:
+        """The digest under which a registry serves an image right now; "" if it doesn't, or can't
+        be reached. Never pulls."""
+        if self.offers is not None and (digest := await self.offers.digest(name, login)):
+            return digest
+        # The engine may reach registries that the agent can't.
+        with contextlib.suppress(Rejected, Retryable):
+            if (await self._api.traits()).asks_registries:
+                return await self._ask_digest(name, login)
+        return ""
+
     async def close(self) -> None:
         """Cancel all pulls."""
         works = [pull.work for pull in self._pulls.values()]
@@ -226,7 +237,7 @@ class Images:
                 await self._load(name, login, _shown(name), report)
         except DiskFull:
             if self._cleaner is not None:
-                self._cleaner.disk_is_full()
+                self._cleaner.on_disk_full(self._cleaner.data_paths)
             raise
         facts = await self._find(name)
         if facts is None:
@@ -326,7 +337,7 @@ class Images:
 
 def _shown(name: ImageName) -> str:
     """A name for progress reports."""
-    return (replace(name, tag="") if _LOCAL_TAG.fullmatch(name.tag) else name).familiar
+    return (replace(name, tag="") if DIGEST_TAG.fullmatch(name.tag) else name).familiar
 
 
 def _name_of(login: RegistryLogin | None) -> str:

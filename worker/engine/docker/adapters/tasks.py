@@ -109,7 +109,8 @@ class Tasks:
         self._node_id = setting.owner.node_id
         self._tasks: dict[TaskId, KnownTask] = {}
         self._by_container: dict[str, KnownTask] = {}
-        self.preparing: set[TaskId] = set()
+        self.preparing: dict[TaskId, float] = {}
+        """Tasks that are being prepared, with the monotonic time at which that started."""
         self.is_reported = False
         """Whether the agent has been given the tasks that an earlier one had."""
         self.late: list[TaskId] = []

@@ -6,6 +6,7 @@ another name since, it stays.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
@@ -16,21 +17,18 @@ from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import Rejected
 
 RECORD_FORMAT = 1
-# A task may have an image before it has a container, while it is prepared.
-LEAST_UNUSED_S = 600.0
 # A younger container may belong to a task that is being prepared.
 ORPHAN_AGE_S = 600.0
 # Nodes have some hundred images; more means that others remove images that Skep pulls again.
 RECORD_LIMIT = 10_000
+DIGEST_TAG = re.compile("sha256-[0-9a-f]{64}")
 _ENDED = ("exited", "dead", "created")
 
 
 class CleanupPolicy(Struct, frozen=True, kw_only=True):
-    """Unused images are removed after `unused_s`. While the disk is fuller than `disk_percent`, the
-    least recently used ones are removed at once. 0 disables either."""
+    """Unused images are removed after `unused_s`; with 0, only under disk pressure."""
 
     unused_s: float = 24 * 3600.0
-    disk_percent: int = 85
 
 
 class PulledImage(Struct, frozen=True, kw_only=True):
@@ -77,16 +75,18 @@ class LocalContainer(msgspec.Struct, frozen=True, rename="pascal"):
 
 @dataclass(frozen=True)
 class Removal:
-    """An image to remove by these names, or by its id if it has none."""
+    """An image to remove by these names, or by its id if it has none. `references` are its digests
+    and full names with tags, by which services may need it."""
 
     image: PulledImage
     names: tuple[str, ...]
     why: str
+    references: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The images to remove now, and those to remove in order while the disk is too full."""
+    """The images to remove now, and further ones for disk pressure, least recently used first."""
 
     record: ImageRecord
     removals: tuple[Removal, ...]
@@ -145,27 +145,22 @@ def plan(
     removals, spare = [], []
     for image in sorted(record.images, key=lambda image: (image.used_ns, image.id)):
         unused_s = (wall_ns - image.used_ns) / SECOND_NS
-        if image.id in used or unused_s < LEAST_UNUSED_S:
+        if image.id in used:
             continue
         names = _own_names(image, local[image.id])
         if names is None:
             continue
-        why = f"unused for {_duration(unused_s)}"
+        why, references = f"unused for {_duration(unused_s)}", _references(image, local[image.id])
         if policy.unused_s and unused_s >= policy.unused_s:
-            removals.append(Removal(image, names, why))
-        elif policy.disk_percent:
-            spare.append(Removal(image, names, f"{why}, and the disk is full"))
+            removals.append(Removal(image, names, why, references))
+        else:
+            spare.append(Removal(image, names, f"{why}, under disk pressure", references))
     return Plan(record, tuple(removals), tuple(spare))
 
 
 def without(record: ImageRecord, removed: Collection[str]) -> ImageRecord:
     """Forget images (by id)."""
     return ImageRecord(images=tuple(image for image in record.images if image.id not in removed))
-
-
-def is_full(used_bytes: int, total_bytes: int, policy: CleanupPolicy) -> bool:
-    """Whether a disk is fuller than it should be."""
-    return bool(policy.disk_percent) and used_bytes * 100 > total_bytes * policy.disk_percent
 
 
 def orphans(
@@ -205,6 +200,16 @@ def _own_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | None:
         else:
             others += 1
     return tuple(own) if own or not others else None
+
+
+def _references(image: PulledImage, local: LocalImage) -> tuple[str, ...]:
+    """An image's digests and current tags. The agent uses digests as tags."""
+    current = filter(None, map(_parsed, (*(local.repo_tags or ()), *(local.repo_digests or ()))))
+    references = {name.digest or name.text for name in current}
+    references |= {name.digest for name in filter(None, map(_parsed, image.names)) if name.digest}
+    tags = (reference.rpartition(":")[2] for reference in tuple(references))
+    references |= {tag.replace("-", ":") for tag in tags if DIGEST_TAG.fullmatch(tag)}
+    return tuple(sorted(references))
 
 
 def _parsed(text: str) -> ImageName | None:

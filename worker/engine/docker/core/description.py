@@ -11,6 +11,9 @@ from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.traits import is_podman
 
 NOTE = "docker"
+# With the containerd image store, layers are not in Docker's data root. The API doesn't report
+# where they are, so this is containerd's default.
+CONTAINERD_ROOT = "/var/lib/containerd"
 
 
 class DockerNotes(Struct, frozen=True, kw_only=True):
@@ -54,6 +57,15 @@ def _podman(info: Mapping[str, Any]) -> dict[str, str]:
         "restart": "containers keep running while Podman's service is down",
         "runtime": f"{info.get('DefaultRuntime', '?')}: Podman needs none of Skep's",
     }
+
+
+def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
+    """The directories in which an engine (GET /info) stores data, its data root first."""
+    root = info.get("DockerRootDir")
+    if not root:
+        return ()
+    uses_containerd = "io.containerd.snapshotter" in str(info.get("DriverStatus"))
+    return (str(root), CONTAINERD_ROOT) if uses_containerd else (str(root),)
 
 
 def why_unfit(info: Mapping[str, Any]) -> str:

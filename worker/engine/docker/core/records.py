@@ -67,6 +67,8 @@ class ContainerRecord(Struct, frozen=True, kw_only=True):
     """Its anonymous volumes, as (target, name)."""
     retains_volumes: bool = False
     """Whether they were known to be retained when the container was created."""
+    is_reclaimed: bool = False
+    """Whether its containers were removed to free disk space."""
 
     @property
     def may_hold_data(self) -> bool:

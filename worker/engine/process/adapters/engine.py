@@ -39,6 +39,7 @@ from skep.worker.engine.process.adapters import (
     proc,
     shim,
 )
+from skep.worker.engine.process.adapters.leftovers import ProcessLeftovers, has_logs
 from skep.worker.engine.process.adapters.logkeeper import LogKeeper
 from skep.worker.engine.process.adapters.logread import TaskReader
 from skep.worker.engine.process.adapters.prepare import Prepare, TaskDefaults
@@ -53,6 +54,7 @@ from skep.worker.engine.protocol import (
     HookRun,
     LogQuery,
     LogReader,
+    LogsReclaimed,
     NodeFacts,
     Report,
     Started,
@@ -98,6 +100,7 @@ class ProcessEngine:
         self._hooks = hooks.Hooks(env, self._work, self._tools, self._boot_id)
         self._sweeper = Sweeper(env, self._work.in_thread)
         self._logs = LogKeeper(env)
+        self.leftovers = ProcessLeftovers((str(self._root),), self._tasks, self._logs, self._work)
         self._is_closed = False
 
     @property
@@ -231,6 +234,8 @@ class ProcessEngine:
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = await self._get(task_id)
+        if task.exit is not None and not await self._work.in_thread(has_logs, task.folder):
+            raise LogsReclaimed
 
         def has_ended() -> bool:
             return task.started is not None and not self._logs.is_running(task_id)

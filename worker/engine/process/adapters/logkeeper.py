@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from skep.domain.base import TaskId
+from skep.domain.base import TaskId, replace
 from skep.domain.spec.service import LogPolicy
 from skep.runtime.env import Env
 from skep.worker.engine.process.adapters import logs
@@ -107,6 +107,22 @@ class StreamFiles:
         rotated = logs.rotate(self.live, self.policy)
         if rotated is not None:
             self._keep(self.tracker.rotated(rotated.moved, rotated.removed))
+
+    def remove_rotated(self) -> bool:
+        """Remove the older files, and return whether there were any. A live file over its limit,
+        which a full disk keeps from being rotated, loses its older part."""
+        paths = list(self.live.parent.glob(f"{self.live.name}.[0-9]*"))
+        for path in paths:
+            path.unlink(missing_ok=True)
+        self.look()
+        status = logs.look(self.live)
+        if status is None or not logs.is_over_limit(status, self.policy):
+            return bool(paths)
+        self.is_due = False
+        rotated = logs.rotate(self.live, replace(self.policy, max_files=1))
+        if rotated is not None:
+            self._keep(self.tracker.rotated(rotated.moved, rotated.removed))
+        return bool(paths) or rotated is not None
 
     def _looked(self) -> list[Note]:
         tracker = self.tracker
@@ -237,6 +253,15 @@ class LogKeeper:
             # Wait until no thread uses them.
             await self.use(task, int)
 
+    async def remove_rotated(self, task_id: TaskId) -> bool:
+        """Remove a running task's rotated files; return whether there were any. Raises OSError."""
+        task = self._tasks.get(task_id)
+        if task is None or task_id not in self._running:
+            return False
+        is_removed = await self.use(task, _remove_rotated, task)
+        task.wake()
+        return bool(is_removed)
+
     async def task(self, task_id: TaskId, place: Place) -> TaskFiles:
         """A task's output as of now."""
         self._stay_active()
@@ -321,6 +346,10 @@ def _load(place: Place) -> TaskFiles:
 def _rotate(task: TaskFiles) -> None:
     for stream in task.streams:
         stream.rotate()
+
+
+def _remove_rotated(task: TaskFiles) -> bool:
+    return any([stream.remove_rotated() for stream in task.streams])
 
 
 def _look(tasks: list[TaskFiles]) -> list[TaskFiles]:

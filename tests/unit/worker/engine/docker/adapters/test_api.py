@@ -9,6 +9,7 @@ import json
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -107,7 +108,9 @@ def test_the_removal_of_an_image_may_take_as_long_as_it_needs(
         api = Api(env, url)
         try:
             owner = OwnLabel("node", "n1", lambda: None)
-            await Cleaner(api, env, owner, CleanupPolicy(disk_percent=0)).clean()
+            cleaner = Cleaner(api, env, owner, CleanupPolicy())
+            cleaner.offers = mock.Mock(expendable=mock.AsyncMock(return_value={"sha256:1"}))
+            await cleaner.clean()
         finally:
             await api.close()
             disk.close()

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -16,7 +17,6 @@ from skep.domain.base import SECOND_NS
 from skep.domain.spec.container import PullPolicy
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, WallNs
-from skep.worker.engine.docker.adapters import cleanup as cleanup_module
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, OwnLabel
 from skep.worker.engine.docker.adapters.images import Images
@@ -26,7 +26,7 @@ from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd
 from tests.support.images import Image, make_image
 from tests.support.registry import Registry, serving
-from tests.unit.worker.engine.process.adapters.workbench import eventually, new_env
+from tests.unit.worker.engine.process.adapters.workbench import new_env
 
 DEADLINE_S = 60.0
 DAY_S = 24 * 3600.0
@@ -53,7 +53,8 @@ class Bench:
     clock: ShiftedClock
     tasks: set[str]
     known: list[set[str] | None]
-    usage: list[tuple[int, int]]
+    needed: set[str]
+    preparing_since: list[float]
 
     def ids(self) -> set[str]:
         return {image["Id"] for image in self.engine.get("/images/json")}
@@ -85,17 +86,19 @@ async def bench(engine: Dockerd, folder: Path, policy: CleanupPolicy) -> AsyncIt
     api = Api(env, engine.url)
     tasks: set[str] = set()
     known: list[set[str] | None] = [tasks]
-    usage: list[tuple[int, int]] = []
+    needed: set[str] = set()
+    preparing: list[float] = []
 
-    def used(_path: str) -> tuple[int, int]:
-        return usage.pop(0) if usage else (0, 100)
+    async def expendable(images: Mapping[str, Collection[str]], **_: bool) -> set[str]:
+        return {key for key, references in images.items() if needed.isdisjoint(references)}
 
-    owner = OwnLabel(NODE_LABEL, "n1", lambda: known[0])
-    cleaner = Cleaner(api, env, owner, policy, used)
+    owner = OwnLabel(NODE_LABEL, "n1", lambda: known[0], lambda: preparing)
+    cleaner = Cleaner(api, env, owner, policy)
+    cleaner.offers = mock.Mock(expendable=expendable)
     try:
         async with asyncio.timeout(DEADLINE_S), serving(Registry()) as registry:
             images = Images(api, env, cleaner)
-            yield Bench(engine, registry, images, cleaner, clock, tasks, known, usage)
+            yield Bench(engine, registry, images, cleaner, clock, tasks, known, needed, preparing)
     finally:
         await cleaner.close()
         await api.close()
@@ -220,41 +223,27 @@ def test_without_a_record_no_image_is_removed(engine: Dockerd, tmp_path: Path) -
     on_bench(engine, tmp_path, clean)
 
 
-def test_while_the_disk_is_full_the_oldest_images_are_removed(
+def test_under_pressure_images_are_removed_oldest_first_unless_they_are_needed(
     engine: Dockerd, tmp_path: Path
 ) -> None:
     async def body(bench: Bench) -> None:
         images = [make_image({"v": bytes([n])}) for n in range(4)]
-        for number, image in enumerate(images):
-            bench.clock.shift_s = number * 3600.0
+        for number, image in enumerate(images[:3]):
             await bench.pull(f"web{number}", image)
-        # The disk is 90 % full, and after two removals 80 %.
-        bench.usage[:] = [(90, 100), (88, 100), (80, 100)]
+        bench.needed.add(images[0].digest)
+        # The task that pulls the last image has no container yet.
+        bench.preparing_since.append(bench.clock.now())
+        await bench.pull("web3", images[3])
+        left = [
+            [image.id in bench.ids() for image in images]
+            async for _ in bench.cleaner.remove_images(include_needed=True)
+        ]
+        assert left == [[True, False, True, True], [True, False, False, True]]
+        assert BUSYBOX in bench.tags(), "it was loaded, and can't be pulled"
+        bench.preparing_since.clear()
+        bench.clock.shift_s = 99 * DAY_S
         await bench.cleaner.clean()
-        # The third one is too young to be removed, and the fourth one is in use.
-        assert [image.id in bench.ids() for image in images] == [False, False, True, True]
-        bench.usage[:] = [(90, 100)] * 9
-        await bench.cleaner.clean()
-        assert [image.id in bench.ids() for image in images] == [False, False, False, True]
-
-    on_bench(engine, tmp_path, body)
-
-
-def test_a_pull_without_space_begins_a_cleanup_at_once(
-    engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cleanup_module, "FIRST_ROUND_S", 3600.0)
-
-    async def body(bench: Bench) -> None:
-        old, older = make_image({"v": b"1"}), make_image({"v": b"2"})
-        await bench.pull("older", older)
-        bench.clock.shift_s = 3600.0
-        await bench.pull("old", old)
-        bench.clock.shift_s = 7200.0
-        bench.cleaner.start()
-        bench.cleaner.disk_is_full()
-        await eventually(lambda: older.id not in bench.ids())
-        assert old.id in bench.ids()
+        assert [image.id in bench.ids() for image in images] == [True, False, False, False]
 
     on_bench(engine, tmp_path, body)
 
@@ -268,6 +257,7 @@ def test_an_image_that_a_task_takes_before_its_removal_stays(
         bench.clock.shift_s = DAY_S + 60
         # All at the same time, repeatedly: an image from `ensure` can always be used.
         for _ in range(10):
+            bench.preparing_since[:] = [bench.clock.now()]
             taking = asyncio.create_task(bench.images.ensure(name, "", MISSING, None))
             await asyncio.gather(bench.cleaner.clean(), taking)
             assert image.id in bench.ids()

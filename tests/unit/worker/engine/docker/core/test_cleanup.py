@@ -7,7 +7,6 @@ import pytest
 
 from skep.domain.base import SECOND_NS
 from skep.worker.engine.docker.core.cleanup import (
-    LEAST_UNUSED_S,
     ORPHAN_AGE_S,
     RECORD_LIMIT,
     CleanupPolicy,
@@ -17,7 +16,6 @@ from skep.worker.engine.docker.core.cleanup import (
     Plan,
     PulledImage,
     Removal,
-    is_full,
     orphans,
     plan,
     read_record,
@@ -68,10 +66,10 @@ def test_images_unused_for_long_are_removed_oldest_first() -> None:
     plan_ = decide(
         pulled("young", unused_h=23.9), pulled("old", unused_h=24), pulled("older", unused_h=99)
     )
-    assert plan_.removals == (
-        Removal(pulled("older", unused_h=99), ("older:1",), "unused for 99 h"),
-        Removal(pulled("old", unused_h=24), ("old:1",), "unused for 24 h"),
-    )
+    assert [(removal.names, removal.why) for removal in plan_.removals] == [
+        (("older:1",), "unused for 99 h"),
+        (("old:1",), "unused for 24 h"),
+    ]
     assert names(plan_.spare) == ["young"]
 
 
@@ -80,12 +78,15 @@ def test_while_the_disk_is_full_the_least_recently_used_are_removed() -> None:
     plan_ = decide(*images)
     assert plan_.removals == ()
     assert names(plan_.spare) == ["i3", "i2", "i1"]
-    assert plan_.spare[0].why == "unused for 3 h, and the disk is full"
+    assert plan_.spare[0].why == "unused for 3 h, under disk pressure"
 
 
-def test_an_image_that_a_task_may_be_about_to_use_stays_even_then() -> None:
-    assert decide(pulled("new", unused_h=(LEAST_UNUSED_S - 1) / 3600)).spare == ()
-    assert names(decide(pulled("new", unused_h=LEAST_UNUSED_S / 3600)).spare) == ["new"]
+def test_references_are_the_digests_and_full_tags_of_an_image() -> None:
+    other = f"sha256:{'e' * 64}"
+    there = local("a", "web:1", f"web:{other.replace(':', '-')}", digests=(f"web@{DIGEST}",))
+    (removal,) = decide(pulled("a", "web:1", "web:moved"), there=(there,)).spare
+    assert {"docker.io/library/web:1", DIGEST, other} <= set(removal.references)
+    assert "docker.io/library/web:moved" not in removal.references
 
 
 @pytest.mark.parametrize("state", ["running", "exited", "created", "paused"])
@@ -129,20 +130,9 @@ def test_an_image_with_only_other_peoples_names_stays() -> None:
     assert (plan_.removals, plan_.spare) == ((), ())
 
 
-def test_a_policy_of_zeros_removes_nothing() -> None:
-    policy = CleanupPolicy(unused_s=0, disk_percent=0)
-    plan_ = decide(pulled("a", unused_h=9999), policy=policy)
-    assert (plan_.removals, plan_.spare) == ((), ())
-    only_full = decide(pulled("a", unused_h=9999), policy=CleanupPolicy(unused_s=0))
-    assert (only_full.removals, names(only_full.spare)) == ((), ["a"])
-
-
-@pytest.mark.parametrize(
-    ("used", "percent", "full"),
-    [(85, 85, False), (86, 85, True), (100, 0, False), (0, 85, False)],
-)
-def test_when_a_disk_is_full(used: int, percent: int, *, full: bool) -> None:
-    assert is_full(used, 100, CleanupPolicy(disk_percent=percent)) is full
+def test_without_an_age_limit_images_are_removed_only_under_disk_pressure() -> None:
+    plan_ = decide(pulled("a", unused_h=9999), policy=CleanupPolicy(unused_s=0))
+    assert (plan_.removals, names(plan_.spare)) == ((), ["a"])
 
 
 # -------------------------------------------------------------------------------------- record

@@ -1,0 +1,122 @@
+"""A service writes to its container and is deployed again and again, on a node with a small disk.
+
+The disk must never fill up. Then a task fills it completely and crashes while the agent is down.
+The restarted agent can't save its state, and must still free the space and run the service again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
+
+from skep.domain.base import SECOND_NS, TaskId, replace
+from skep.domain.rows.nodes import NodeDescription
+from skep.domain.spec.service import (
+    PROCESS,
+    Placement,
+    RunSpec,
+    ServiceSpec,
+    TaskSpec,
+    UpdatePolicy,
+)
+from skep.runtime.env import Env
+from skep.worker.adapters.reclaimer import Leftovers, Reclaimer
+from skep.worker.agent.agent import Agent
+from skep.worker.core.diskspace import DEFAULT_DISK_PERCENT, DiskCondition, DiskUsage
+from tests.sim.cluster.cluster import SimCluster, errors_are_problems
+from tests.sim.cluster.machine import Worker
+from tests.sim.cluster.operator_services import released
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.returning_nodes import strike
+from tests.sim.scenarios.updates import all_run, started
+
+DISK_BYTES = 200 << 20
+TASK_BYTES = 45 << 20
+DEPLOYS = 6
+RECOVERED_WITHIN_S = 30.0
+
+
+@dataclass
+class SmallDisk:
+    """The disk of one worker. Each task that has started uses `TASK_BYTES`, unless it is `grown`.
+    Implements `TaskLeftovers`."""
+
+    worker: Worker
+    data_paths: tuple[str, ...] = ("/disk",)
+    grown: dict[TaskId, int] = field(default_factory=dict)
+    reclaimed: set[TaskId] = field(default_factory=set)
+
+    def size_of(self, task_id: TaskId) -> int:
+        task = self.worker.host.find(task_id)
+        if task is None or task.started is None or task_id in self.reclaimed:
+            return 0
+        return self.grown.get(task_id, TASK_BYTES)
+
+    @property
+    def used_bytes(self) -> int:
+        return min(sum(map(self.size_of, self.worker.host.all_held())), DISK_BYTES)
+
+    async def measure(self, paths: Sequence[str]) -> list[DiskUsage]:
+        return [DiskUsage(path, 1, self.used_bytes, DISK_BYTES - self.used_bytes) for path in paths]
+
+    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+        if task_id in self.worker.host.running():
+            self.worker.world.problem(f"violation: running task {task_id} is reclaimed")
+        if self.size_of(task_id) < max(min_bytes, 1):
+            return False
+        self.reclaimed.add(task_id)
+        self.worker.agent.disk.behavior.is_full = self.used_bytes == DISK_BYTES
+        return True
+
+    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+        for _ in ():
+            yield
+
+    def equip(self, env: Env, agent: Agent, description: NodeDescription) -> None:
+        def describe(condition: DiskCondition) -> None:
+            problem, warning = condition.problem, condition.warning
+            agent.describe(replace(description, disk_problem=problem, disk_warning=warning))
+
+        leftovers = Leftovers(self.data_paths, {PROCESS: self}, lambda: agent.view.core)
+        Reclaimer(env, leftovers, self.measure, DEFAULT_DISK_PERCENT).start(describe)
+
+
+async def disk_pressure(world: World) -> None:
+    """See the module."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world)
+        worker = world.rng("disk pressure").choice(cluster.workers)
+        disk = SmallDisk(worker)
+        worker.equip = disk.equip
+        client = await started(cluster)
+        spec = ServiceSpec(
+            name="web",
+            task=TaskSpec(
+                run=RunSpec(command=("web",), stop_grace_ns=SECOND_NS),
+                placement=Placement(constraints=(f"node.hostname == {worker.name}",)),
+            ),
+            update=UpdatePolicy(monitor_ns=2 * SECOND_NS),
+        )
+        await client.services.create(spec)
+        await all_run(cluster)
+        for number in range(DEPLOYS):
+            await client.services.update("web", released(spec, str(number)))
+            await _runs_again(cluster, number + 2)
+            if disk.used_bytes == DISK_BYTES:
+                raise Violation(f"finished tasks have filled the disk of {worker.name}")
+            await all_run(cluster)
+    # From here on the agent logs errors, since it can't save.
+    restart_agent = strike(world, worker.agent, "kill")
+    (task_id,) = worker.host.running()
+    disk.grown[task_id] = DISK_BYTES
+    worker.agent.disk.behavior.is_full = True
+    worker.host.crash(task_id)
+    restart_agent()
+    await _runs_again(cluster, DEPLOYS + 2)
+    await all_run(cluster)
+
+
+async def _runs_again(cluster: SimCluster, starts: int) -> None:
+    await cluster.world.eventually(
+        "web starts again", lambda: cluster.starts["web.1"] >= starts, within_s=RECOVERED_WITHIN_S
+    )

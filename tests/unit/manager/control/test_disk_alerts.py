@@ -1,0 +1,28 @@
+"""Which nodes' disks a deploy warns about."""
+
+from __future__ import annotations
+
+from skep.domain.base import NodeId, StackId, replace
+from skep.domain.messages.control import DeployStackResponse
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.manager.control.core.diskalerts import with_disk_alerts
+from tests.unit.manager.build import node, task
+from tests.unit.manager.control.memorystore import MemoryStore
+
+
+def low(name: str) -> Node:
+    row = node(name)
+    return replace(row, description=replace(row.description, disk_warning="it is 90% full"))
+
+
+def test_a_deploy_names_nodes_that_run_the_stack_or_could_get_a_new_service() -> None:
+    running = replace(task("t1"), node_id=NodeId("n1"))
+    store = MemoryStore(low("n1"), low("n2"), node("n3"), running)
+    spec = ServiceSpec(name=running.service_name, task=TaskSpec(run=RunSpec(command=("x",))))
+    stack = Stack(id=StackId("s"), name="shop", spec=StackSpec(name="shop", services=(spec,)))
+    updated = with_disk_alerts(store.tables, DeployStackResponse(stack=stack))
+    assert updated.disk_alerts == (("n1", "it is 90% full; free some space"),)
+    created = with_disk_alerts(store.tables, DeployStackResponse(stack=stack, created=(spec.name,)))
+    assert [name for name, _ in created.disk_alerts] == ["n1", "n2"]

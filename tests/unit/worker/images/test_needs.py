@@ -1,0 +1,179 @@
+"""Which images a node may delete, with the managers' real rules and a real registry."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.images import ImageNeedsRequest, PulledSources
+from skep.domain.messages.session import KeptImage, NodeDirective, RegistryLogin
+from skep.domain.rows.nodes import NodeState
+from skep.domain.rows.objects import Revision
+from skep.domain.spec.container import PullPolicy
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
+from skep.errors import CallError, Code, Retryable
+from skep.manager.control.core.imageneeds import image_needs
+from skep.runtime.env import real_env
+from skep.worker.images.adapters import node as node_module
+from skep.worker.images.adapters.node import ImageSettings, NodeImages
+from tests.support.images import make_image
+from tests.support.registry import Registry, serving
+from tests.unit.manager.control.memorystore import MemoryStore
+from tests.unit.manager.images.test_copies import DIGEST, image, keeping
+
+IMAGE, NEWER = make_image({"v": b"1"}), make_image({"v": b"2"})
+
+
+@dataclass
+class Managers:
+    store: MemoryStore
+    are_up: bool = True
+    is_keeper: bool = False
+
+    async def call(self, method: str, request: Any, response: Any) -> Any:
+        if not self.are_up:
+            raise CallError(Code.UNAVAILABLE, "no leader")
+        if isinstance(request, ImageNeedsRequest):
+            return image_needs(self.store.tables, request.references)
+        return PulledSources(is_keeper=True) if self.is_keeper else response()
+
+    async def close(self) -> None: ...
+
+    def retain(self, name: str, digest: str = "", policy: PullPolicy = PullPolicy.MISSING) -> None:
+        """Have only an earlier revision of a service use this image."""
+        run = RunSpec(image="other:1")
+        spec = ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER))
+        self.store.create(spec)
+        (revision,) = self.store.tables.all(Revision)
+        container = replace(run.container, pull_policy=policy)
+        run = replace(run, image=name, image_digest=digest, container=container)
+        spec = replace(spec, task=replace(spec.task, run=run))
+        self.store.do(lambda tx: tx.update(replace(revision, spec=spec)))
+
+
+@contextlib.asynccontextmanager
+async def node_images(managers: Any, directory: Path) -> AsyncIterator[NodeImages]:
+    settings = ImageSettings(folder=str(directory), host="", port=0, engine="")
+    images = NodeImages(real_env("w1", mock.Mock(), mock.Mock()), settings, managers, mock.Mock())
+    images.pulled.info = mock.AsyncMock(return_value={})
+    images.store.prepare()
+    try:
+        yield images
+    finally:
+        await images.close()
+
+
+async def may_delete(images: NodeImages, *references: str, include_needed: bool = True) -> bool:
+    return bool(await images.expendable({"id": references}, include_needed=include_needed))
+
+
+def test_a_needed_image_is_deleted_only_while_its_registry_serves_it(tmp_path: Path) -> None:
+    async def body() -> None:
+        managers = Managers(MemoryStore())
+        async with node_images(managers, tmp_path) as images:
+            async with serving(Registry()) as registry:
+                managers.retain(registry.put("web", "1", IMAGE), IMAGE.digest)
+                assert await may_delete(images, IMAGE.digest)
+                assert not await may_delete(images, IMAGE.digest, include_needed=False)
+            assert not await may_delete(images, IMAGE.digest)
+            assert await may_delete(images, NEWER.digest, include_needed=False)
+            managers.are_up = False
+            with pytest.raises(Retryable, match="can't check which images are needed"):
+                await may_delete(images, NEWER.digest)
+
+    asyncio.run(body())
+
+
+def test_an_image_that_is_needed_by_its_tag_stays_once_the_tag_has_moved(tmp_path: Path) -> None:
+    async def body() -> None:
+        managers = Managers(MemoryStore())
+        async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
+            name = registry.put("web", "1", IMAGE)
+            managers.retain(name)
+            assert await may_delete(images, name, IMAGE.digest)
+            registry.put("web", "1", NEWER)
+            assert not await may_delete(images, name, IMAGE.digest)
+
+    asyncio.run(body())
+
+
+def test_an_image_stays_if_its_service_never_pulls(tmp_path: Path) -> None:
+    async def body() -> None:
+        managers = Managers(MemoryStore())
+        async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
+            name = registry.put("web", "1", IMAGE)
+            managers.retain(name, policy=PullPolicy.NEVER)
+            assert not await may_delete(images, name, IMAGE.digest)
+
+    asyncio.run(body())
+
+
+def test_a_private_image_stays_unless_the_node_can_log_in(tmp_path: Path) -> None:
+    async def body() -> None:
+        managers, private = (
+            Managers(MemoryStore()),
+            Registry(auth="basic", users={"user": "secret"}),
+        )
+        async with node_images(managers, tmp_path) as images, serving(private) as registry:
+            managers.retain(registry.put("web", "1", IMAGE), IMAGE.digest)
+            assert not await may_delete(images, IMAGE.digest)
+            login = RegistryLogin(server=registry.server, username="user", password="secret")
+            images.needs.logins = lambda: (login,)
+            assert await may_delete(images, IMAGE.digest)
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("state", [NodeState.READY, NodeState.DOWN])
+def test_a_pushed_image_is_deleted_only_while_a_reachable_node_stores_it(
+    tmp_path: Path, state: NodeState
+) -> None:
+    async def body() -> None:
+        row, node = image("shop/web", "n1"), keeping("n1", state=state)
+        node = replace(node, description=replace(node.description, address="10.0.0.1"))
+        managers = Managers(MemoryStore(node, row))
+        managers.retain(row.reference)
+        async with node_images(managers, tmp_path) as images:
+            assert await may_delete(images, DIGEST) is (state is NodeState.READY)
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize(
+    ("is_in_engine", "is_keeper", "stays"),
+    [(False, False, True), (True, True, True), (True, False, False)],
+)
+def test_the_cache_keeps_the_last_copies_of_an_image_that_its_registry_has_lost(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_in_engine: bool,
+    is_keeper: bool,
+    stays: bool,
+) -> None:
+    monkeypatch.setattr(node_module, "PRESSURE_UNUSED_S", -1.0)
+
+    async def body() -> None:
+        managers = Managers(MemoryStore(), is_keeper=is_keeper)
+        async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
+            lost, unneeded, own = (images.store.add(data) for data in (b"a", b"b", b"c"))
+            images.store.add_pulled(lost.digest, (lost,))
+            images.store.add_pulled(unneeded.digest, (unneeded,))
+            images.store.add_image(own.digest, (own,))
+            images.directed(NodeDirective(images=(KeptImage(digest=own.digest, is_known=True),)))
+            images.has_image = mock.AsyncMock(return_value=is_in_engine)
+            managers.retain(f"{registry.server}/web:1", lost.digest)
+            async for _ in images.remove_images(include_needed=True):
+                pass
+            missing = images.store.missing((lost, unneeded, own))
+            assert missing == ([unneeded] if stays else [lost, unneeded])
+
+    asyncio.run(body())

@@ -1,0 +1,269 @@
+"""Keeps Skep's leftovers from filling the node's disks, and reports how full they are.
+
+Only a file system under pressure is cleaned, in the order of `Reclaimer._steps`, and only until the
+pressure is gone. Finished tasks and logs are removed without a manager and without a write to the
+agent's state, so that a node recovers from a disk that is completely full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from skep.domain.base import TaskId
+from skep.domain.spec.service import DOCKER
+from skep.errors import Rejected, Retryable
+from skep.runtime.env import Env
+from skep.worker.core.agent import AgentCore
+from skep.worker.core.diskspace import (
+    DiskAlarms,
+    DiskCondition,
+    DiskUsage,
+    Pressure,
+    finished_tasks,
+    large_task_bytes,
+    pressure_of,
+)
+from skep.worker.engine.protocol import ImageLeftovers, TaskLeftovers
+
+log = logging.getLogger(__name__)
+
+MEASURE_PERIOD_S = 2.0
+# Tasks can replace each other faster than that, so their state changes trigger measurements too.
+MIN_MEASURE_PERIOD_S = 0.25
+# Pressure may last for months, and a search for images queries managers and registries.
+IMAGE_RETRY_S = 60.0
+
+Measure = Callable[[Sequence[str]], Awaitable[list[DiskUsage]]]
+"""Returns the usage of the file systems of these paths, without those that can't be read."""
+
+
+def read_usage(paths: Sequence[str]) -> list[DiskUsage]:
+    """The blocking implementation of `Measure`."""
+    usages = []
+    for path in paths:
+        # The directory may not exist yet, or belong to an engine on another machine.
+        with contextlib.suppress(OSError):
+            stats = os.statvfs(path)
+            usage = DiskUsage(
+                path=path,
+                device=os.stat(path).st_dev,
+                used_bytes=(stats.f_blocks - stats.f_bfree) * stats.f_frsize,
+                free_bytes=stats.f_bavail * stats.f_frsize,
+                used_inodes=max(stats.f_files - stats.f_ffree, 0),
+                free_inodes=stats.f_favail if stats.f_files else 0,
+            )
+            usages.append(usage)
+    return usages
+
+
+@dataclass(frozen=True)
+class Leftovers:
+    """Where a node stores data.
+
+    Attributes:
+        state_paths: The directories in which the agent and its engines record tasks.
+        engines: The engines by name.
+        images: The holders of images, in the order in which to clean them.
+        core: Returns the agent's tasks; None until it has started.
+    """
+
+    state_paths: tuple[str, ...]
+    engines: Mapping[str, TaskLeftovers]
+    core: Callable[[], AgentCore | None]
+    images: Sequence[ImageLeftovers] = field(default_factory=tuple)
+
+
+@dataclass(frozen=True)
+class _Step:
+    """From `pressure` on, `remove` frees space on the disks of `holder`. It yields after each
+    removal, so that it can be stopped."""
+
+    kind: str
+    pressure: Pressure
+    holder: TaskLeftovers | ImageLeftovers
+    remove: Callable[[], AsyncGenerator[None]]
+
+
+class Reclaimer:
+    """Monitors and cleans the disks of one node.
+
+    Attributes:
+        usages: The latest measurement of each file system.
+        reclaimed: The number of removals by kind: "task", "image" or "logs".
+    """
+
+    def __init__(self, env: Env, leftovers: Leftovers, measure: Measure, disk_percent: int) -> None:
+        self._env = env
+        self._leftovers = leftovers
+        self._measure = measure
+        self._disk_percent = disk_percent
+        self._alarms = DiskAlarms(disk_percent)
+        self._measure_now = asyncio.Event()
+        self._reclaim_now = asyncio.Event()
+        self._out_of_space: set[str] = set()
+        self._images_due = 0.0
+        self._removed: set[TaskId] = set()
+        self._small: set[TaskId] = set()
+        self._last_errors: dict[str, str] = {}
+        self.condition = DiskCondition()
+        self.usages: tuple[DiskUsage, ...] = ()
+        self.reclaimed = Counter(task=0, image=0, logs=0)
+
+    def start(self, on_change: Callable[[DiskCondition], None]) -> list[asyncio.Task[None]]:
+        """Run until the returned tasks are cancelled, and call `on_change` with each new condition.
+        A slow removal doesn't delay that."""
+        return [
+            self._env.spawn("disk/monitor", self._monitor(on_change)),
+            self._env.spawn("disk/reclaim", self._reclaim_on_demand()),
+        ]
+
+    def measure_soon(self) -> None:
+        """Measure before the next period, because a task has changed its state."""
+        self._measure_now.set()
+
+    def note_out_of_space(self, paths: Sequence[str]) -> None:
+        """Clean the disks of these paths once, even without pressure: something didn't fit."""
+        if self._disk_percent:
+            self._out_of_space.update(paths)
+            self._reclaim_now.set()
+
+    def pressure(self, usage: DiskUsage) -> Pressure:
+        """Rate a file system with this node's settings."""
+        return pressure_of(usage, self._disk_percent)
+
+    async def _monitor(self, on_change: Callable[[DiskCondition], None]) -> None:
+        while True:
+            self._measure_now.clear()
+            worst = max(map(self.pressure, self.usages), default=Pressure.NONE)
+            condition = await self._measure_all()
+            if any(self.pressure(usage) > worst for usage in self.usages):
+                self._images_due = 0.0
+            if condition != self.condition:
+                self.condition = condition
+                if text := ", ".join(filter(None, (condition.problem, condition.warning))):
+                    log.warning("disk=low why=%s", text)
+                else:
+                    log.info("disk=ok")
+                on_change(condition)
+            if any(map(self.pressure, self.usages)):
+                self._reclaim_now.set()
+            with contextlib.suppress(TimeoutError):
+                period_s = self._env.until_tick(MEASURE_PERIOD_S)
+                await self._env.clock.within(period_s, self._measure_now.wait())
+                await self._env.clock.sleep(MIN_MEASURE_PERIOD_S)
+
+    async def _measure_all(self) -> DiskCondition:
+        state_paths, engines = self._leftovers.state_paths, self._leftovers.engines
+        engine_paths = engines[DOCKER].data_paths if DOCKER in engines else ()
+        holders: list[TaskLeftovers | ImageLeftovers] = [*engines.values(), *self._leftovers.images]
+        paths = (*state_paths, *(path for holder in holders for path in holder.data_paths))
+        usages = await self._measure(tuple(dict.fromkeys(paths)))
+        self.usages = tuple({usage.device: usage for usage in reversed(usages)}.values())
+        return self._alarms.update(
+            agent=[usage for usage in usages if usage.path in state_paths],
+            engine=[usage for usage in usages if usage.path in engine_paths],
+            others=usages,
+        )
+
+    async def _reclaim_on_demand(self) -> None:
+        while True:
+            await self._reclaim_now.wait()
+            self._reclaim_now.clear()
+            await self.reclaim()
+
+    async def reclaim(self) -> None:
+        """Remove leftovers until no disk is under pressure or nothing more may be removed."""
+        out_of_space, self._out_of_space = self._out_of_space, set()
+        before = self.reclaimed.copy()
+        are_images_due = bool(out_of_space) or self._env.now() >= self._images_due
+        if are_images_due:
+            self._images_due = self._env.now() + IMAGE_RETRY_S
+        for step in self._steps():
+            if step.kind == "image" and not (are_images_due or self.reclaimed != before):
+                continue
+            try:
+                await self._run(step, out_of_space)
+            except (Rejected, Retryable, OSError) as error:
+                self._log_failure(step.kind, error)
+        if self.reclaimed != before:
+            self.measure_soon()
+
+    def _steps(self) -> Iterator[_Step]:
+        """The removal steps, least valuable first."""
+        engines = self._leftovers.engines
+        for name in engines:
+            yield self._task_step(name, Pressure.MILD)
+        yield from self._image_steps(include_needed=False)
+        for name in engines:
+            yield self._task_step(name, Pressure.HIGH)
+        # Containers that were just removed may have been the last users of their images.
+        yield from self._image_steps(include_needed=False)
+        yield from self._image_steps(include_needed=True)
+        for engine in engines.values():
+            yield _Step("logs", Pressure.HIGH, engine, engine.remove_rotated_logs)
+        for name in engines:
+            yield self._task_step(name, Pressure.CRITICAL)
+
+    def _task_step(self, engine_name: str, pressure: Pressure) -> _Step:
+        remove = partial(self._remove_tasks, engine_name, pressure)
+        return _Step("task", pressure, self._leftovers.engines[engine_name], remove)
+
+    def _image_steps(self, *, include_needed: bool) -> Iterator[_Step]:
+        for holder in self._leftovers.images:
+            remove = partial(holder.remove_images, include_needed=include_needed)
+            yield _Step("image", Pressure.MILD, holder, remove)
+
+    async def _run(self, step: _Step, out_of_space: set[str]) -> None:
+        paths = step.holder.data_paths
+        least = Pressure.NONE if out_of_space.isdisjoint(paths) else Pressure.HIGH
+
+        async def is_due() -> bool:
+            return max((least, *map(self.pressure, await self._measure(paths)))) >= step.pressure
+
+        if not await is_due():
+            return
+        async with contextlib.aclosing(step.remove()) as removals:
+            async for _ in removals:
+                self.reclaimed[step.kind] += 1
+                if not await is_due():
+                    return
+
+    async def _remove_tasks(self, engine_name: str, pressure: Pressure) -> AsyncGenerator[None]:
+        """Remove large tasks under mild pressure, all but last results under high pressure, and all
+        under critical pressure."""
+        core, engine = self._leftovers.core(), self._leftovers.engines[engine_name]
+        tasks = [] if core is None else finished_tasks(core.tasks, core.orphans)
+        task_ids = {task.task_id for task in tasks}
+        self._removed &= task_ids
+        self._small &= task_ids
+        is_large_only = pressure is Pressure.MILD
+        min_bytes = large_task_bytes(await self._measure(engine.data_paths)) if is_large_only else 0
+        checked = self._small if is_large_only else self._removed
+        for task in tasks:
+            is_done = task.task_id in self._removed or task.task_id in checked
+            is_kept = task.is_last_result and pressure is Pressure.HIGH
+            if task.engine != engine_name or is_done or is_kept:
+                continue
+            try:
+                is_removed = await engine.reclaim(task.task_id, min_bytes)
+            except (Rejected, Retryable, OSError) as error:
+                # One task that can't be removed must not keep the others on the disk.
+                self._log_failure("task", error)
+                continue
+            (self._removed if is_removed else checked).add(task.task_id)
+            if is_removed:
+                log.info("task=%s reclaimed=yes why=disk pressure", task.task_id)
+                yield
+
+    def _log_failure(self, kind: str, error: Exception) -> None:
+        """Log a failure unless it is the same as last time: attempts repeat every two seconds."""
+        if self._last_errors.get(kind) != str(error):
+            self._last_errors[kind] = str(error)
+            log.warning("reclaim=%s failed why=%s", kind, error)

@@ -1,0 +1,206 @@
+"""Disk pressure: how full a file system is, what the node reports, and which tasks' leftovers to
+remove first."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import TaskId
+from skep.domain.rows.states import TaskState
+from skep.worker.core.task import TaskMachine
+from skep.worker.engine.protocol import ExistingTask
+
+DEFAULT_DISK_PERCENT = 85
+# On a small disk, 15% is less than a single task writes. Half of the disk is kept free there, up to
+# this much, which also keeps a manager on the same disk well above its own limit of 128 MiB.
+MIN_HEADROOM_BYTES = 1 << 30
+MIN_HEADROOM_INODES = 100_000
+# With this much free space on a large disk, logs are worth more than the space that they use.
+AMPLE_BYTES = 10 << 30
+CRITICAL_PERCENT = 95
+CRITICAL_BYTES = 2 << 30
+# A finished task is large from the smaller of these on.
+LARGE_TASK_BYTES = 100 << 20
+LARGE_TASK_PERCENT = 5
+# Enough for the state files of the agent and the netproxy in a large cluster, or for a container.
+FULL_BYTES = 8 << 20
+FULL_INODES = 128
+# A full disk accepts tasks again only with this much more, so that its state doesn't flap.
+RECOVERY_FACTOR = 1.25
+# Warnings start this far below `disk_percent`, and change in steps of this size, because the node
+# registers again for each change.
+WARNING_STEP_PERCENT = 5
+WARNING_HYSTERESIS_PERCENT = 2
+
+
+class Pressure(enum.IntEnum):
+    """How urgently a file system needs space."""
+
+    NONE = 0
+    MILD = 1
+    """Over `disk_percent`, but so large that plenty of space is left."""
+    HIGH = 2
+    CRITICAL = 3
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUsage:
+    """Usage of the file system that contains `path`, as `df` reports it.
+
+    Free amounts exclude what is reserved for root. Both inode counts are 0 on file systems without
+    an inode limit, such as btrfs.
+    """
+
+    path: str
+    device: int
+    used_bytes: int
+    free_bytes: int
+    used_inodes: int = 0
+    free_inodes: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The usable size."""
+        return self.used_bytes + self.free_bytes
+
+    @property
+    def bytes_percent(self) -> float:
+        """The percentage of space in use."""
+        return 100 * self.used_bytes / max(self.size_bytes, 1)
+
+    @property
+    def inodes_percent(self) -> float:
+        """The percentage of inodes in use."""
+        return 100 * self.used_inodes / max(self.used_inodes + self.free_inodes, 1)
+
+
+def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
+    """Rate a file system. With a `disk_percent` of 0, it is never under pressure."""
+    if not disk_percent or not usage.size_bytes:
+        return Pressure.NONE
+    is_critical = usage.bytes_percent >= CRITICAL_PERCENT and usage.free_bytes < CRITICAL_BYTES
+    if is_critical or usage.inodes_percent >= CRITICAL_PERCENT or _shortage(usage, RECOVERY_FACTOR):
+        return Pressure.CRITICAL
+    headroom_bytes = min(MIN_HEADROOM_BYTES, usage.size_bytes // 2)
+    headroom_inodes = min(MIN_HEADROOM_INODES, (usage.used_inodes + usage.free_inodes) // 2)
+    has_headroom = usage.free_bytes >= headroom_bytes and usage.free_inodes >= headroom_inodes
+    if usage.inodes_percent > disk_percent or not has_headroom:
+        return Pressure.HIGH
+    if usage.bytes_percent > disk_percent:
+        return Pressure.HIGH if usage.free_bytes < AMPLE_BYTES else Pressure.MILD
+    return Pressure.NONE
+
+
+def large_task_bytes(usages: Iterable[DiskUsage]) -> int:
+    """The size from which a finished task on these file systems is removed before all others."""
+    limits = (usage.size_bytes * LARGE_TASK_PERCENT // 100 for usage in usages)
+    return max(min((LARGE_TASK_BYTES, *limits)), 1)
+
+
+def _shortage(usage: DiskUsage, factor: float) -> str:
+    """How a file system is exhausted; "" if it isn't."""
+    if usage.size_bytes and usage.free_bytes < FULL_BYTES * factor:
+        return "is full"
+    if usage.used_inodes and usage.free_inodes < FULL_INODES * factor:
+        return "is out of inodes"
+    return ""
+
+
+@dataclass(frozen=True, slots=True)
+class DiskCondition:
+    """The fields of `NodeDescription` that describe disks."""
+
+    problem: str = ""
+    warning: str = ""
+    is_engine_disk_full: bool = False
+
+
+class DiskAlarms:
+    """Derives a node's `DiskCondition` from successive measurements, with hysteresis."""
+
+    def __init__(self, disk_percent: int) -> None:
+        limit = min(disk_percent or DEFAULT_DISK_PERCENT, CRITICAL_PERCENT)
+        self._first_percent = max(limit - WARNING_STEP_PERCENT, 1)
+        self._steps: Mapping[int, int] = {}
+        self._full: frozenset[int] = frozenset()
+
+    def update(
+        self,
+        agent: Sequence[DiskUsage],
+        engine: Sequence[DiskUsage] = (),
+        others: Sequence[DiskUsage] = (),
+    ) -> DiskCondition:
+        """Process one measurement of each file system.
+
+        Args:
+            agent: File systems without which no task can start or stop.
+            engine: File systems without which no container can start.
+            others: File systems that only cause warnings.
+        """
+        by_device: dict[int, DiskUsage] = {}
+        for usage in (*agent, *engine, *others):
+            by_device.setdefault(usage.device, usage)
+        agent_devices = {usage.device for usage in agent}
+        problems, warnings, full = list[str](), list[str](), set[int]()
+        self._steps = {device: self._step(usage) for device, usage in by_device.items()}
+        for device, usage in by_device.items():
+            if shortage := _shortage(usage, RECOVERY_FACTOR if device in self._full else 1.0):
+                full.add(device)
+                texts = problems if device in agent_devices else warnings
+                texts.append(f"the disk of {usage.path} {shortage}")
+            elif step := self._steps[device]:
+                is_bytes = usage.bytes_percent >= step - WARNING_HYSTERESIS_PERCENT
+                amount = f"is over {step}% full" if is_bytes else f"uses over {step}% of its inodes"
+                warnings.append(f"the disk of {usage.path} {amount}")
+        self._full = frozenset(full)
+        return DiskCondition(
+            problem=f"{', '.join(problems)}; free some space" if problems else "",
+            warning=", ".join(warnings),
+            is_engine_disk_full=any(usage.device in full for usage in engine),
+        )
+
+    def _step(self, usage: DiskUsage) -> int:
+        """The highest warning threshold that a file system has reached; 0 for none."""
+        percent = max(usage.bytes_percent, usage.inodes_percent)
+        thresholds = range(self._first_percent, 100, WARNING_STEP_PERCENT)
+        step = max((threshold for threshold in thresholds if percent >= threshold), default=0)
+        previous = self._steps.get(usage.device, 0)
+        return previous if step < previous <= percent + WARNING_HYSTERESIS_PERCENT else step
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedTask:
+    """A task that will never run again. The logs of one that `is_last_result` explain why its slot
+    failed last, or are the output of a job's latest run."""
+
+    task_id: TaskId
+    engine: str
+    is_last_result: bool = False
+
+
+def finished_tasks(
+    machines: Iterable[TaskMachine], orphans: Iterable[ExistingTask]
+) -> list[FinishedTask]:
+    """The finished tasks of a node, least valuable first: orphans, then by age."""
+    finished = sorted(
+        (machine for machine in machines if machine.is_over),
+        key=lambda machine: (machine.status.since_ns, machine.assignment.task.id),
+    )
+    last_results = {
+        machine.assignment.task.name: machine
+        for machine in finished
+        if machine.status.state in (TaskState.FAILED, TaskState.COMPLETE)
+    }
+    return [
+        *(FinishedTask(task.task_id, task.engine) for task in orphans if task.exit is not None),
+        *(
+            FinishedTask(
+                machine.assignment.task.id,
+                machine.assignment.spec.task.engine,
+                is_last_result=last_results.get(machine.assignment.task.name) is machine,
+            )
+            for machine in finished
+        ),
+    ]

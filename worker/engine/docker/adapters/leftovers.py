@@ -1,0 +1,102 @@
+"""Frees the disk space of exited containers and rotated log files.
+
+A reclaimed task keeps its record, so that a restarted agent still knows how it exited and never
+starts it again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from skep.domain.base import TaskId, replace
+from skep.errors import Retryable
+from skep.worker.engine.adapters.sizes import directory_bytes
+from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.docker.adapters.api import Api
+from skep.worker.engine.docker.adapters.files import Files
+from skep.worker.engine.docker.adapters.tasks import Tasks
+from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
+
+log = logging.getLogger(__name__)
+
+# The files of the json-file and local drivers, and the cache of remote drivers.
+_ROTATED_LOG = re.compile(r".+\.log\.[0-9]+(\.gz)?")
+
+
+@dataclass
+class ContainerLeftovers:
+    """Implements `skep.worker.engine.protocol.TaskLeftovers`. `remove_containers` removes all
+    containers of a task."""
+
+    api: Api
+    tasks: Tasks
+    files: Files
+    work: Work
+    remove_containers: Callable[[TaskId], Awaitable[None]]
+    data_paths: tuple[str, ...] = ()
+
+    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+        if not self.tasks.listed.is_set():
+            # Only the listing reveals the anonymous volumes of an earlier release's containers.
+            raise Retryable("the engine has not listed its containers yet")
+        task = self.tasks.find(task_id)
+        if task is None:
+            return False
+        async with task.change:
+            if task.record.is_reclaimed or self.tasks.find(task_id) is not task:
+                return False
+            if task.is_running:
+                raise Retryable(f"task {task_id} is still running")
+            try:
+                if min_bytes and await self._size_bytes(task.record.container_id) < min_bytes:
+                    return False
+                await self.remove_containers(task_id)
+            except ApiError as error:
+                raise refusal(error, f"the container of task {task_id} can't be removed") from error
+            task.record = replace(task.record, is_reclaimed=True)
+            # This also saves an exit that didn't fit on the disk before.
+            with contextlib.suppress(Retryable):
+                await self.work.in_thread(self.files.write, task.record)
+        return True
+
+    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+        for task in self.tasks:
+            container_id = task.record.container_id
+            if not (task.is_running and container_id):
+                continue
+            if await self.work.in_thread(_remove_rotated_logs, self._directory(container_id)):
+                log.info("task=%s rotated_logs=removed why=disk pressure", task.record.task_id)
+                yield
+
+    async def _size_bytes(self, container_id: str) -> int:
+        """The size of a container's writable layer and logs."""
+        try:
+            container = await self.api.get(f"containers/{container_id}/json", size=1)
+        except ApiError as error:
+            if error.status == NOT_FOUND:
+                return 0
+            raise
+        logs_bytes = await self.work.in_thread(directory_bytes, self._directory(container_id))
+        return int(container.get("SizeRw") or 0) + logs_bytes
+
+    def _directory(self, container_id: str) -> Path:
+        """Where Docker stores a container's logs. Podman doesn't rotate them."""
+        return Path(self.data_paths[0], "containers", container_id)
+
+
+def _remove_rotated_logs(directory: Path) -> bool:
+    """Remove a container's log files except the current one; return whether there were any. Docker
+    skips missing files when it reads or rotates logs."""
+    is_removed = False
+    for parent in (directory, directory / "local-logs"):
+        with contextlib.suppress(FileNotFoundError):
+            for name in filter(_ROTATED_LOG.fullmatch, os.listdir(parent)):
+                (parent / name).unlink(missing_ok=True)
+                is_removed = True
+    return is_removed

@@ -1,0 +1,61 @@
+"""Frees the disk space of processes' logs, which are all that a finished process leaves behind.
+
+A reclaimed task keeps its record and its exit status, so that it is never started again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from skep.domain.base import TaskId
+from skep.errors import Retryable
+from skep.worker.engine.adapters.sizes import directory_bytes
+from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.process.adapters.logkeeper import LogKeeper
+from skep.worker.engine.process.adapters.logs import STREAMS
+from skep.worker.engine.process.adapters.task import KnownTask
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class ProcessLeftovers:
+    """Implements `skep.worker.engine.protocol.TaskLeftovers`."""
+
+    data_paths: tuple[str, ...]
+    tasks: Mapping[TaskId, KnownTask]
+    logs: LogKeeper
+    work: Work
+
+    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+        task = self.tasks.get(task_id)
+        if task is None:
+            return False
+        async with task.change:
+            if task.is_running:
+                raise Retryable(f"task {task_id} is still running")
+            if min_bytes and await self.work.in_thread(directory_bytes, task.folder) < min_bytes:
+                return False
+            await self.logs.forget(task_id)
+            return await self.work.in_thread(_remove_logs, task.folder)
+
+    async def remove_rotated_logs(self) -> AsyncGenerator[None]:
+        for task_id in tuple(self.tasks):
+            if await self.logs.remove_rotated(task_id):
+                log.info("task=%s rotated_logs=removed why=disk pressure", task_id)
+                yield
+
+
+def has_logs(directory: Path) -> bool:
+    """Whether a task's logs still exist."""
+    return any((directory / stream).exists() for stream in STREAMS)
+
+
+def _remove_logs(directory: Path) -> bool:
+    paths = [path for stream in STREAMS for path in directory.glob(f"{stream}*")]
+    for path in paths:
+        path.unlink(missing_ok=True)
+    return bool(paths)

@@ -1,0 +1,86 @@
+"""Decides whether this node may delete its copy of an image.
+
+An image that a service or a retained revision needs is deleted only if a source that no node ever
+cleans has it: its registry, or the cluster's image store. Copies in other nodes' engines and caches
+don't count, so nodes that free space at the same time never rely on each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+
+from skep.domain.messages.images import ImageNeeds, ImageNeedsRequest, NeededImage
+from skep.domain.messages.session import RegistryLogin
+from skep.domain.spec.imagename import ImageName, parse_image
+from skep.errors import CallError, Retryable
+from skep.runtime.env import Env
+from skep.worker.images.managers import ManagerCalls
+
+# A registry that is slower than this counts as down, and its images stay.
+REGISTRY_DEADLINE_S = 5.0
+REGISTRY_REQUESTS = 8
+
+
+@dataclass
+class NeedChecker:
+    """`digest_of` queries a registry and returns "" if it doesn't serve an image. `logins` returns
+    the registry credentials that this node has."""
+
+    env: Env
+    managers: ManagerCalls
+    digest_of: Callable[[ImageName, RegistryLogin | None], Awaitable[str]]
+    logins: Callable[[], Iterable[RegistryLogin]] = tuple
+
+    async def needs(self, images: Mapping[str, Collection[str]]) -> dict[str, list[NeededImage]]:
+        """Return the uses of each image, given its references; [] if it is not needed.
+
+        Raises:
+            Retryable: No manager responds, or the managers are of an earlier release.
+        """
+        references = tuple(sorted({each for names in images.values() for each in names}))
+        needed: tuple[NeededImage, ...] = ()
+        if references:
+            try:
+                request = ImageNeedsRequest(references=references)
+                needed = (await self.managers.call("Images/Needs", request, ImageNeeds)).images
+            except CallError as error:
+                raise Retryable(f"can't check which images are needed: {error.message}") from error
+        return {
+            key: [need for need in needed if need.reference in names]
+            for key, names in images.items()
+        }
+
+    async def expendable(
+        self, images: Mapping[str, Collection[str]], *, include_needed: bool
+    ) -> set[str]:
+        """See `skep.worker.engine.protocol.NodeOffers.expendable`."""
+        needs = await self.needs(images)
+        expendable = {key for key in images if not needs[key]}
+        slots = asyncio.Semaphore(REGISTRY_REQUESTS)
+
+        async def check(key: str) -> None:
+            async with slots:
+                if all([await self._can_fetch(need, images[key]) for need in needs[key]]):
+                    expendable.add(key)
+
+        keys = [key for key in images if needs[key] and include_needed]
+        if checks := [self.env.spawn(f"images/check/{key}", check(key)) for key in keys]:
+            try:
+                await asyncio.wait(checks, timeout=REGISTRY_DEADLINE_S)
+            finally:
+                for each in checks:
+                    each.cancel()
+        return set(expendable)
+
+    async def _can_fetch(self, need: NeededImage, references: Collection[str]) -> bool:
+        if need.is_stored or not need.source:
+            return need.is_stored
+        name = parse_image(need.source)
+        logins = [each for each in self.logins() if each.server.rpartition("@")[2] == name.server]
+        for login in (None, *logins):
+            # A tag that has moved would fetch other content.
+            if await self.digest_of(name, login) in references:
+                return True
+        return False
