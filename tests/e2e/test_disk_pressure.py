@@ -186,3 +186,22 @@ def test_an_anonymous_volume_survives_the_removal_of_its_container(node: SmallNo
     eventually(is_removed, CONVERGED_S, "the container is removed")
     notes = Path(mount["Source"], "notes")
     eventually(lambda: notes.read_text() == "line\nline\n", CONVERGED_S, "both tasks have written")
+
+
+def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) -> None:
+    node.deploy(0, command="true")
+    flags = ("--name", "chatty", "--no-resolve-image", "--stop-grace-period", "0s")
+    limits = ("--log-opt", "max-size=100k", "--log-opt", "max-file=5")
+    script = "seq 5000; exec sleep 10000"
+    node.cluster.skep("service", "create", *flags, *limits, BUSYBOX, "sh", "-c", script)
+    log = Path(node.docker.inspect(node.container("chatty"))["LogPath"])
+    eventually(lambda: log.exists() and '"5000' in log.read_text(), CONVERGED_S, "it has written")
+
+    def are_rotated_files_removed() -> bool:
+        node.fill_volume(87)
+        return not list(log.parent.glob("*.log.*"))
+
+    eventually(are_rotated_files_removed, CONVERGED_S, "only the current file is left")
+    lines = node.cluster.skep("logs", "--raw", "chatty").split()
+    assert lines[0] != "1"
+    assert lines[-1] == "5000"
