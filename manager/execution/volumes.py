@@ -241,6 +241,9 @@ def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node
             )
         places = able - places
     wanted: NodeId | None = find(view, Node, request.node).id if request.node else None
+    if volume.lost and wanted is not None and request.action is not VolumeAction.RESTORE:
+        # A machine that has joined again may still have the files.
+        places.add(wanted)
     found = sorted(
         (
             node

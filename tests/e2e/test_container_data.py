@@ -155,3 +155,19 @@ def test_all_replicas_see_the_files_that_a_job_has_written(site: Site) -> None:
     assert "app_fill, app_web share app_conf" in site.deployed("app", file)
     assert [site.inside(f"app_web.{slot}", "cat /data/conf") for slot in (1, 2)] == ["hello\n"] * 2
     site.remove("app")
+
+
+def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
+    """This test removes a node, so it comes last."""
+    site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")
+    site.inside("bank_db.1", "echo money >/data/file")
+    volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
+    [other], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
+    site.skep("volume", "backup", volume, archive)
+    site.skep("node", "rm", "--force", home)
+    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other)
+    assert (rejected.returncode, "no files on this node" in rejected.stderr) == (5, True)
+    assert site.cluster.running("bank_db") == []
+    site.skep("volume", "restore", volume, archive)
+    site.skep("service", "wait", "bank_db")
+    assert site.inside("bank_db.1", "cat /data/file") == "money\n"

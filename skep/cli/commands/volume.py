@@ -168,6 +168,9 @@ def restore(options: argparse.Namespace) -> None:
         volume = (await cluster.volumes.get(options.name)).volume
         if options.existing and not options.node and any(at.service_name for at in volume.lost):
             raise Failure(f"--existing needs --node: which node has {volume.name}?", Exit.USAGE)
+        if options.existing and volume.lost and not volume.is_bind:
+            # This fails if there are no files to continue with.
+            await cluster.volumes.measure(volume.id, node=options.node or "")
         _note_lost(await cluster.volumes.renew(options.name, node=options.node or ""))
 
     async def from_backup(cluster: Cluster, parts: Iterable[bytes]) -> None:
