@@ -41,8 +41,7 @@ def placement_notes(
     for spec in changed:
         lines += _fencing(spec, nodes)
         lines += _held_back(spec, volumes, nodes)
-        if len(nodes) > 1:
-            lines += _locality(spec, stack, volumes, nodes)
+        lines += _locality(spec, stack, volumes, nodes)
     return list(dict.fromkeys(lines))
 
 
@@ -148,7 +147,12 @@ def _locality(
             continue  # A host path that is only read.
         names = ", ".join(sorted(user.name for user in users))
         row = next((volume for volume in volumes if volume.name == storage.name), None)
-        if why := _why_split(users, group, row, nodes):
+        if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
+            yield (
+                f"warning: tasks of {names} will not see the same files in {storage.name}: "
+                "containers and processes have separate local volumes; use 'driver: shared'"
+            )
+        elif why := _why_split(users, group, row, nodes):
             remedy = (
                 "use a network file system, or a shared volume"
                 if storage.kind is StorageKind.BIND
@@ -158,6 +162,8 @@ def _locality(
                 f"warning: tasks of {names} will not see the same files in {storage.name}: each "
                 f"node has a separate copy, and {why}; {remedy}"
             )
+        elif len(nodes) == 1:
+            continue
         elif len(users) > 1:
             yield f"note: {names} share {storage.name}, so all their tasks run on one node"
         elif storage.kind is StorageKind.BIND and spec.mode.is_counted:

@@ -14,6 +14,7 @@ from skep.domain.rows.objects import Revision, Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import (
+    PROCESS,
     Fencing,
     Placement,
     Port,
@@ -238,6 +239,12 @@ def test_a_stack_is_placed_as_a_whole(stage: Stage) -> None:
     run(stage)
     assert len(running(stage, "db", "web", "shipper")) == 4
     assert nodes_of(stage, "db", "web", "shipper") == {"n2"}
+
+
+def test_a_service_cannot_leave_its_volume_behind_with_its_engine(stage: Stage) -> None:
+    deploy(stage, db(1))
+    with pytest.raises(CallError, match="has the data of engine 'docker'"):
+        stage.update(db(2, engine=PROCESS, image=""))
 
 
 def test_services_on_different_nodes_may_use_the_same_host_path(stage: Stage) -> None:

@@ -20,6 +20,7 @@ from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.domain.storage import writable_storage_of
+from skep.domain.volumes import is_node_local
 from skep.errors import refuse
 from skep.manager.control.core.checks import NAMES_LIMIT, why_needed
 from skep.manager.control.core.find import find
@@ -74,12 +75,14 @@ def create_volume(tx: Transaction, request: CreateVolumeRequest, new_id: NewId) 
 def with_drivers(tx: Transaction, spec: ServiceSpec, field: str, stack: str = "") -> ServiceSpec:
     """The spec whose mounts have the drivers of existing volumes that they only name. Shared
     volumes that it uses first get a row. Raises CallError for one that exists with another
-    driver."""
+    driver, or whose files the service's new engine would not find."""
     run = spec.task.run
     mounts = []
     for place, mount in enumerate(run.mounts):
         if mount.kind is MountKind.VOLUME and mount.source and "{{" not in mount.source:
-            mount = _with_driver(tx, mount, f"{field}.task.run.mounts[{place}]", stack)
+            where = f"{field}.task.run.mounts[{place}]"
+            mount = _with_driver(tx, mount, where, stack)
+            _check_engine(tx, spec, mount, where)
         mounts.append(mount)
     if tuple(mounts) == run.mounts:
         return spec
@@ -104,6 +107,26 @@ def _with_driver(tx: Transaction, mount: Mount, field: str, stack: str) -> Mount
             f"{field}.source",
         )
     return mount
+
+
+def _check_engine(view: View, spec: ServiceSpec, mount: Mount, field: str) -> None:
+    """Each engine stores local volumes separately, so a service that changes its engine would start
+    with an empty one."""
+    row, current = view.named(Volume, mount.source), view.named(Service, spec.name)
+    if row is None or not is_node_local(mount) or mount.is_movable or mount.driver_options:
+        return
+    if current is not None and current.spec.task.engine == spec.task.engine:
+        return
+    places = (*row.places, *row.former_places)
+    engines = {place.engine for place in places if place.service_name == spec.name} - {""}
+    if engines and spec.task.engine not in engines:
+        raise failed_precondition(
+            f"{field}.source: volume {row.name!r} has the data of engine {min(engines)!r}, which "
+            f"engine {spec.task.engine!r} cannot mount; use another volume, and move the files "
+            "with "
+            "'skep volume backup' and 'skep volume restore'",
+            f"{field}.source",
+        )
 
 
 def _described(row: Volume) -> str:
