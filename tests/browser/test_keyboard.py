@@ -62,6 +62,8 @@ def test_a_person_with_a_keyboard_gets_everywhere(page: Browser, shared: LocalCl
     person.press(TAB)
     person.find("demo_timecheck")
 
+    # The heading appears first. Tabbing before the links load would skip them.
+    page.sees("Output", within=".parts")
     person.go_to("Output")
     person.press(ENTER)
     page.sees("App version", within=".lines")
