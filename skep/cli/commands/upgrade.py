@@ -154,12 +154,7 @@ async def upgrade_node(
     progress.say(f"{name}: installing {package.release}")
     ends = time.monotonic() + timeout_s
     try:
-        try:
-            await cluster.nodes.upgrade(one.node.id, package.release, package.data)
-        except client.Refused as error:
-            raise Failure(f"{name} is not upgraded: {error}", Exit.REFUSED) from None
-        except (client.OutcomeUnknown, client.Unavailable):
-            pass  # Its agent, or the leader between, restarts.
+        await _send_package(cluster, one, package, ends)
         while not ((now := await _present(cluster, one)) and now.has(package.release)):
             advice = _SEE_LOGS
             if has_autolock and not (now and now.manager and now.manager.is_reachable):
@@ -175,6 +170,30 @@ async def upgrade_node(
     finally:
         progress.done()
     print(f"{name}: {package.release}", flush=True)
+
+
+async def _send_package(
+    cluster: Cluster, target: Target, package: PackageFile, deadline: float
+) -> None:
+    """Start the installation on a node. Raises Failure if the cluster rejects it.
+
+    After its agent or the leader restarts, a node is listed as ready before it has reconnected. The
+    request is then retried until the node is marked down or the monotonic `deadline` passes.
+    """
+    while True:
+        try:
+            await cluster.nodes.upgrade(target.node.id, package.release, package.data)
+        except client.Refused as error:
+            # Managers of earlier releases identify this case only by the message.
+            if error.message.endswith("is not connected") and time.monotonic() < deadline:
+                current = await _present(cluster, target)
+                if current is None or not current.problem:
+                    await asyncio.sleep(session.LOOK_PERIOD_S)
+                    continue
+            raise Failure(f"{target.node.name} is not upgraded: {error}", Exit.REFUSED) from None
+        except (client.OutcomeUnknown, client.Unavailable):
+            pass  # Its agent, or the leader between, restarts.
+        return
 
 
 async def _present(cluster: Cluster, one: Target) -> Target | None:

@@ -19,6 +19,7 @@ from skep.cli.cluster import session
 from skep.cli.commands.upgrade import Target, quorum_problem, targets, upgrade_node
 from skep.cli.errors import Failure
 from skep.cli.files.packages import PackageFile, read_package
+from skep.client import Refused
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerFigures, ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeDescription, NodeRole, NodeState
@@ -133,6 +134,40 @@ def test_a_manager_that_needs_the_unlock_key_is_named(
     with pytest.raises(Failure, match="m1 does not report 2 after 0 s") as caught:
         upgrade(1_000_000, 0.0)
     assert (advice in str(caught.value)) is is_told
+
+
+@pytest.mark.parametrize(
+    ("rejection", "state", "timeout_s", "is_upgraded"),
+    [
+        ("node m1 is not connected", NodeState.READY, 60.0, True),
+        ("node m1 is not connected", NodeState.READY, 0.0, False),
+        ("node m1 is not connected", NodeState.DOWN, 60.0, False),
+        ("the disk is full", NodeState.READY, 60.0, False),
+    ],
+)
+def test_an_upgrade_waits_for_a_ready_node_to_reconnect(
+    rejection: str, state: NodeState, timeout_s: float, is_upgraded: bool
+) -> None:
+    cluster: Any = RestartedManager("", 0)
+    rejections = [Refused(rejection)]
+
+    async def upgrade(node_id: str, release: str, data: bytes) -> None:
+        if rejections:
+            raise rejections.pop()
+        cluster.release = release
+
+    async def list_nodes() -> list[Node]:
+        return [node("m1", cluster.release, state)]
+
+    cluster.nodes = SimpleNamespace(list=list_nodes, upgrade=upgrade)
+    packages = {"": PackageFile("2", "", b"")}
+    upgrading = upgrade_node(cluster, Target(node("m1"), None), packages, timeout_s)
+    if is_upgraded:
+        asyncio.run(upgrading)
+    else:
+        with pytest.raises(Failure, match=f"m1 is not upgraded: {rejection}"):
+            asyncio.run(upgrading)
+    assert cluster.release == ("2" if is_upgraded else "1")
 
 
 def package(path: Path, control: str) -> Path:
