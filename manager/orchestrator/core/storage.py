@@ -14,10 +14,17 @@ from skep.domain.base import replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
-from skep.domain.storage import StorageKind, is_single_replica, storage_of
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.storage import (
+    StorageKind,
+    is_single_replica,
+    may_retain_anonymous_volumes,
+    storage_of,
+)
 from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.storage import write_places
 from skep.manager.services.anonymous import has_unrecorded_volumes, record_volumes
+from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -38,11 +45,48 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     wanted = [task for task in tasks if task.is_wanted and task.node_id is not None]
     # After a scale-down, wait until it is known which slot remains.
     has_one_slot = len({task.slot for task in wanted}) == 1
-    for task in wanted:
-        if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot):
+    unrecorded = [
+        task
+        for task in wanted
+        if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot)
+    ]
+    for task in unrecorded:
+        if _adopt_from_predecessor(tx, task, tasks, new_id):
             record_volumes(tx, task, new_id)
     if _has_bind_mounts(service):
         _record_bind_mounts(tx, wanted, new_id)
+
+
+def _adopt_from_predecessor(
+    tx: Transaction, new: Task, tasks: Iterable[Task], new_id: Callable[[], str]
+) -> bool:
+    """Retain the volumes of the slot's last task in preference to the empty ones of a `new` task.
+    Return False while they are unknown, so that the new task keeps waiting.
+
+    A task from before an upgrade can be replaced before its agent has reported its volumes. It is
+    then stopped first, because its final status lists them.
+    """
+    started = (task for task in tasks if task.slot == new.slot and _has_started(task))
+    last = max(started, key=lambda task: task.created_ns, default=new)
+    old = tx.get(Task, last.id)
+    if old is None or old.id == new.id or old.retains_volumes or not new.retains_volumes:
+        return True
+    spec = spec_of(tx, old.service_id, old.revision)
+    if spec is None or not may_retain_anonymous_volumes(spec):
+        return True
+    if old.desired_state is DesiredState.REMOVE or tx.get(Node, old.node_id or "") is None:
+        return True
+    if old.status.volumes:
+        record_volumes(tx, old, new_id)
+    elif not old.is_terminal:
+        if old.is_wanted and new.desired_state is DesiredState.RUNNING:
+            tx.update(replace(old, desired_state=DesiredState.SHUTDOWN))
+        return False
+    return True
+
+
+def _has_started(task: Task) -> bool:
+    return task.healthy_ns is not None or task.status.state is TaskState.STARTING
 
 
 def _is_unrecorded(service: Service, task: Task) -> bool:
