@@ -17,7 +17,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import (
-    StorageKind,
+    is_anonymous,
     is_single_replica,
     may_retain_anonymous_volumes,
     normalize_path,
@@ -31,6 +31,9 @@ from skep.manager.scheduler.core.demands import has_room
 from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
+
+# An anonymous volume keeps its service's earlier names, so that a rollback to one finds it.
+_NAMES_LIMIT = 16
 
 
 @dataclass(frozen=True)
@@ -52,9 +55,8 @@ def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> li
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
         heirs = [new for new in candidates if _may_inherit(view, new, old, volumes)]
         for new in candidates:
-            # Anonymous volumes are passed on only if it is clear from whom and to whom.
-            rivals = (o for o in dropped if _may_inherit(view, new, o, _anonymous_volumes(view, o)))
-            is_heir = heirs == [new] and sum(1 for _ in rivals) == 1
+            # Anonymous volumes are passed on only if it is clear which ones and to whom.
+            is_heir = heirs == [new] and _count_offers(view, new, dropped) == 1
             names = (volume.name for volume in volumes)
             if is_heir or write_same_storage(old.spec, new) or writes_to_any(new, names):
                 renames.append(Rename(old, new, volumes if is_heir else ()))
@@ -138,18 +140,25 @@ def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
     return tuple(volumes_of_service(view, service, view.all(Volume)))
 
 
+def _count_offers(view: View, new: ServiceSpec, dropped: Sequence[Service]) -> int:
+    """Count the sets of anonymous volumes that a new service could inherit. Both services of an
+    unfinished rename have the same set."""
+    offers = ((old, _anonymous_volumes(view, old)) for old in dropped)
+    usable = (volumes for old, volumes in offers if _may_inherit(view, new, old, volumes))
+    return len({frozenset(volume.id for volume in volumes) for volumes in usable})
+
+
 def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
     """Whether a new service looks like the old one under another name: it runs the same image
     repository, or declares an anonymous volume at the same target."""
-    if not volumes or not is_single_replica(new) or not may_retain_anonymous_volumes(new):
+    if not volumes or not may_retain_anonymous_volumes(new):
+        return False
+    # A service that was scaled up still has the volumes of its single replica.
+    if is_single_replica(old.spec) and not is_single_replica(new):
         return False
     if view.named(Service, new.name) is not None and new.name not in old.successors:
         return False
-    targets = {
-        normalize_path(storage.mount.target)
-        for storage in storage_of(new)
-        if storage.kind is StorageKind.ANONYMOUS
-    }
+    targets = {normalize_path(mount.target) for mount in new.task.run.mounts if is_anonymous(mount)}
     has_target = any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
     images = (new.task.run.image, old.spec.task.run.image)
     return has_target or len({parse_image(image).name for image in images}) == 1
@@ -170,7 +179,8 @@ def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
         changed = replace(volume, places=tuple(places), lost=tuple(lost))
         mount = volume.anonymous
         if mount is not None and volume.id in inherited:
-            changed = replace(changed, anonymous=replace(mount, services=(old, new)))
+            names = (*(name for name in mount.services if name not in (old, new)), old, new)
+            changed = replace(changed, anonymous=replace(mount, services=names[-_NAMES_LIMIT:]))
         if changed != volume:
             tx.update(changed)
 

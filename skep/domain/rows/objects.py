@@ -400,7 +400,7 @@ class AnonymousMount(Struct, frozen=True, kw_only=True):
 
     target: str
     services: tuple[str, ...]
-    """The name of its service; after a rename, the old name and the new one."""
+    """The names that its service has had, ending with the latest."""
     slot: int
     """The slot that keeps it while the service has several replicas."""
 
