@@ -90,6 +90,13 @@ def test_without_faults_nothing_goes_wrong(jobs: dict[Job, Future[Any]], job: Jo
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", [*_of("data", 0, 3), *_of("calm-data", 3)], ids=str)
+def test_random_stacks_keep_one_writer_and_their_data(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _of("returns", 1), ids=_name)
 def test_returning_machines_keep_their_tasks(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
@@ -110,6 +117,7 @@ def test_what_was_lost_comes_again_once(jobs: dict[Job, Future[Any]], job: Job) 
 STEPS = (
     "attachments",
     "clocks-set-back",
+    "common-files",
     "crowds",
     "cut-off",
     "damaged-records",
@@ -139,6 +147,7 @@ STEPS = (
     "standby",
     "stolen-root",
     "taking-turns",
+    "unrecorded-volume",
 )
 
 

@@ -42,6 +42,7 @@ from skep.worker.core.health import Health
 from skep.worker.core.state import Change
 from skep.worker.session.standby import StandbyConnections
 from tests.sim.ablations import (
+    data,
     disks,
     duplicates,
     history,
@@ -444,7 +445,7 @@ ABLATIONS = {
         storage.lost_content,
         "lost-volumes",
         range(5),
-        ("two processes of one slot", "empty volume"),
+        ("two processes of one slot", "empty volume", "silently empty storage"),
     ),
     # Objects in use can't be removed,
     "kept in use": Ablation(storage.kept_in_use, "files", range(5), ("by its spec",)),
@@ -456,6 +457,7 @@ ABLATIONS = {
     "whole copies": Ablation(storage.whole_copies, "copies", range(10, 20), ("writes are lost",)),
     **duplicates.DUPLICATES,
     **disks.DISKS,
+    **data.DATA,
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,

@@ -17,6 +17,7 @@ from skep.domain.rows.states import LEGAL_MOVES, DesiredState, TaskState, desire
 from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
+from tests.sim.checkers.data import DataChecker
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
@@ -54,6 +55,7 @@ class ClusterChecker:
         self.stacks = StackChecker(self._fail)
         self.traffic = TrafficChecker(self._fail)
         self.storage = StorageChecker(self._fail)
+        self.data = DataChecker(lambda _, text: self._fail(text))
         self._history: dict[int, bytes] = {}
         self._leaders: dict[int, str] = {}
         self._placed: dict[TaskId, NodeId] = {}
@@ -116,6 +118,7 @@ class ClusterChecker:
         self.stacks.applied(changes, tables)
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)
+        self.data.applied(changes, tables)
 
     def started(self, node_id: NodeId, task: Task, given: Mapping[str, bytes]) -> None:
         """A machine starts a process with these configs and secrets, by id: the store must have

@@ -21,6 +21,7 @@ from skep.domain.rows.objects import (
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.spec.storage import Mount
+from skep.domain.volumes import is_node_local
 from skep.manager.dispatcher.core.liveness import PERIOD_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import KINDS, Tables
@@ -70,6 +71,8 @@ class StorageChecker:
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
                         self._fail(f"{KINDS[type(row)]} {row.name} has another content than before")
+                case Service(successors=successors) if successors:
+                    self._renamed(row)
                 case Node() if is_gone:
                     self._node_removed(row.id, tables)
                 case Task():
@@ -82,7 +85,7 @@ class StorageChecker:
         old = change.old
         if not is_gone and not (isinstance(old, Task) and old.node_id is not None):
             self._placed(task, task.node_id, spec)
-            for mount in spec.task.run.mounts:
+            for mount in _list_local_volumes(spec):
                 if row := tables.named(Volume, _name_for(mount, task)):
                     self._volumes[task.id, row.name] = row.id
         needs = self._needs.setdefault(task.node_id, {})
@@ -94,7 +97,7 @@ class StorageChecker:
 
     def _placed(self, task: Task, node_id: NodeId, spec: ServiceSpec) -> None:
         """A slot must go where its volume is, a new one to a node where other services have it."""
-        for mount in spec.task.run.mounts:
+        for mount in _list_local_volumes(spec):
             volume = _name_for(mount, task)
             homes = self._homes.setdefault(volume, {})
             mine = (task.service_name, task.slot)
@@ -103,6 +106,12 @@ class StorageChecker:
             if may and node_id not in may and not mount.is_movable:
                 self._fail(f"{task.name} is put on {node_id}, and {volume} is on {sorted(may)}")
             homes[mine] = node_id
+
+    def _renamed(self, old: Service) -> None:
+        """The slots of a service's successors are where its own are."""
+        for homes in self._homes.values():
+            own = {slot: home for (name, slot), home in homes.items() if name == old.name}
+            homes.update({(name, slot): own[slot] for name in old.successors for slot in own})
 
     def _node_removed(self, node_id: NodeId, tables: Tables) -> None:
         # If its machine joins again, whatever it has is taken for new.
@@ -204,6 +213,11 @@ class StorageChecker:
         logins = {(row.name, row.password) for row in tables.all(Registry) if row.name in needed}
         if {(login.server, login.password) for login in dependencies.logins.values()} != logins:
             yield f"{node_id} holds other logins than {sorted(name for name, _ in logins)}"
+
+
+def _list_local_volumes(spec: ServiceSpec) -> list[Mount]:
+    """Return the named local volumes. `tests.sim.checkers.data` covers all kinds of storage."""
+    return [mount for mount in spec.task.run.mounts if is_node_local(mount)]
 
 
 def _name_for(mount: Mount, task: Task) -> str:

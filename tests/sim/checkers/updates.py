@@ -14,13 +14,14 @@ import msgspec
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import RemoveResponse, WatchAction
+from skep.domain.options.constraints import are_met
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Request, Revision, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
-from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
-from skep.domain.volumes import is_node_local
+from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.storage import forbids_overlap, storage_of
 from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
@@ -373,19 +374,30 @@ class UpdateChecker:
         ):
             floor.is_armed = False
             return
-        ready = (each for each in self._of_slot(old) if each.status.state is TaskState.READY)
-        if any(each.id in self._successors for each in ready):
-            # A person has restarted it.
+        ready = [each for each in self._of_slot(old) if each.status.state is TaskState.READY]
+        is_restarted = any(each.id in self._successors for each in ready)
+        if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return
         self._check_stopped(service, old, tables, new.updated_ns)
 
     def _is_held(self, service: Service, node: Node, old: Task) -> bool:
-        """Whether a task on a drained node has a volume there, so that no other node can run it."""
-        revision = self._revision(service, old.revision)
-        spec = service.spec if revision is None else revision.spec
-        is_drained = node.availability is Availability.DRAIN
-        return is_drained and any(map(is_node_local, spec.task.run.mounts))
+        """Whether a task on a drained node has data there, so that no other node can run it."""
+        has_data = any(storage.is_local for storage in storage_of(self._spec_of(service, old)))
+        return node.availability is Availability.DRAIN and (has_data or bool(old.volumes))
+
+    def _moves_stop_first(self, service: Service, node: Node, old: Task) -> bool:
+        """Whether a task may have to leave its node, and must not overlap with its successor."""
+        placements = (spec.task.placement for spec in (service.spec, self._spec_of(service, old)))
+        must_leave = node.availability is Availability.DRAIN or any(
+            placement.max_replicas_per_node is not None or not are_met(placement.constraints, node)
+            for placement in placements
+        )
+        return must_leave and self._forbids_overlap(service, old)
+
+    def _spec_of(self, service: Service, task: Task) -> ServiceSpec:
+        revision = self._revision(service, task.revision)
+        return service.spec if revision is None else revision.spec
 
     def _has_waited(self, service: Service, node: Node, old: Task, new: Task) -> bool:
         """Whether a successor elsewhere was given its time, if there can be one. While a node is
@@ -415,7 +427,7 @@ class UpdateChecker:
             self.fail(f"{story}: nothing is being changed")
         elif old.revision == service.task_revision:
             self.fail(f"{story}: it is right as it is")
-        elif not stops_first(service, status) and not self._lacks_room(status, old):
+        elif not self._stops_first(service, status) and not self._lacks_room(status, old):
             self.fail(f"{story}: nothing else serves in it, and the policy says start first")
         elif not any(_is_prepared(other, service) for other in self._of_slot(old)):
             self.fail(f"{story}: it isn't known whether its successor can start")
@@ -438,6 +450,20 @@ class UpdateChecker:
             room = status.policy.parallelism
             if room and len(changing) >= room:
                 self.fail(f"{story}: {sorted(changing)} change already, and {room} may")
+
+    def _stops_first(self, service: Service, status: UpdateStatus) -> bool:
+        """Whether the old task stops before the new one starts. A port of its node has only one
+        owner, and tasks that must not overlap in an update must not in a rollback either."""
+        if status.policy.order is UpdateOrder.STOP_FIRST or has_host_port(service.spec):
+            return True
+        tasks = self._tasks.get(service.id, {}).values()
+        return any(self._forbids_overlap(service, task) for task in tasks)
+
+    def _forbids_overlap(self, service: Service, task: Task) -> bool:
+        spec = replace(self._spec_of(service, task), update=service.spec.update)
+        is_retaining = task.retains_volumes and bool(task.status.volumes)
+        has_storage = is_retaining and spec.update.order is None
+        return spec.task.is_exclusive or has_storage or forbids_overlap(spec, (task,))
 
     def _lacks_room(self, status: UpdateStatus, old: Task) -> bool:
         """Whether a slot has no room for both tasks, and the spec leaves the order open."""
@@ -471,8 +497,8 @@ class UpdateChecker:
         are_all_there = serving >= max(least, len(slots))
         floor.is_armed = are_all_there or (floor.is_armed and rules == floor.rules)
         floor.rules = rules
-        has_gaps = status is not None and (status.may_stop_first or stops_first(service, status))
-        if status is not None and status.state in BEGINNINGS and has_gaps:
+        is_changing = status is not None and status.state in BEGINNINGS
+        if status and is_changing and (status.may_stop_first or self._stops_first(service, status)):
             least -= (status.policy.parallelism or least) + len(status.failed_slots)
             # A slot that has lost its node, and finds no other, holds up no update.
             least -= sum(self._has_lost_node(service, tasks) for tasks in silent)
@@ -500,12 +526,6 @@ def _is_prepared(task: Task, service: Service) -> bool:
     """Whether a task of the right revision only has to be started."""
     is_right = task.is_wanted and task.revision == service.task_revision
     return is_right and task.status.state is TaskState.READY
-
-
-def stops_first(service: Service, status: UpdateStatus) -> bool:
-    """Whether the old task stops before the new one starts: a port of its node has only one
-    owner."""
-    return status.policy.order is UpdateOrder.STOP_FIRST or has_host_port(service.spec)
 
 
 def _is_changing(service: Service, status: UpdateStatus, tasks: list[Task]) -> bool:

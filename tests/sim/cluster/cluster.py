@@ -32,11 +32,13 @@ from skep.manager.store.store import OutcomeUnknown
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
 from tests.sim.checkers.cluster import ClusterChecker
+from tests.sim.checkers.data import Process
 from tests.sim.cluster.connections import OpenConnections
 from tests.sim.cluster.engine import TaskBehavior
 from tests.sim.cluster.machine import BLOCK, CLUSTER, Worker, first_of, is_troubled
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.plane import PlaneBehavior
+from tests.sim.cluster.volumes import Directory, MachineVolumes
 from tests.sim.environment.nemesis import Nemesis
 from tests.sim.environment.world import World
 from tests.support.members import founded_by
@@ -75,6 +77,8 @@ class SimCluster:
         self.checker = ClusterChecker(world, is_calm=is_calm)
         self.managers: dict[str, ManagerNode] = {}
         self.workers: list[Worker] = []
+        # Machines of the cluster from before a restore, which may still run tasks.
+        self.outsiders: list[Worker] = []
         self.connections = OpenConnections(world)
         self.has_storage = has_storage
         self.keeps_storage = False
@@ -87,10 +91,10 @@ class SimCluster:
         self._authority = authority
         self._names = [f"m{number}" for number in range(1, MANAGERS + 1)]
         self.processes = [world.node(name, self._manager) for name in self._names]
+        shared: dict[str, Directory] = {}
         for number in range(1, WORKERS + 1):
-            worker = Worker(
-                world, f"w{number}", self.control_addresses, self._started, self._signalled
-            )
+            volumes = MachineVolumes(f"w{number}", shared)
+            worker = Worker(world, volumes, self.control_addresses, self._started, self._signalled)
             self.workers.append(worker)
             worker.on_deletion = partial(self._volume_deleted, worker)
             worker.connections = self.connections
@@ -127,6 +131,20 @@ class SimCluster:
     def up_managers(self) -> list[ManagerNode]:
         """Managers whose process is up and has started."""
         return [node for name, node in self.managers.items() if self.world.nodes[name].is_up]
+
+    def isolate(self, machine: str) -> None:
+        """Cut all links between a machine and the others of the cluster."""
+        for other in sorted({process.machine for process in self.processes} - {machine}):
+            self.world.network.cut(machine, other)
+            self.world.network.cut(other, machine)
+
+    def list_running(self) -> list[Process]:
+        """Return the processes of tasks on all machines."""
+        return [
+            Process(worker.name, assignment, worker.volumes.list_mounts(assignment.task.id))
+            for worker in (*self.workers, *self.outsiders)
+            for assignment in worker.host.assignments()
+        ]
 
     # ---------------------------------------------------------------------------- processes
 
@@ -223,6 +241,8 @@ class SimCluster:
         """A process starts: check for another one of its slot that had to end before."""
         task = assignment.task
         self.checker.started(NodeId(worker.name), task, given)
+        process = Process(worker.name, assignment, worker.volumes.list_mounts(task.id))
+        self.checker.data.started(process, self.list_running())
         self.starts[task.name] += 1
         self._check_beside(worker, task)
         slot = (task.service_id, task.run_slot)

@@ -31,11 +31,13 @@ from skep.worker.engine.protocol import (
     LogQuery,
     LogReader,
     NodeFacts,
+    Prepared,
     Report,
     Started,
     ignore_report,
 )
 from tests.sim.cluster.operator_services import LATE_S, Bad, badness
+from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.network import EPOCH_NS
 from tests.sim.environment.world import World
 
@@ -59,6 +61,7 @@ class TaskBehavior:
     crash_rate: float = 0.0
     ignores_signal: float = 0.0
     sick: float = 0.0
+    unkillable_s: float = 0.0  # How long a process outlives SIGKILL, as in uninterruptible I/O.
 
 
 @dataclass
@@ -88,6 +91,7 @@ class EngineHost:
     on_start: Callable[[Assignment, Mapping[str, bytes]], None]
     on_signal: Callable[[Assignment], None]
     has_namespace: Callable[[TaskId], bool]
+    volumes: MachineVolumes
     behavior: TaskBehavior = field(default_factory=TaskBehavior)
     _tasks: dict[TaskId, _Process] = field(default_factory=dict)
     _busy: dict[TaskId, float] = field(default_factory=dict)
@@ -126,6 +130,7 @@ class EngineHost:
                 started=task.started,
                 exit=task.exit,
                 name=task.assignment.task.name,
+                volumes=self.volumes.list_anonymous(id_),
             )
             for id_, task in self._tasks.items()
             if task.assignment.spec.task.engine == engine
@@ -176,6 +181,7 @@ class EngineHost:
             raise self._error("can't be prepared")
         self.world.trace.note("engine", f"{self.machine} prepares {assignment.task.id}")
         self._tasks.setdefault(assignment.task.id, _Process(assignment, given)).given = given
+        self.volumes.create_container(assignment)
 
     def start(self, task_id: TaskId) -> None:
         task = self._tasks.get(task_id)
@@ -194,6 +200,7 @@ class EngineHost:
             raise Rejected("this release can't be started")
         if self.rng.random() < self.behavior.start_error:
             raise self._error("can't be started")
+        self.volumes.start_container(task_id)
         self.on_start(task.assignment, task.given)
         self._next_pid += 1
         task.state = ExistingState.RUNNING
@@ -254,15 +261,17 @@ class EngineHost:
         grace_s = (policy or prepared).grace_ns / SECOND_NS
         is_deaf = badness(task.assignment.spec) is Bad.STOP
         if is_deaf or self.rng.random() < self.behavior.ignores_signal:
-            self.world.after(grace_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))
+            killed_s = grace_s + self.behavior.unkillable_s
+            self.world.after(killed_s, lambda: self._end(task_id, EXIT_KILLED, "killed"))
         else:
             delay_s = min(grace_s, self.rng.expovariate(1.0 / 0.1))
             self.world.after(delay_s, lambda: self._end(task_id, 0, ""))
 
-    def remove(self, task_id: TaskId) -> None:
+    def remove(self, task_id: TaskId, retained_volumes: tuple[str, ...]) -> None:
         task = self._tasks.get(task_id)
         if task is not None and task.state is ExistingState.RUNNING:
             raise Retryable(f"task {task_id} still runs")
+        self.volumes.remove_container(task_id, retained_volumes)
         if self._tasks.pop(task_id, None) is not None:
             self.world.trace.note("engine", f"{self.machine} removes {task_id}")
 
@@ -344,7 +353,7 @@ class FakeEngine:
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
-    ) -> None:
+    ) -> Prepared | None:
         host, task_id = self._host, assignment.task.id
         try:
             await self._network.attach(assignment)
@@ -354,6 +363,8 @@ class FakeEngine:
             if host.find(task_id) is None:
                 self._env.spawn(f"undo-{task_id}", self._network.detach(task_id))
             raise
+        volumes = host.volumes.list_anonymous(task_id)
+        return Prepared(volumes=volumes) if volumes else None
 
     async def start(self, task_id: TaskId) -> Started:
         host = self._host
@@ -385,7 +396,7 @@ class FakeEngine:
         task = host.find(task_id)
         if task is not None and task.state is ExistingState.PREPARED:
             await self._network.detach(task_id)
-        await host.call(task_id, host.delay_s(), lambda: host.remove(task_id))
+        await host.call(task_id, host.delay_s(), lambda: host.remove(task_id, retained_volumes))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
         host = self._host

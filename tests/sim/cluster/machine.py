@@ -36,6 +36,7 @@ from tests.sim.cluster.connections import MachineConnections, OpenConnections
 from tests.sim.cluster.engine import EngineHost, FakeEngine
 from tests.sim.cluster.plane import FakeNames, FakePlane, Kernel, PlaneBehavior
 from tests.sim.cluster.requests import Requests
+from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.world import SimNode, World
 
 CLUSTER = ClusterId("simulated")
@@ -81,13 +82,14 @@ class Worker:
     def __init__(
         self,
         world: World,
-        name: str,
+        volumes: MachineVolumes,
         managers: Sequence[str],
         on_start: Callable[[Worker, Assignment, Mapping[str, bytes]], None],
         on_signal: Callable[[Worker, Assignment], None],
     ) -> None:
         self.world = world
-        self.name = name
+        self.name = name = volumes.machine
+        self.volumes = volumes
         # What its next processes report about the machine.
         self.node_id = NodeId(name)
         self.address = f"127.{BLOCK}.0.{int(name[1:])}"
@@ -108,6 +110,7 @@ class Worker:
             lambda assignment, given: on_start(self, assignment, given),
             lambda assignment: on_signal(self, assignment),
             lambda task_id: task_id in self.kernel.attached,
+            volumes,
         )
         self.agent: SimNode = world.node(name, self._agent, machine=name)
         self.proxy: SimNode = world.node(f"{name}-net", self._proxy, machine=name)
@@ -145,7 +148,7 @@ class Worker:
                 memory_bytes=8 * GIB,
                 engines=self.engines,
                 plane=KERNEL,
-                notes=((SUBNETS_NOTE, str(SUBNETS_LIMIT)), *boot),
+                notes=((SUBNETS_NOTE, str(SUBNETS_LIMIT)), *boot, *self.volumes.notes),
             ),
             managers=self.managers,
             fingerprint=self.fingerprint,
@@ -159,6 +162,7 @@ class Worker:
         async def delete(volume: RemovedVolume) -> None:
             await env.clock.sleep(env.rng.uniform(0.0, DELETION_S))
             self.on_deletion(volume)
+            self.volumes.delete(volume.name)
 
         removals = VolumeRemovals(
             env, delete, lambda: agent.view.core, lambda deleted: agent.report_volume(deleted)

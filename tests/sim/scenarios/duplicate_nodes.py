@@ -18,6 +18,7 @@ from skep.domain.spec.service import Placement, RestartPolicy, RunSpec, ServiceS
 from skep.manager.endpoints.service import SIGN_OF_LIFE_S
 from tests.sim.cluster.cluster import TOLERATED, SimCluster, errors_are_problems, make_nemesis
 from tests.sim.cluster.machine import Worker
+from tests.sim.cluster.volumes import MachineVolumes
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.returning_nodes import strike
 from tests.sim.scenarios.updates import started
@@ -47,7 +48,8 @@ class Stage:
         """Copy w1's disks to a new machine, which is still turned off."""
         name = f"w{len(self.cluster.workers) + len(self.copies) + 1}"
         addresses = self.cluster.control_addresses
-        copy = Worker(self.world, name, addresses, self._copy_starts, lambda *_: None)
+        volumes = MachineVolumes(name, shared={})
+        copy = Worker(self.world, volumes, addresses, self._copy_starts, lambda *_: None)
         copy.node_id = W1
         copy.fingerprint = self.original.fingerprint if is_exact else name
         identity = self.world.network.identity(name)

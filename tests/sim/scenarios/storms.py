@@ -185,6 +185,12 @@ def _slots(cluster: SimCluster, operator: Operator) -> list[str]:
     return [_story(each, tables) for each in tables.all(Service) if each.name in waiting]
 
 
+def describe_services(tables: Tables) -> list[str]:
+    """Describe the services that have not converged."""
+    services = (each for each in tables.all(Service) if not service_view(tables, each).is_converged)
+    return [_story(each, tables) for each in services]
+
+
 def _story(service: Service, tables: Tables) -> str:
     status = service.update
     tasks = [task for task in tables.tasks_of_service(service.id) if task.is_wanted]

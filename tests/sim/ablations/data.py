@@ -1,0 +1,172 @@
+"""Safeguards that keep one writer on each storage, and data with its slot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import pytest
+
+from skep.domain import fencing
+from skep.domain.filesystems import Filesystem
+from skep.domain.storage import StorageKind
+from skep.manager.control.core import losses, nodes, renames, stacks
+from skep.manager.orchestrator import actor as orchestrator
+from skep.manager.orchestrator.core import desired_slots, snapshot
+from skep.manager.orchestrator.core import storage as recording
+from skep.manager.orchestrator.core.snapshot import Snapshot
+from skep.manager.scheduler.core import storage as placement
+from skep.manager.scheduler.core import volumes
+from skep.manager.services import anonymous, writers
+from skep.worker.core import agent, neighbours
+from tests.sim.ablations.ablation import Ablation
+from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
+from tests.sim.scenarios.replacements import replace_safely
+
+Removal = Callable[[pytest.MonkeyPatch], None]
+UPGRADE = "upgrade of Skep, then update"
+
+
+def _stub(owner: object, name: str, result: object) -> Removal:
+    """Return an ablation in which a function does nothing but return `result`."""
+    return lambda patch: patch.setattr(owner, name, lambda *_: result)
+
+
+def _in_way(way: str, violation: str, remove: Removal) -> Ablation:
+    return Ablation(remove, partial(replace_safely, way=way), range(3), (violation,))
+
+
+def _overlap_unless_fenced(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Snapshot, "forbids_overlap", Snapshot.is_exclusive)
+
+
+def _limit_waiting(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Snapshot, "must_await_exit", Snapshot.is_exclusive)
+
+
+def _skip_default_fencing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(stacks, "with_default_fencing", lambda spec, _: spec)
+
+
+def _discard_anonymous_volumes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(placement, "may_retain_anonymous_volumes", lambda _: False)
+    patch.setattr(orchestrator, "may_have_unrecorded_storage", lambda *_: False)
+
+
+def _start_before_recording(patch: pytest.MonkeyPatch) -> None:
+    obstacle = neighbours.obstacle
+
+    def ignore_volumes(*args: Any, **kwargs: Any) -> str:
+        reason = obstacle(*args, **kwargs)
+        return "" if "anonymous volumes" in reason else reason
+
+    patch.setattr(agent, "obstacle", ignore_volumes)
+
+
+def _skip_adoption(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(recording, "is_single_replica", lambda _: False)
+    patch.setattr(recording, "_adopt_from_predecessor", lambda *_: True)
+
+
+def _move_bind_mounts(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(placement, "_decides_placement", lambda at, *_: at.kind is not StorageKind.BIND)
+
+
+def _spread_readers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(placement.StorageReader, "_is_common", lambda *_: False)
+    patch.setattr(placement, "colocated_with", lambda *_: [])
+
+
+def _keep_any_slot(patch: pytest.MonkeyPatch) -> None:
+    choose = desired_slots._slots_to_keep
+
+    def ignore_data(state: Snapshot, *args: Any) -> frozenset[int]:
+        return choose(replace(state, is_pinned=lambda _: False), *args)
+
+    patch.setattr(desired_slots, "_slots_to_keep", ignore_data)
+
+
+def _continue_on_shared_volumes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(losses, "_LOST_AS_A_WHOLE", ())
+
+
+DATA = {
+    "a writer stops before it moves": _in_way(
+        "drain of a stuck writer", SECOND_WRITER, _overlap_unless_fenced
+    ),
+    "an explicit stop-first applies to drains": _in_way(
+        "drain", "its stop-first slot", _overlap_unless_fenced
+    ),
+    "no time limit on waiting for a writer": _in_way(
+        "drain of a stuck writer", SECOND_WRITER, _limit_waiting
+    ),
+    "a single replica waits for slots that were scaled away": _in_way(
+        "scaling while replicas stop", SECOND_WRITER, _stub(snapshot, "is_single_replica", False)
+    ),
+    "default fencing": _in_way("node loss", SECOND_WRITER, _skip_default_fencing),
+    "default fencing of network mounts": _in_way(
+        "node loss", SECOND_WRITER, _stub(fencing, "is_network_path", False)
+    ),
+    "a node with a fenced task cannot be removed": _in_way(
+        "node removal", "beside", _stub(nodes, "spec_of", None)
+    ),
+    "a renamed service waits for the old one": _in_way(
+        "rename", SECOND_WRITER, _stub(snapshot, "previous_writers", [])
+    ),
+    "a renamed service inherits the data": _in_way(
+        "rename", EMPTY_STORAGE, _stub(renames, "_inherit_volumes", None)
+    ),
+    "a rename without pruning is rejected": _in_way(
+        "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
+    ),
+    "a second rename inherits the data": _in_way(
+        "second rename during the first", EMPTY_STORAGE, _stub(renames, "_count_offers", 2)
+    ),
+    "an abandoned successor does not start": _in_way(
+        "abandoned rename", EMPTY_STORAGE, _stub(anonymous, "_is_abandoned_successor", False)
+    ),
+    "a new service waits for a removed writer": _in_way(
+        "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)
+    ),
+    "a worker waits for a removed writer": _in_way(
+        "creation after a removal on a lost node",
+        SECOND_WRITER,
+        _stub(neighbours, "_removed_writer", ""),
+    ),
+    "anonymous volumes are retained": _in_way("update", EMPTY_STORAGE, _discard_anonymous_volumes),
+    "anonymous volumes are recorded before the start": Ablation(
+        _start_before_recording, "unrecorded-volume", range(3), (EMPTY_STORAGE,)
+    ),
+    "anonymous volumes are adopted after an upgrade": _in_way(
+        UPGRADE, EMPTY_STORAGE, _skip_adoption
+    ),
+    "a successor waits for its predecessor's volumes": _in_way(
+        "update during an upgrade", EMPTY_STORAGE, _stub(recording, "_adopt_from_predecessor", True)
+    ),
+    "bind mounts pin their tasks": _in_way("update", EMPTY_STORAGE, _move_bind_mounts),
+    "bind mounts are recorded after an upgrade": _in_way(
+        UPGRADE, EMPTY_STORAGE, _stub(recording, "_record_bind_mounts", None)
+    ),
+    "a network mount moves only to nodes that have it": _in_way(
+        "drain with few network mounts",
+        EMPTY_STORAGE,
+        _stub(volumes, "filesystem_of", Filesystem.NETWORK),
+    ),
+    "readers run where the files are": Ablation(
+        _spread_readers, "common-files", range(3), (EMPTY_STORAGE,)
+    ),
+    "a stack is placed as a whole": Ablation(
+        _stub(placement, "colocated_with", []), "common-files", range(3), ("both readers run",)
+    ),
+    "a scale-down keeps the slot with the data": _in_way(
+        "scale up and down", EMPTY_STORAGE, _keep_any_slot
+    ),
+    "local data is lost after a restore": _in_way(
+        "cluster restore", EMPTY_STORAGE, _stub(losses, "_needs_data", False)
+    ),
+    "shared volumes wait after a restore": _in_way(
+        "cluster restore", SECOND_WRITER, _continue_on_shared_volumes
+    ),
+}

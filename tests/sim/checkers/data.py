@@ -1,0 +1,250 @@
+"""Checks that no storage gets a second writer, and that no task silently starts without its data.
+
+Facts come from the machines: which processes run, and which directories they have. What is allowed
+comes from the operator's specs and requests. Neither depends on Skep's storage model, on volume
+rows, or on what managers believe about a task.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+import msgspec
+
+from skep.domain.base import ServiceId, TaskId, lookup
+from skep.domain.filesystems import MOUNTS_NOTE
+from skep.domain.messages.control import RemoveResponse, WatchAction
+from skep.domain.messages.files import VolumeView
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Request, Service, Task, Volume
+from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOrder
+from skep.domain.spec.storage import MountKind
+from skep.manager.store.core.command import Change
+from skep.manager.store.core.tables import Tables
+from tests.sim.cluster.volumes import Directory, Mounted
+
+SECOND_WRITER = "second writer"
+EMPTY_STORAGE = "silently empty storage"
+# Stands for the slot of a single replica, whatever its number is.
+_SINGLE = -1
+
+_Holder = tuple[str, int, str]
+"""Whose data it is: a service's original name, a slot, and a mount's source or anonymous target."""
+
+
+@dataclass(frozen=True)
+class Process:
+    """A task's process on a machine, with its directories."""
+
+    machine: str
+    assignment: Assignment
+    mounts: Sequence[Mounted]
+
+    @property
+    def task(self) -> Task:
+        return self.assignment.task
+
+    @property
+    def writable(self) -> list[Mounted]:
+        return [mounted for mounted in self.mounts if not mounted.mount.is_read_only]
+
+
+@dataclass
+class _History:
+    """A service's specs, each with the time of its commit. Times count committed changes."""
+
+    specs: list[tuple[int, ServiceSpec]] = field(default_factory=list)
+    removed_at: float = math.inf
+    unfenced_at: float = math.inf
+    """When it first had a spec that is not fenced by default."""
+
+    def list_specs_since(self, time: int) -> list[ServiceSpec]:
+        first = max(sum(at <= time for at, _ in self.specs) - 1, 0)
+        return [spec for _, spec in self.specs[first:]]
+
+
+class DataChecker:
+    """Calls `fail` with a service's name and a violation. Turn `expects_fencing` off while services
+    are deployed by a release without default fencing."""
+
+    def __init__(self, fail: Callable[[str, str], None]) -> None:
+        self.fail = fail
+        self.expects_fencing = True
+        self._now = 0
+        self._generations = itertools.count(1)
+        self._services: dict[ServiceId, _History] = {}
+        self._created_at: dict[TaskId, int] = {}
+        self._lost_at: dict[str, int] = {}
+        self._original_names: dict[str, str] = {}
+        self._movable: set[tuple[str, str]] = set()
+        self._written: dict[_Holder, tuple[Directory, int]] = {}
+        self._filled: dict[tuple[str, str], tuple[Directory, int]] = {}
+
+    # ------------------------------------------------------------------- what the operator does
+
+    def note_rename(self, old: str, new: str) -> None:
+        """The operator means the service `new` to continue with the data of `old`."""
+        self._original_names[new] = self._original_name(old)
+
+    def note_lost(self, machine: str) -> None:
+        """The cluster has given up a machine, so its unfenced tasks may be replaced at once."""
+        self._lost_at[machine] = self._now
+
+    def applied(self, changes: Sequence[Change], tables: Tables) -> None:
+        """Follow a command that is applied for the first time."""
+        for change in changes:
+            self._now += 1
+            row, is_gone = change.row, change.action is WatchAction.REMOVE
+            match row:
+                case Task():
+                    self._created_at.setdefault(row.id, self._now)
+                case Service():
+                    self._follow_service(row, tables)
+                case Node() if is_gone or row.state is NodeState.DOWN:
+                    self.note_lost(row.id)
+                case Volume() if is_gone and (row.is_expired or row.is_from_preview):
+                    self._give_up(row.name)
+                case Request() if not is_gone:
+                    self._follow_request(row)
+
+    def _follow_service(self, service: Service, tables: Tables) -> None:
+        history, spec = self._services.setdefault(service.id, _History()), service.spec
+        if service.is_removing:
+            history.removed_at = min(history.removed_at, self._now)
+        if history.specs and history.specs[-1][1] == spec:
+            return
+        history.specs.append((self._now, spec))
+        mounts = spec.task.run.mounts
+        opts_out = spec.fencing is Fencing.KEEP or spec.update.order is UpdateOrder.START_FIRST
+        # Managers cannot know that a path is on a network file system before a node says so.
+        is_unknown = any(mount.kind is MountKind.BIND for mount in mounts) and not any(
+            lookup(node.description.notes, MOUNTS_NOTE) for node in tables.all(Node)
+        )
+        if opts_out or is_unknown or not _is_single(spec) or not self.expects_fencing:
+            history.unfenced_at = min(history.unfenced_at, self._now)
+        name = self._original_name(service.name)
+        self._movable.update((name, mount.target) for mount in mounts if mount.is_movable)
+
+    def _follow_request(self, request: Request) -> None:
+        """Removing a volume, or accepting an empty one, is the only way to give data up."""
+        method = request.method.rpartition("/")[2]
+        if method == "RemoveVolume":
+            self._give_up(msgspec.msgpack.decode(request.answer, type=RemoveResponse).name)
+        elif method == "RenewVolume":
+            self._give_up(msgspec.msgpack.decode(request.answer, type=VolumeView).volume.name)
+
+    def _give_up(self, name: str) -> None:
+        self._written = {key: at for key, at in self._written.items() if at[0].name != name}
+        self._filled = {key: at for key, at in self._filled.items() if at[0].name != name}
+
+    # ---------------------------------------------------------------------- what machines do
+
+    def started(self, new: Process, running: Iterable[Process]) -> None:
+        """Check a process that starts while the others are `running`, and let it write."""
+        for old in running:
+            if what := self._find_conflict(new, old):
+                self.fail(
+                    new.task.service_name,
+                    f"{SECOND_WRITER}: {new.task.name} ({new.task.id}) starts on {new.machine} "
+                    f"while {old.task.name} ({old.task.id}) on {old.machine} has {what}",
+                )
+        is_single = all(map(_is_single, self._list_specs_of(new.task)))
+        for mounted in new.mounts:
+            self._check_data(new, mounted, is_single=is_single)
+        self.write(new, is_single=is_single)
+
+    def write(self, process: Process, *, is_single: bool) -> None:
+        """Let a process write data that its successors must find. Anonymous volumes hold such data
+        only if they have belonged to a single replica."""
+        spec = process.assignment.spec
+        for mounted in process.writable:
+            written = mounted.directory, next(self._generations)
+            mounted.directory.generations.add(written[1])
+            if not spec.mode.is_counted or self._is_movable(process, mounted):
+                continue
+            holder = self._holder(process, mounted, process.task.slot)
+            is_retained = (is_single or holder in self._written) and not spec.task.scratch_volumes
+            if mounted.source or is_retained:
+                self._written[holder] = written
+                if is_single:
+                    self._written[self._holder(process, mounted, _SINGLE)] = written
+            if mounted.source and process.assignment.stack and is_single:
+                self._filled[process.assignment.stack, mounted.source] = written
+
+    def _check_data(self, process: Process, mounted: Mounted, *, is_single: bool) -> None:
+        """A task finds the last write of its slot. A reader finds that of its stack's writer."""
+        is_scratch = not mounted.source and process.assignment.spec.task.scratch_volumes
+        if is_scratch or self._is_movable(process, mounted):
+            return
+        expected = self._written.get(self._holder(process, mounted, process.task.slot))
+        if is_single:
+            expected = self._written.get(self._holder(process, mounted, _SINGLE), expected)
+        if expected is None and mounted.mount.is_read_only:
+            expected = self._filled.get((process.assignment.stack, mounted.source))
+        if expected is not None and expected[1] not in mounted.directory.generations:
+            self.fail(
+                process.task.service_name,
+                f"{EMPTY_STORAGE}: {process.task.name} ({process.task.id}) starts with "
+                f"{mounted.directory}, which lacks the data that was written to {expected[0]}",
+            )
+
+    def _find_conflict(self, new: Process, old: Process) -> str:
+        """Return what `old` holds that `new` must not have at the same time; "" if nothing."""
+        if not self._replaces(new, old):
+            return ""
+        orders = {spec.update.order for spec in self._list_specs_of(new.task)}
+        if UpdateOrder.START_FIRST in orders:
+            return ""
+        created_at = self._created_at[old.task.id]
+        was_lost = new.machine != old.machine and self._lost_at.get(old.machine, 0) >= created_at
+        is_fenced = old.assignment.spec.task.is_exclusive
+        for directory in _list_common(new, old):
+            is_fenced |= created_at < self._services[old.task.service_id].unfenced_at
+            if is_fenced or not was_lost:
+                return str(directory)
+        is_same_slot = (new.task.service_id, new.task.slot) == (old.task.service_id, old.task.slot)
+        is_stop_first = is_same_slot and orders == {UpdateOrder.STOP_FIRST}
+        return "its stop-first slot" if is_stop_first and not was_lost else ""
+
+    def _replaces(self, new: Process, old: Process) -> bool:
+        """Whether one task takes over from the other. Replicas, and services that exist side by
+        side, may share storage."""
+        mine, theirs = new.task, old.task
+        is_same = mine.service_id == theirs.service_id
+        if is_same and mine.run_slot == theirs.run_slot:
+            return True
+        if is_same:
+            return all(map(_is_single, self._list_specs_of(mine)))
+        if self._original_name(mine.service_name) == self._original_name(theirs.service_name):
+            return True
+        created_at = self._services[mine.service_id].specs[0][0]
+        return self._services[theirs.service_id].removed_at < created_at
+
+    def _list_specs_of(self, task: Task) -> list[ServiceSpec]:
+        """Return the specs that a task's service has had since the task was created."""
+        return self._services[task.service_id].list_specs_since(self._created_at[task.id])
+
+    def _holder(self, process: Process, mounted: Mounted, slot: int) -> _Holder:
+        what = mounted.source or f"anonymous {mounted.mount.target}"
+        return self._original_name(process.task.service_name), slot, what
+
+    def _is_movable(self, process: Process, mounted: Mounted) -> bool:
+        name = self._original_name(process.task.service_name)
+        return (name, mounted.mount.target) in self._movable
+
+    def _original_name(self, name: str) -> str:
+        return self._original_names.get(name, name)
+
+
+def _is_single(spec: ServiceSpec) -> bool:
+    return spec.mode is ServiceMode.REPLICATED and spec.replicas <= 1
+
+
+def _list_common(new: Process, old: Process) -> Iterator[Directory]:
+    """Yield the directories that both processes can write to."""
+    theirs = [mounted.directory for mounted in old.writable]
+    return (mounted.directory for mounted in new.writable if mounted.directory in theirs)

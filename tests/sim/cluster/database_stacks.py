@@ -1,0 +1,205 @@
+"""A cluster with a database for each kind of storage, and a record of how each was replaced.
+
+All databases begin on one node, and all other nodes are idle, so that any task that is free to move
+does. Tasks ignore their stop signal, so that a replacement that does not wait overlaps with them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from skep.client import Cluster
+from skep.domain.base import TaskId, replace
+from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.session import Assignment
+from skep.domain.rows.nodes import Availability
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from tests.sim.checkers.data import EMPTY_STORAGE, Process
+from tests.sim.cluster import lifecycle
+from tests.sim.cluster.cluster import SimCluster
+from tests.sim.cluster.databases import Kind, make_database
+from tests.sim.cluster.operator_services import released
+from tests.sim.cluster.volumes import Directory
+from tests.sim.environment.world import World
+from tests.sim.scenarios.returning_nodes import are_well
+from tests.sim.scenarios.updates import started
+
+# In place of the default of five minutes, which would take most of the time to simulate.
+STOP_AFTER_S = 15
+# Longer than any replacement takes that waits for nothing, including the detection of a lost node.
+AT_ONCE_S = 12.0
+# Longer than any replacement takes that waits only for fencing.
+FENCED_S = 40.0
+SETTLED_WITHIN_S = 60.0
+
+
+class Outcome(enum.Enum):
+    """What happens to the replacement. Values are the cells in docs/storage.md."""
+
+    SAME_NODE = "same node"
+    ANY_NODE = "any node"
+    AFTER_FENCING = "waits for fencing"
+    AFTER_RETURN = "waits for the node"
+    AFTER_DECISION = "waits for a decision"
+
+
+@dataclass
+class Cell:
+    """What was observed of one database. `outcome` is None if its task was not replaced."""
+
+    outcome: Outcome | None = None
+    violations: list[str] = field(default_factory=list)
+
+
+class Databases:
+    """One stack with a database for each kind of storage, and what happens to them. `awaited` says
+    what a task that starts now has waited for."""
+
+    client: Cluster
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.cluster = SimCluster(world, has_storage=True)
+        self.home = self.cluster.workers[0]
+        self.specs = {
+            kind: make_database(f"{name_stack(kind)}_db", kind, _name_data(kind)) for kind in Kind
+        }
+        self.cells = {kind: Cell() for kind in Kind}
+        self.awaited: Outcome | None = None
+        self._awaited_by: dict[TaskId, Outcome | None] = {}
+        self._before: dict[Kind, tuple[TaskId, set[int]]] = {}
+        self.cluster.checker.data.fail = self._note_violation
+        for worker in self.cluster.workers:
+            worker.volumes.connect_storage()
+            worker.host.behavior.ignores_signal = 1.0
+            worker.host.on_start = partial(self._note_start, worker.host.on_start)
+
+    def keep_only(self, *kinds: Kind) -> None:
+        """Leave out all other databases. Call it before `create`."""
+        self.specs = {kind: self.specs[kind] for kind in kinds}
+        self.cells = {kind: self.cells[kind] for kind in kinds}
+
+    async def create(self, *, releases: int = 1) -> None:
+        """Start the cluster, deploy this many releases on the home node, and write data."""
+        self.client = await started(self.cluster)
+        others = [worker.name for worker in self.cluster.workers[1:]]
+        for name in others:
+            await self.client.nodes.update(name, availability=Availability.PAUSE)
+        for number in range(releases):
+            await self.deploy(partial(released, name=f"v{number + 1}"))
+            await self.settle()
+        for name in others:
+            await self.client.nodes.update(name, availability=Availability.ACTIVE)
+        for kind in self.specs:
+            (process,) = self._list_processes(kind)
+            assert process.machine == self.home.name, process
+            assert len(process.mounts) == (kind is not Kind.NONE), process
+            self.cluster.checker.data.write(process, is_single=True)
+            self._before[kind] = process.task.id, _list_generations(process)
+
+    async def deploy(
+        self, change: Callable[[ServiceSpec], ServiceSpec], *, prune: bool = True
+    ) -> None:
+        """Deploy all stacks with a changed spec."""
+        self.specs = {kind: change(spec) for kind, spec in self.specs.items()}
+        for kind, spec in self.specs.items():
+            stack = StackSpec(name=name_stack(kind), services=(spec,))
+            await self.client.stacks.deploy(stack, is_prune=prune, resolve_image=ResolveImage.NEVER)
+
+    async def for_each(self, act: Callable[[str], Awaitable[object]]) -> None:
+        """Call `act` with the name of each service."""
+        for spec in self.specs.values():
+            await act(spec.name)
+
+    async def scale(self, replicas: int) -> None:
+        """Scale all services, without waiting."""
+        await self.for_each(partial(self.client.services.scale, replicas=replicas))
+
+    def rename(self, spec: ServiceSpec) -> ServiceSpec:
+        """Return the spec under another name that is meant to continue with its data."""
+        self.cluster.checker.data.note_rename(spec.name, f"{spec.name}2")
+        return replace(spec, name=f"{spec.name}2")
+
+    async def drain_home(self, for_s: float) -> None:
+        """Drain the home node, and activate it again after this many seconds."""
+        await self.client.nodes.update(self.home.name, availability=Availability.DRAIN)
+        await asyncio.sleep(for_s)
+        self.awaited = Outcome.AFTER_RETURN
+        await self.client.nodes.update(self.home.name, availability=Availability.ACTIVE)
+
+    async def settle(self, replicas: int = 1) -> None:
+        """Wait until all updates are over, and each database has this many processes."""
+
+        def is_settled() -> bool:
+            updates = (row.update for row in lifecycle.read_tables(self.cluster).all(Stack))
+            return (
+                len(self.cluster.list_running()) == replicas * len(self.specs)
+                and not any(update and update.state.is_active for update in updates)
+                and are_well(self.cluster)
+            )
+
+        await asyncio.sleep(1.0)
+        await self.world.eventually("all databases run", is_settled, within_s=SETTLED_WITHIN_S)
+
+    async def lose_home(self) -> None:
+        """Cut the home node off while its tasks run, and wait for what happens without it."""
+        self.cluster.isolate(self.home.name)
+        await asyncio.sleep(AT_ONCE_S)
+        self.awaited = Outcome.AFTER_FENCING
+        await asyncio.sleep(FENCED_S - AT_ONCE_S)
+
+    async def recover_data(self) -> None:
+        """Turn the home node off, copy its files to another node, and tell the cluster so."""
+        self.awaited = Outcome.AFTER_DECISION
+        lifecycle.cut_power(self.home)
+        spare = self.cluster.workers[-1]
+        for name, directory in self.home.volumes.local.items():
+            spare.volumes.local[name] = Directory(spare.name, name, set(directory.generations))
+        for view in await self.client.volumes.list():
+            if view.volume.lost:
+                await self.client.volumes.renew(view.volume.name, node=spare.name)
+
+    def observe(self) -> None:
+        """Fill in the cells from the processes that run now."""
+        for kind, cell in self.cells.items():
+            (process,), (old, written) = self._list_processes(kind), self._before[kind]
+            if not written <= _list_generations(process):
+                cell.violations.append(f"{EMPTY_STORAGE}: {process.task.name} lacks its data")
+            if process.task.id != old:
+                is_home = process.machine == self.home.name
+                place = Outcome.SAME_NODE if is_home else Outcome.ANY_NODE
+                cell.outcome = self._awaited_by[process.task.id] or place
+
+    def _list_processes(self, kind: Kind) -> list[Process]:
+        running = self.cluster.list_running()
+        return [each for each in running if each.task.service_name == self.specs[kind].name]
+
+    def _note_start(
+        self,
+        check: Callable[[Assignment, Mapping[str, bytes]], None],
+        assignment: Assignment,
+        files: Mapping[str, bytes],
+    ) -> None:
+        check(assignment, files)
+        self._awaited_by[assignment.task.id] = self.awaited
+
+    def _note_violation(self, service: str, text: str) -> None:
+        self.cells[Kind[service.partition("_")[0].upper()]].violations.append(text)
+
+
+def name_stack(kind: Kind) -> str:
+    """Return the name of the stack with this kind of storage."""
+    return kind.name.lower()
+
+
+def _name_data(kind: Kind) -> str:
+    return f"{name_stack(kind)}_data"
+
+
+def _list_generations(process: Process) -> set[int]:
+    return {number for mounted in process.mounts for number in mounted.directory.generations}

@@ -1,0 +1,137 @@
+"""Random stacks with every kind of storage, and situations in which one safeguard of data matters.
+
+`tests.sim.checkers.data` finds the violations.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+
+import pytest
+
+from skep.client.errors import ClientError
+from skep.domain import fencing
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.messages.control import ResolveImage
+from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.service import Placement, StackSpec
+from tests.sim.cluster.cluster import SimCluster, calm_plane, errors_are_problems, make_nemesis
+from tests.sim.cluster.database_stacks import AT_ONCE_S, STOP_AFTER_S
+from tests.sim.cluster.databases import Kind, make_database, make_reader
+from tests.sim.cluster.engine import TaskBehavior
+from tests.sim.cluster.lifecycle import read_tables
+from tests.sim.cluster.machine import Worker
+from tests.sim.cluster.operator_data import DataOperator
+from tests.sim.environment.nemesis import Nemesis
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.returning_nodes import are_well
+from tests.sim.scenarios.storms import describe_services
+from tests.sim.scenarios.updates import all_run, started
+
+STORM_S = 60.0
+# Some end before a fenced task may be replaced, and some after.
+OUTAGE_S = (5.0, 45.0)
+REPAIRS = 3
+REPAIRED_WITHIN_S = 30
+
+
+async def data_storm(world: World) -> None:
+    """Databases are released, renamed, scaled and moved during all faults and long outages."""
+    await _run_databases(world, has_faults=True)
+
+
+async def calm_data(world: World) -> None:
+    """The same without faults, so that far more operations complete."""
+    await _run_databases(world, has_faults=False)
+
+
+async def _run_databases(world: World, *, has_faults: bool) -> None:
+    with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
+        cluster = SimCluster(world, has_storage=True)
+        for worker in cluster.workers:
+            worker.volumes.connect_storage(network_mount=worker is not cluster.workers[-1])
+            worker.host.behavior.ignores_signal = 0.5
+        operator = DataOperator(cluster, await started(cluster))
+        acting = operator.run(world.now() + STORM_S)
+        if has_faults:
+            nemesis = make_nemesis(cluster)
+            await asyncio.gather(acting, nemesis.run(STORM_S), _cause_outages(cluster, nemesis))
+            nemesis.heal()
+        else:
+            await acting
+        for worker in cluster.workers:
+            worker.host.behavior = TaskBehavior()
+            calm_plane(worker.plane_behavior)
+        await _repair(cluster, operator)
+
+
+async def unrecorded_volume(world: World) -> None:
+    """A node is cut off while it prepares a database's first task, so that managers never learn of
+    the image's volume there, and start the database elsewhere."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, has_storage=True)
+        client = await started(cluster)
+        for worker in cluster.workers:
+            worker.host.behavior.mean_call_s = 0.5
+        await client.services.create(make_database("db", Kind.IMAGE, ""))
+
+        def list_assigned() -> list[Worker]:
+            return [each for each in cluster.workers if each.kernel.attached]
+
+        await world.eventually("it is assigned", lambda: bool(list_assigned()), within_s=AT_ONCE_S)
+        cluster.isolate(list_assigned()[0].name)
+        await all_run(cluster)
+
+
+async def common_files(world: World) -> None:
+    """Two replicas read the volume that another service has filled. In the second stack, they may
+    run on one node only, which decides where the writer must be placed before them."""
+    with errors_are_problems(world):
+        cluster = SimCluster(world, has_storage=True)
+        client = await started(cluster)
+        for name, constraints in (("free", ()), ("bound", ("node.hostname == w5",))):
+            writer = make_database(f"{name}_db", Kind.LOCAL, f"{name}_data")
+            reader = make_reader(f"{name}_reader", writer)
+            task = replace(reader.task, placement=Placement(constraints=constraints))
+            stack = StackSpec(
+                name=name,
+                services=(writer, replace(reader, task=task)),
+                dependencies=(
+                    Dependency(service=reader.name, on=writer.name, condition=Condition.HEALTHY),
+                ),
+            )
+            await client.stacks.deploy(stack, resolve_image=ResolveImage.NEVER)
+            await world.eventually(
+                "both readers run",
+                partial(cluster.starts.__contains__, f"{reader.name}.2"),
+                within_s=AT_ONCE_S,
+            )
+            await all_run(cluster)
+
+
+async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
+    """Cut off one machine after another, for longer than the nemesis does."""
+    world, rng = cluster.world, cluster.world.rng("outages")
+    end = world.now() + STORM_S
+    while world.now() < end:
+        await asyncio.sleep(rng.uniform(1.0, 10.0))
+        machine = rng.choice(cluster.workers).name
+        nemesis.note("outage", machine)
+        cluster.isolate(machine)
+        await asyncio.sleep(min(rng.uniform(*OUTAGE_S), max(end - world.now(), 0.0)))
+        world.network.heal_all()
+
+
+async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
+    """All databases run again, so that each one's data is checked once more."""
+    for _ in range(REPAIRS):
+        with contextlib.suppress(ClientError):
+            await operator.repair()
+            for _ in range(REPAIRED_WITHIN_S):
+                await asyncio.sleep(1.0)
+                if are_well(cluster):
+                    return
+    raise Violation(f"not converged: {'; '.join(describe_services(read_tables(cluster)))}")

@@ -1,0 +1,143 @@
+"""Replacements at bad moments. Where the task ends up depends on timing; its data must be safe."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from skep.client.errors import Refused
+from skep.domain.base import replace
+from skep.domain.spec.service import Fencing, Placement, ServiceSpec
+from tests.sim.cluster import lifecycle
+from tests.sim.cluster.database_stacks import AT_ONCE_S, Databases
+from tests.sim.cluster.databases import Kind
+from tests.sim.cluster.operator_services import Bad, released
+
+# Longer than managers wait for a task that may overlap with its successor.
+UNKILLABLE_S = 50.0
+
+
+def _opt_out_of_fencing(databases: Databases) -> None:
+    """A fenced task never overlaps with another, which would hide the other safeguards."""
+    for kind, spec in databases.specs.items():
+        databases.specs[kind] = replace(spec, fencing=Fencing.KEEP)
+
+
+async def _update_during_upgrade(databases: Databases) -> None:
+    """Deploy before the upgraded agent of the home node has reported anything."""
+    with lifecycle.previous_release(databases.cluster):
+        await databases.create()
+    databases.home.agent.pause()
+    await databases.deploy(partial(released, name="next"))
+    await asyncio.sleep(1.0)
+    databases.home.agent.resume()
+
+
+async def _drain_stuck_writer(databases: Databases) -> None:
+    databases.keep_only(Kind.SHARED)
+    _opt_out_of_fencing(databases)
+    await databases.create()
+    databases.home.host.behavior.unkillable_s = UNKILLABLE_S
+    await databases.drain_home(for_s=UNKILLABLE_S)
+
+
+async def _drain_with_few_network_mounts(databases: Databases) -> None:
+    """Only one other node has the network file system; the rest have an empty directory there."""
+    databases.keep_only(Kind.NETWORK)
+    for worker in databases.cluster.workers[1:-1]:
+        worker.volumes.connect_storage(network_mount=False)
+    await databases.create()
+    await databases.drain_home(for_s=AT_ONCE_S)
+
+
+async def _rename_without_pruning(databases: Databases) -> None:
+    databases.keep_only(Kind.LOCAL)
+    await databases.create()
+    with contextlib.suppress(Refused):
+        await databases.deploy(databases.rename, prune=False)
+    await asyncio.sleep(1.0)
+    await databases.deploy(lambda spec: spec)
+
+
+async def _rename_twice(databases: Databases) -> None:
+    """The first new service never gets ready, so the original still runs at the second rename."""
+    await databases.create()
+    await databases.deploy(lambda spec: released(databases.rename(spec), "next", Bad.IMAGE))
+    await databases.deploy(lambda spec: released(databases.rename(spec), "last"))
+
+
+async def _abandon_rename(databases: Databases) -> None:
+    """The new service fits on no node until the rename has been undone."""
+
+    def avoid_home(spec: ServiceSpec) -> ServiceSpec:
+        placement = Placement(constraints=(f"node.hostname != {databases.home.name}",))
+        return replace(databases.rename(spec), task=replace(spec.task, placement=placement))
+
+    databases.keep_only(Kind.ANONYMOUS)
+    await databases.create()
+    original = databases.specs[Kind.ANONYMOUS]
+    await databases.deploy(avoid_home)
+    await databases.deploy(lambda _: released(original, "next"))
+
+
+async def _rename_while_scaled_up(databases: Databases) -> None:
+    databases.keep_only(Kind.LOCAL, Kind.ANONYMOUS, Kind.IMAGE)
+    await databases.create()
+    await databases.deploy(lambda spec: replace(spec, replicas=2))
+    await databases.settle(replicas=2)
+    await databases.deploy(databases.rename)
+    await databases.settle(replicas=2)
+    await databases.scale(1)
+
+
+async def _remove_and_create_another(databases: Databases) -> None:
+    await databases.for_each(databases.client.services.remove)
+    for kind, spec in databases.specs.items():
+        databases.specs[kind] = replace(spec, name=f"{spec.name}2")
+        await databases.client.services.create(databases.specs[kind])
+
+
+async def _create_after_removal(databases: Databases) -> None:
+    """Remove a service and create another on its storage, as Docker's API clients rename one."""
+    databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED, Kind.NETWORK)
+    await databases.create()
+    await _remove_and_create_another(databases)
+
+
+async def _create_after_removal_on_lost_node(databases: Databases) -> None:
+    """The same while the node is unreachable, and the removed services' tasks keep running."""
+    databases.keep_only(Kind.LOCAL, Kind.BIND, Kind.SHARED)
+    await databases.create()
+    databases.cluster.isolate(databases.home.name)
+    await asyncio.sleep(AT_ONCE_S)
+    await _remove_and_create_another(databases)
+    await asyncio.sleep(1.0)
+    databases.world.network.heal_all()
+
+
+async def _scale_to_one_while_replicas_stop(databases: Databases) -> None:
+    """The first of two replicas exits at once, and the second takes its time."""
+    databases.keep_only(Kind.SHARED)
+    await databases.create()
+    await databases.scale(2)
+    await databases.settle(replicas=2)
+    databases.home.host.behavior.ignores_signal = 0.0
+    await databases.scale(0)
+    await asyncio.sleep(0.2)
+    await databases.scale(1)
+
+
+RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
+    "update during an upgrade": _update_during_upgrade,
+    "drain of a stuck writer": _drain_stuck_writer,
+    "drain with few network mounts": _drain_with_few_network_mounts,
+    "rename without pruning": _rename_without_pruning,
+    "second rename during the first": _rename_twice,
+    "abandoned rename": _abandon_rename,
+    "rename while scaled up": _rename_while_scaled_up,
+    "creation after a removal": _create_after_removal,
+    "creation after a removal on a lost node": _create_after_removal_on_lost_node,
+    "scaling while replicas stop": _scale_to_one_while_replicas_stop,
+}

@@ -1,0 +1,207 @@
+"""Every way to replace a task, applied to a database with every kind of storage.
+
+One run covers one way. `tests.sim.checkers.data` watches every start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import pytest
+
+from skep.client import connect
+from skep.client.errors import Refused
+from skep.domain import fencing
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.spec.service import FailureAction, Placement, ServiceSpec
+from tests.sim.cluster import lifecycle
+from tests.sim.cluster.cluster import errors_are_problems
+from tests.sim.cluster.database_stacks import (
+    AT_ONCE_S,
+    FENCED_S,
+    STOP_AFTER_S,
+    Cell,
+    Databases,
+    Outcome,
+    name_stack,
+)
+from tests.sim.cluster.databases import Kind
+from tests.sim.cluster.operator_services import Bad, released
+from tests.sim.environment.world import Violation, World
+from tests.sim.scenarios.races import RACES
+
+
+async def _update(databases: Databases) -> None:
+    await databases.create()
+    await databases.deploy(partial(released, name="next"))
+
+
+async def _restart(databases: Databases) -> None:
+    await databases.create()
+    await databases.for_each(databases.client.services.restart)
+
+
+async def _restart_task(databases: Databases) -> None:
+    await databases.create()
+    for process in databases.cluster.list_running():
+        await databases.client.tasks.restart(process.task.id)
+
+
+async def _crash(databases: Databases) -> None:
+    await databases.create()
+    for process in databases.cluster.list_running():
+        databases.home.host.crash(process.task.id)
+
+
+async def _roll_back(databases: Databases) -> None:
+    await databases.create(releases=2)
+    await databases.for_each(databases.client.services.rollback)
+
+
+async def _roll_back_stack(databases: Databases) -> None:
+    await databases.create(releases=2)
+    for kind in Kind:
+        await databases.client.stacks.rollback(name_stack(kind), force=True)
+
+
+async def _roll_back_automatically(databases: Databases) -> None:
+    def break_release(spec: ServiceSpec) -> ServiceSpec:
+        policy = replace(spec.update, failure_action=FailureAction.ROLLBACK)
+        return released(replace(spec, update=policy), "next", Bad.CRASH)
+
+    await databases.create()
+    await databases.deploy(break_release)
+
+
+async def _rename(databases: Databases) -> None:
+    await databases.create()
+    await databases.deploy(databases.rename)
+
+
+async def _drain(databases: Databases) -> None:
+    await databases.create()
+    await databases.drain_home(for_s=2 * AT_ONCE_S)
+
+
+async def _change_constraint(databases: Databases) -> None:
+    def constrain(spec: ServiceSpec) -> ServiceSpec:
+        placement = Placement(constraints=("node.labels.disk == ssd",))
+        return released(replace(spec, task=replace(spec.task, placement=placement)), "next")
+
+    await databases.create()
+    for worker in databases.cluster.workers[1:]:
+        await databases.client.nodes.update(worker.name, labels_set={"disk": "ssd"})
+    await databases.deploy(constrain)
+    await asyncio.sleep(AT_ONCE_S / 2)
+    databases.awaited = Outcome.AFTER_RETURN
+    await databases.client.nodes.update(databases.home.name, labels_set={"disk": "ssd"})
+
+
+async def _scale_down_and_up(databases: Databases) -> None:
+    """Scale up again while the old tasks are still stopping."""
+    await databases.create()
+    await databases.scale(0)
+    await asyncio.sleep(0.2)
+    await databases.scale(1)
+
+
+async def _scale_up_and_down(databases: Databases) -> None:
+    """The first replica is down during the scale-down, so that others look like better ones."""
+    await databases.create()
+    await databases.scale(2)
+    await databases.settle(replicas=2)
+    databases.home.host.behavior.mean_call_s = 0.5
+    for task_id in sorted(databases.home.host.running()):
+        databases.home.host.crash(task_id)
+    await asyncio.sleep(0.2)
+    await databases.scale(1)
+
+
+async def _lose_node(databases: Databases) -> None:
+    await databases.create()
+    await databases.lose_home()
+    databases.awaited = Outcome.AFTER_RETURN
+    lifecycle.cut_power(databases.home)
+    databases.world.network.heal_all()
+    databases.cluster.boot()
+
+
+async def _remove_node(databases: Databases) -> None:
+    """Remove the node as early as the cluster allows."""
+
+    async def insist() -> None:
+        while True:
+            with contextlib.suppress(Refused):
+                await databases.client.nodes.remove(databases.home.name, is_forced=True)
+                return
+            await asyncio.sleep(1.0)
+
+    await databases.create()
+    await asyncio.gather(databases.lose_home(), asyncio.wait_for(insist(), FENCED_S))
+    await databases.recover_data()
+
+
+async def _restore_cluster(databases: Databases) -> None:
+    """The home node is not part of the new cluster, and its tasks keep running."""
+    await databases.create()
+    cluster = databases.cluster
+    backup = lifecycle.back_up(cluster)
+    cluster.isolate(databases.home.name)
+    await lifecycle.restore(cluster, backup, survivor=databases.home)
+    await asyncio.sleep(AT_ONCE_S)
+    env = databases.world.node("restorer").boot()
+    databases.client = connect(cluster.control_addresses, env=env, deadline_s=AT_ONCE_S)
+    await databases.recover_data()
+
+
+async def _upgrade(databases: Databases) -> None:
+    with lifecycle.previous_release(databases.cluster):
+        await databases.create()
+    await asyncio.sleep(AT_ONCE_S)
+    await databases.deploy(partial(released, name="next"))
+
+
+WAYS: dict[str, Callable[[Databases], Awaitable[None]]] = {
+    "update": _update,
+    "service restart": _restart,
+    "task restart": _restart_task,
+    "crash": _crash,
+    "rollback": _roll_back,
+    "stack rollback": _roll_back_stack,
+    "automatic rollback": _roll_back_automatically,
+    "rename": _rename,
+    "drain": _drain,
+    "constraint change": _change_constraint,
+    "scale down and up": _scale_down_and_up,
+    "scale up and down": _scale_up_and_down,
+    "node loss": _lose_node,
+    "node removal": _remove_node,
+    "cluster restore": _restore_cluster,
+    "upgrade of Skep, then update": _upgrade,
+}
+"""The rows of the table in docs/storage.md."""
+
+
+async def replace_tasks(world: World, way: str) -> dict[Kind, Cell]:
+    """Replace the task of each database in one of the `WAYS` or `RACES`, and return what happened.
+
+    Raises:
+        Violation: A database does not run in the end.
+    """
+    with errors_are_problems(world), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(fencing, "DEFAULT_STOP_AFTER_NS", STOP_AFTER_S * SECOND_NS)
+        databases = Databases(world)
+        await (WAYS | RACES)[way](databases)
+        await databases.settle()
+        databases.observe()
+        return databases.cells
+
+
+async def replace_safely(world: World, way: str = "") -> None:
+    """Fail for any violation in one of the `WAYS` or `RACES`, by default a random one."""
+    cells = await replace_tasks(world, way or world.rng("way").choice([*WAYS, *RACES]))
+    if violations := [text for cell in cells.values() for text in cell.violations]:
+        raise Violation("\n".join(violations))
