@@ -17,11 +17,10 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import (
     anonymous_volume_name,
-    is_anonymous,
     is_engine_generated,
     is_single_replica,
     may_retain_anonymous_volumes,
-    normalize_path,
+    named_targets,
 )
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.tables import View
@@ -40,7 +39,7 @@ def volumes_of_slot(
     are from `volumes_of_service`. A single replica gets them whatever its slot number is."""
     if not may_retain_anonymous_volumes(spec):
         return {}
-    mounted = _named_targets(spec)
+    mounted = named_targets(spec)
     return {
         volume.anonymous.target: volume
         for volume in sorted(volumes, key=lambda volume: volume.created_ns)
@@ -70,7 +69,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
     existing = volumes_of_slot(
         service, spec, task.slot, volumes_of_service(tx, service, tx.all(Volume))
     )
-    mounted = _named_targets(spec)
+    mounted = named_targets(spec)
     new = {
         target: name
         for target, name in task.status.volumes
@@ -128,9 +127,3 @@ def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
         and service.name not in other.successors
         for other in others
     )
-
-
-def _named_targets(spec: ServiceSpec) -> set[str]:
-    """The targets at which the spec mounts something other than an anonymous volume."""
-    mounts = spec.task.run.mounts
-    return {normalize_path(mount.target) for mount in mounts if not is_anonymous(mount)}

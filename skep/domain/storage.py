@@ -154,6 +154,12 @@ def is_anonymous(mount: Mount) -> bool:
     return is_unnamed and mount.driver in ("", "local") and not mount.driver_options
 
 
+def named_targets(spec: ServiceSpec) -> set[str]:
+    """Return the normalized targets at which a spec mounts anything but an anonymous volume."""
+    mounts = spec.task.run.mounts
+    return {normalize_path(mount.target) for mount in mounts if not is_anonymous(mount)}
+
+
 def anonymous_volume_name(task: Task, target: str) -> str:
     """Return the name for a new retained volume at `target`, such as "shop_db_data-1f2e3d4c". The
     digest keeps it apart from volumes that users name, and from those of an earlier service."""

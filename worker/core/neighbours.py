@@ -14,7 +14,12 @@ from collections.abc import Iterable
 
 from skep.domain.base import TaskId
 from skep.domain.rows.states import TaskState, order
-from skep.domain.storage import forbids_overlap, has_writable_storage, write_same_storage
+from skep.domain.storage import (
+    forbids_overlap,
+    has_writable_storage,
+    named_targets,
+    write_same_storage,
+)
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask
 
@@ -32,8 +37,7 @@ def obstacle(
         return f"waits until task {old[:12]} of its slot has stopped"
     if writer := _removed_writer(new, machines):
         return f"waits until {writer} has stopped, which writes to the same storage"
-    task = new.assignment.task
-    if task.retains_volumes and not set(new.status.volumes) <= set(task.volumes):
+    if _has_unrecorded_volumes(new):
         return "waits until managers have recorded its anonymous volumes"
     if new.assignment.spec.task.is_exclusive and not is_led:
         return "waits for a leader, since it must never run twice"
@@ -51,6 +55,13 @@ def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | 
         if old.is_unwanted or is_same:
             return task.id
     return None
+
+
+def _has_unrecorded_volumes(new: TaskMachine) -> bool:
+    task = new.assignment.task
+    unrecorded = set(new.status.volumes) - set(task.volumes) if task.retains_volumes else ()
+    # A volume that the spec mounts by a generated name looks anonymous to the engine.
+    return any(target not in named_targets(new.assignment.spec) for target, _ in unrecorded)
 
 
 def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:

@@ -47,7 +47,7 @@ from skep.worker.core.events import (
     UpdateDependencies,
 )
 from skep.worker.core.state import AgentState, Change
-from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Started
+from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Prepared, Started
 
 
 def at(now: float) -> Moment:
@@ -143,8 +143,8 @@ class Play:
             LeaderMessage(stored=StatusesStored(number=self._batch)),
         )
 
-    def done(self, call: Call, task_id: str) -> None:
-        self._step(f"done: {call.value} {task_id}", CallSucceeded(TaskId(task_id), call))
+    def done(self, call: Call, task_id: str, result: Prepared | None = None) -> None:
+        self._step(f"done: {call.value} {task_id}", CallSucceeded(TaskId(task_id), call, result))
 
     def failed(self, call: Call, task_id: str, why: str, *, is_retryable: bool = False) -> None:
         event = CallFailed(TaskId(task_id), call, why, is_retryable)
