@@ -276,5 +276,6 @@ class Reads:
         return found
 
     def _list_volumes(self, request: filecalls.ListVolumesRequest) -> filecalls.ListVolumesResponse:
-        found = volumes.volume_views(self._tables, self._rows(Volume))
+        rows = (r for r in self._rows(Volume) if request.bind_mounts or r.lost or not r.is_bind)
+        found = volumes.volume_views(self._tables, rows)
         return filecalls.ListVolumesResponse(volumes=found, version=self._version)

@@ -145,9 +145,12 @@ class Volumes(Part):
         """One volume with its nodes and the services that use it. Raises NotFound."""
         return await self._get("GetVolume", ref, VolumeView, is_stale=is_stale)
 
-    async def list(self, *, is_stale: bool = False) -> tuple[VolumeView, ...]:
-        """All volumes, by name."""
-        request = ListVolumesRequest(is_stale=is_stale)
+    async def list(
+        self, *, is_stale: bool = False, bind_mounts: bool = False
+    ) -> tuple[VolumeView, ...]:
+        """All volumes, by name. With `bind_mounts`, also the host paths that pin services; those
+        that wait for a restore are always included."""
+        request = ListVolumesRequest(is_stale=is_stale, bind_mounts=bind_mounts)
         return (await self._caller.call("ListVolumes", request, ListVolumesResponse)).volumes
 
     async def create(

@@ -195,7 +195,7 @@ async def _with_storage(
     if not any(spec.task.run.mounts for spec in stack.spec.services):
         return stack.spec.services, []
     nodes = await cluster.nodes.list()
-    volumes = [view.volume for view in await cluster.volumes.list()]
+    volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
     kept = stack.spec.replicas_kept
     scaled = (with_kept(new, present.get(new.name, new), kept) for new in stack.spec.services)
     specs = [with_default_fencing(spec, nodes) for spec in scaled]

@@ -98,7 +98,9 @@ def another_database_finds_the_same_files(course: Course) -> None:
 
 def named_volumes_survive_the_stack(course: Course) -> None:
     course.skep("stack", "rm", "todo")
-    # The unnamed volumes belonged to the first databases, whose image declares one.
+    # The first database kept its data in the anonymous volume that its image declares.
+    [anonymous] = set(course.skep("volume", "ls", "-q").split()) - {VOLUME}
+    course.skep("volume", "rm", "--force", anonymous)
     eventually(lambda: course.volumes() == [VOLUME], GONE_S, "the others are gone")
     course.deployed("todo", "todo-list/v6.yml")
     assert course.page(TODO_PORT, "/list") == "To do: milk"

@@ -68,7 +68,7 @@ async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:
 
 
 async def _volumes(cluster: Cluster) -> list[Volume]:
-    return [view.volume for view in await cluster.volumes.list()]
+    return [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
 
 
 def _print(lines: Iterable[str]) -> None:

@@ -52,7 +52,7 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
     """List volumes with the nodes that have them."""
     nodes = await cluster.nodes.list(is_stale=options.stale)
     names = {str(node.id): node.name for node in nodes}
-    views = await cluster.volumes.list(is_stale=options.stale)
+    views = await cluster.volumes.list(is_stale=options.stale, bind_mounts=options.bind_mounts)
     services = [view.service for view in await cluster.services.list(is_stale=options.stale)]
     on_each_node = {each.name for each in services if not each.spec.mode.is_counted}
     found = filters.volumes(views, options.filter, names)

@@ -89,6 +89,7 @@ def volume(volume: Subparsers) -> None:
     text = "list volumes and the nodes that have them"
     ls = command(volume, "ls", "volume.ls", text, listing, target, stale)
     ls.switch("-s --size", "measure their files, which may take long")
+    ls.switch("--bind-mounts", "also list the host paths that pin services to their nodes")
     filtered(ls, "name= node= dangling=true|false")
     command(volume, "inspect", "volume.inspect", "show whole volumes", target, details)
     text = "remove unused volumes with their files"

@@ -145,9 +145,11 @@ class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
 
 
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):
-    """Requests all named volumes."""
+    """Requests all volumes, and the bind mounts that wait for a restore."""
 
     is_stale: bool = False
+    bind_mounts: bool = False
+    """Also list the locations of all other bind mounts; see `Volume.is_bind`."""
 
 
 class ListVolumesResponse(Struct, frozen=True, kw_only=True):
