@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 
 from skep.domain.base import VolumeId, pairs, replace
 from skep.domain.rows.objects import AnonymousMount, Service, Task, Volume, VolumePlace
-from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import DOCKER, ServiceSpec
 from skep.domain.storage import (
@@ -75,7 +74,7 @@ def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> No
         for target, name in task.status.volumes
         if (target, name) not in task.volumes and target not in mounted
     }
-    if not new or (not existing and _is_abandoned_successor(tx, service)):
+    if not new:
         return
     if not all(_may_retain(tx, task, *entry, existing.get(entry[0])) for entry in new.items()):
         if task.retains_volumes and task.healthy_ns is None:
@@ -100,16 +99,6 @@ def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume
     # The name comes from a worker, which must not be able to claim any other volume.
     is_valid = is_engine_generated(name) or name == anonymous_volume_name(task, target)
     return is_valid and view.named(Volume, name) is None
-
-
-def _is_abandoned_successor(view: View, service: Service) -> bool:
-    """Whether a service was to inherit volumes in a rename that a later deploy has superseded. It
-    must not start with empty ones while it waits to be pruned."""
-    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
-    if stack is None or any(spec.name == service.name for spec in stack.spec.services):
-        return False
-    mounts = (volume.anonymous for volume in view.all(Volume) if volume.stack == stack.name)
-    return any(mount is not None and service.name in mount.services for mount in mounts)
 
 
 def _belongs_to(view: View, volume: Volume, service: Service) -> bool:

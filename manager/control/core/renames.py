@@ -81,7 +81,8 @@ def apply_renames(
             raise failed_precondition(_describe_conflict(rename))
         _inherit_volumes(tx, rename)
         applied.append(rename)
-    successors: dict[str, tuple[str, ...]] = {spec.name: () for spec in stack.services}
+    affected = (*(spec.name for spec in stack.services), *(each.old.name for each in applied))
+    successors = {name: _undo_rename(tx, stack, name, pruned) for name in affected}
     for rename in applied:
         successors[rename.old.name] = (*successors.get(rename.old.name, ()), rename.new.name)
     for name, names in successors.items():
@@ -89,6 +90,33 @@ def apply_renames(
         if service is not None and service.successors != names:
             tx.update(replace(service, successors=names))
     return applied
+
+
+def _undo_rename(
+    tx: Transaction, stack: StackSpec, name: str, pruned: Collection[str]
+) -> tuple[str, ...]:
+    """Handle a deploy that drops a service's successors before they have taken over. They must not
+    start beside it: remove those that are pruned now, and return those that keep waiting."""
+    old = tx.named(Service, name)
+    declared = {spec.name for spec in stack.services}
+    waiting = []
+    for other in () if old is None else old.successors:
+        new = tx.named(Service, other)
+        if new is None or new.is_removing or other in declared:
+            continue
+        if other in pruned:
+            mark_removed(tx, new)
+        else:
+            waiting.append(other)
+    return tuple(waiting)
+
+
+def has_never_started(view: View, service: Service) -> bool:
+    """Whether a service should have tasks, and none of them has been allowed to start."""
+    return _may_write(service) and all(
+        task.healthy_ns is None and task.desired_state is not DesiredState.RUNNING
+        for task in view.tasks_of_service(service.id)
+    )
 
 
 def hand_over(tx: Transaction, pruned: Iterable[str]) -> None:

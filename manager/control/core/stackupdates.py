@@ -25,7 +25,7 @@ from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
 from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
-from skep.manager.control.core.renames import hand_over
+from skep.manager.control.core.renames import hand_over, has_never_started
 from skep.manager.control.core.stackrevisions import add_revision
 from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.services import revisions
@@ -158,7 +158,9 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         return stack
     # Services keep their ports until those that take them over may begin.
     for name in update.removed:
-        if (gone := tx.named(Service, name)) is not None:
+        gone = tx.named(Service, name)
+        # The successor of a rename that was undone stays removed, or it would start now.
+        if gone is not None and not (gone.is_removing and has_never_started(tx, gone)):
             tx.take_back(Service, gone.id)
             if gone.successors:
                 tx.update(replace(gone, is_removing=False))

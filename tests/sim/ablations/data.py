@@ -19,7 +19,7 @@ from skep.manager.orchestrator.core import storage as recording
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.scheduler.core import volumes
-from skep.manager.services import anonymous, writers
+from skep.manager.services import writers
 from skep.worker.core import agent, neighbours
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
@@ -124,8 +124,11 @@ DATA = {
     "a second rename inherits the data": _in_way(
         "second rename during the first", EMPTY_STORAGE, _stub(renames, "_count_offers", 2)
     ),
+    "the successor of an undone rename does not start": _in_way(
+        "undone rename", SECOND_WRITER, _stub(renames, "_undo_rename", ())
+    ),
     "an abandoned successor does not start": _in_way(
-        "abandoned rename", EMPTY_STORAGE, _stub(anonymous, "_is_abandoned_successor", False)
+        "abandoned rename", EMPTY_STORAGE, _stub(renames, "_undo_rename", ())
     ),
     "a new service waits for a removed writer": _in_way(
         "creation after a removal", SECOND_WRITER, _stub(writers, "_is_changing", False)

@@ -21,7 +21,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, ServiceSpec, UpdateOrder
-from skep.domain.storage import forbids_overlap, storage_of
+from skep.domain.storage import forbids_overlap, has_writable_storage, storage_of
 from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
@@ -250,6 +250,10 @@ class UpdateChecker:
             return
         base = self._revision(new, status.base_revision)
         can_go_back = base is not None and base.task_revision != new.task_revision
+        if new.spec.update.failure_action is None:
+            # Storage is rolled back only on request, and an image's volume may be known late.
+            tasks = self._tasks.get(new.id, {}).values()
+            can_go_back &= not has_writable_storage(new.spec, tasks)
         if status.policy.failure_action is FailureAction.ROLLBACK and can_go_back:
             self.fail(f"{story}: it had {status.base_revision} to go back to")
 

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from functools import partial
 
 import pytest
@@ -127,11 +126,18 @@ async def _cause_outages(cluster: SimCluster, nemesis: Nemesis) -> None:
 
 async def _repair(cluster: SimCluster, operator: DataOperator) -> None:
     """All databases run again, so that each one's data is checked once more."""
+    errors: list[str] = []
     for _ in range(REPAIRS):
-        with contextlib.suppress(ClientError):
+        try:
             await operator.repair()
-            for _ in range(REPAIRED_WITHIN_S):
-                await asyncio.sleep(1.0)
-                if are_well(cluster):
-                    return
-    raise Violation(f"not converged: {'; '.join(describe_services(read_tables(cluster)))}")
+        except ClientError as error:
+            # For example, a service of the same name is still being removed.
+            errors.append(str(error))
+            await asyncio.sleep(AT_ONCE_S)
+            continue
+        for _ in range(REPAIRED_WITHIN_S):
+            await asyncio.sleep(1.0)
+            if are_well(cluster):
+                return
+    problems = (*errors, *describe_services(read_tables(cluster)))
+    raise Violation(f"not converged: {'; '.join(problems)}")

@@ -69,7 +69,7 @@ async def _rename_twice(databases: Databases) -> None:
 
 
 async def _abandon_rename(databases: Databases) -> None:
-    """The new service fits on no node until the rename has been undone."""
+    """The new service fits on no node, until a second rename takes its volume from it."""
 
     def avoid_home(spec: ServiceSpec) -> ServiceSpec:
         placement = Placement(constraints=(f"node.hostname != {databases.home.name}",))
@@ -77,9 +77,24 @@ async def _abandon_rename(databases: Databases) -> None:
 
     databases.keep_only(Kind.ANONYMOUS)
     await databases.create()
-    original = databases.specs[Kind.ANONYMOUS]
+    task = databases.specs[Kind.ANONYMOUS].task
     await databases.deploy(avoid_home)
-    await databases.deploy(lambda _: released(original, "next"))
+    databases.home.host.behavior.mean_call_s = 1.0
+    await databases.deploy(lambda spec: replace(databases.rename(spec), task=task))
+
+
+async def _undo_rename(databases: Databases) -> None:
+    """Deploy the old name again before any node has prepared the new service's task."""
+    databases.keep_only(Kind.LOCAL, Kind.ANONYMOUS, Kind.BIND, Kind.SHARED)
+    await databases.create()
+    originals = dict(databases.specs)
+    for worker in databases.cluster.workers:
+        worker.agent.pause()
+    await databases.deploy(databases.rename)
+    databases.specs = originals
+    await databases.deploy(partial(released, name="next"))
+    for worker in databases.cluster.workers:
+        worker.agent.resume()
 
 
 async def _rename_while_scaled_up(databases: Databases) -> None:
@@ -135,6 +150,7 @@ RACES: dict[str, Callable[[Databases], Awaitable[None]]] = {
     "drain with few network mounts": _drain_with_few_network_mounts,
     "rename without pruning": _rename_without_pruning,
     "second rename during the first": _rename_twice,
+    "undone rename": _undo_rename,
     "abandoned rename": _abandon_rename,
     "rename while scaled up": _rename_while_scaled_up,
     "creation after a removal": _create_after_removal,
