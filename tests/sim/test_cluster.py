@@ -90,7 +90,7 @@ def test_without_faults_nothing_goes_wrong(jobs: dict[Job, Future[Any]], job: Jo
     jobs[job].result()
 
 
-@pytest.mark.parametrize("job", [*_of("data", 0, 3), *_of("calm-data", 3)], ids=str)
+@pytest.mark.parametrize("job", [*_of("data", 0, 3), *_of("calm-data", 200)], ids=str)
 def test_random_stacks_keep_one_writer_and_their_data(
     jobs: dict[Job, Future[Any]], job: Job
 ) -> None:

@@ -181,8 +181,9 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
     repository, or declares an anonymous volume at the same target."""
     if not volumes or not may_retain_anonymous_volumes(new):
         return False
-    # A service that was scaled up still has the volumes of its single replica.
-    if is_single_replica(old.spec) and not is_single_replica(new):
+    # A service that was scaled up still has the volumes of its single replica. One that is being
+    # renamed has already passed them on, and its successor may have been scaled up.
+    if is_single_replica(old.spec) and not is_single_replica(new) and not old.successors:
         return False
     if view.named(Service, new.name) is not None and new.name not in old.successors:
         return False
