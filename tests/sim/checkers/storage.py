@@ -71,7 +71,7 @@ class StorageChecker:
                 case Config() | Secret():
                     if self._contents.setdefault(row.id, row.spec.data) != row.spec.data:
                         self._fail(f"{KINDS[type(row)]} {row.name} has another content than before")
-                case Service(successors=successors) if successors:
+                case Service() if row.successors != getattr(change.old, "successors", ()):
                     self._renamed(row)
                 case Node() if is_gone:
                     self._node_removed(row.id, tables)
