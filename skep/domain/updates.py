@@ -103,7 +103,8 @@ def _stored(spec: ServiceSpec, tasks: Iterable[Task]) -> Iterator[Obstacle]:
         else:
             yield Obstacle(f"the volume {storage.mount.source}")
     for target in targets:
-        yield Obstacle(f"an anonymous volume at {target}", "set 'x-scratch-volumes: true'")
+        remedy = "if its data is disposable, set 'x-scratch-volumes: true'"
+        yield Obstacle(f"an anonymous volume at {target}", remedy)
 
 
 def _held(spec: ServiceSpec) -> Iterator[Obstacle]:
