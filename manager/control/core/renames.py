@@ -48,15 +48,19 @@ class Rename:
 
 def find_renames(view: View, stack: StackSpec, dropped: Sequence[Service]) -> list[Rename]:
     """Return the renames in a deploy that has not been written yet. `dropped` are the stack's
-    services that the new spec does not name."""
+    services that the new spec does not name.
+
+    Raises:
+        CallError: It is ambiguous which service takes over an anonymous volume.
+    """
+    heirs = _match_heirs(view, stack, dropped)
     renames = []
     for old in dropped:
-        candidates = [new for new in stack.services if _may_succeed(view, new, old)]
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
-        heirs = [new for new in candidates if _may_inherit(view, new, old, volumes)]
-        for new in candidates:
-            # Anonymous volumes are passed on only if it is clear which ones and to whom.
-            is_heir = heirs == [new] and _count_offers(view, new, dropped) == 1
+        for new in stack.services:
+            if not _may_succeed(view, new, old):
+                continue
+            is_heir = heirs.get(old.name) == new.name
             names = (volume.name for volume in volumes)
             if is_heir or write_same_storage(old.spec, new) or writes_to_any(new, names):
                 renames.append(Rename(old, new, volumes if is_heir else ()))
@@ -168,12 +172,35 @@ def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
     return tuple(volumes_of_service(view, service, view.all(Volume)))
 
 
-def _count_offers(view: View, new: ServiceSpec, dropped: Sequence[Service]) -> int:
-    """Count the sets of anonymous volumes that a new service could inherit. Both services of an
-    unfinished rename have the same set."""
-    offers = ((old, _anonymous_volumes(view, old)) for old in dropped)
-    usable = (volumes for old, volumes in offers if _may_inherit(view, new, old, volumes))
-    return len({frozenset(volume.id for volume in volumes) for volumes in usable})
+def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> dict[str, str]:
+    """Return the name of the service that inherits each dropped service's anonymous volumes.
+
+    The most similar pairs are matched first. A tie raises CallError, because a guess could start a
+    database on another one's data, and no match would start it empty.
+    """
+    similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
+    # Both services of an unfinished rename have the same volumes, so they are no rivals.
+    owned: dict[str, set[str]] = {}
+    for old in dropped:
+        volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)
+        owned[old.name] = {volume.id for volume in volumes}
+        for new in stack.services:
+            # Named storage shows whose successor a service is.
+            predecessors = [other for other in dropped if write_same_storage(other.spec, new)]
+            is_free = not predecessors or old in predecessors
+            if is_free and _may_succeed(view, new, old) and _may_inherit(view, new, old, volumes):
+                similarity[old.name, new.name] = _compare(new, old, volumes)
+    heirs: dict[str, str] = {}
+    while similarity:
+        best = max(similarity, key=similarity.__getitem__)
+        same_volumes = {pair for pair in similarity if owned[pair[0]] == owned[best[0]]}
+        same_heir = {pair for pair in similarity if pair[1] == best[1]}
+        if tied := [p for p in same_volumes ^ same_heir if similarity[p] == similarity[best]]:
+            raise failed_precondition(_describe_tie([best, *tied]))
+        heirs.update(same_volumes & same_heir)
+        for pair in same_volumes | same_heir:
+            del similarity[pair]
+    return heirs
 
 
 def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
@@ -187,10 +214,31 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
         return False
     if view.named(Service, new.name) is not None and new.name not in old.successors:
         return False
-    targets = {normalize_path(mount.target) for mount in new.task.run.mounts if is_anonymous(mount)}
-    has_target = any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
-    images = (new.task.run.image, old.spec.task.run.image)
-    return has_target or len({parse_image(image).name for image in images}) == 1
+    return _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
+
+
+def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple[bool, ...]:
+    """Return what a new service has in common with an old one, the strongest evidence first."""
+    run, old_run = new.task.run, old.spec.task.run
+    return (
+        new.name in old.successors,
+        any(volume.anonymous and new.name in volume.anonymous.services for volume in volumes),
+        write_same_storage(old.spec, new),
+        _has_same_repository(new, old.spec),
+        _has_same_target(new, volumes),
+        run.mounts == old_run.mounts,
+        (run.command, run.args) == (old_run.command, old_run.args),
+        run.env == old_run.env,
+    )
+
+
+def _has_same_target(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
+    targets = {normalize_path(at.target) for at in spec.task.run.mounts if is_anonymous(at)}
+    return any(volume.anonymous and volume.anonymous.target in targets for volume in volumes)
+
+
+def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
+    return parse_image(spec.task.run.image).name == parse_image(other.task.run.image).name
 
 
 def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
@@ -231,4 +279,13 @@ def _describe_conflict(rename: Rename) -> str:
     return (
         f"service {new.name!r} {problem}, which the stack no longer names, and {risk}; if this is "
         "a rename, deploy with --prune; to run both services, declare both in the stack file"
+    )
+
+
+def _describe_tie(pairs: Sequence[tuple[str, str]]) -> str:
+    old, new = (sorted(set(names)) for names in zip(*pairs, strict=True))
+    return (
+        f"it is unclear which of the new services ({', '.join(new)}) takes over the anonymous "
+        f"volumes of which service that the stack no longer names ({', '.join(old)}); rename one "
+        "service per deploy, and add or remove similar services in a separate deploy"
     )

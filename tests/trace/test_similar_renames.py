@@ -1,0 +1,59 @@
+"""Anonymous volumes follow the right service when one deploy renames several similar ones."""
+
+from __future__ import annotations
+
+import hashlib
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.spec.service import ServiceSpec
+from skep.errors import CallError
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage
+from tests.trace.test_partial_rollback import db, deploy
+from tests.trace.test_stack_order import exists
+
+__all__ = ["stage"]
+
+
+def anonymous(name: str, role: str = "") -> ServiceSpec:
+    """A database whose data is in its image's volume."""
+    spec = db(1, name, mounts=())
+    run = replace(spec.task.run, env=(("ROLE", role),))
+    return replace(spec, task=replace(spec.task, run=run))
+
+
+def report_volume(stage: Stage, name: str) -> tuple[tuple[str, str], ...]:
+    task = stage.task(f"{name}.1")
+    volumes = (("/data", hashlib.sha256(name.encode()).hexdigest()),)
+    status = replace(task.status, volumes=volumes)
+    stage.store.commit(lambda tx: tx.update(replace(task, status=status)))
+    stage.settle()
+    return volumes
+
+
+def test_a_service_with_named_storage_is_no_rival(stage: Stage) -> None:
+    deploy(stage, anonymous("a"), db(1, "b"))
+    volumes = report_volume(stage, "a")
+    deploy(stage, anonymous("x"), db(1, "y"), prune=True)
+    assert stage.task("x.1").volumes == volumes
+
+
+def test_services_of_one_image_are_told_apart_by_their_environment(stage: Stage) -> None:
+    deploy(stage, anonymous("a", "orders"), anonymous("b", "users"))
+    orders, users = report_volume(stage, "a"), report_volume(stage, "b")
+    deploy(stage, anonymous("x", "users"), anonymous("y", "orders"), prune=True)
+    assert (stage.task("x.1").volumes, stage.task("y.1").volumes) == (users, orders)
+
+
+@pytest.mark.parametrize("new_names", [("x",), ("x", "y")])
+def test_an_ambiguous_rename_is_rejected(stage: Stage, new_names: tuple[str, ...]) -> None:
+    deploy(stage, anonymous("a"), anonymous("b"))
+    volumes = report_volume(stage, "a")
+    report_volume(stage, "b")
+    with pytest.raises(CallError, match="rename one service per deploy"):
+        deploy(stage, *map(anonymous, new_names), prune=True)
+    assert not exists(stage, "x")
+    deploy(stage, anonymous("x"), anonymous("b"), prune=True)
+    assert stage.task("x.1").volumes == volumes
