@@ -212,7 +212,8 @@ def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:
         )
     return (
         f"volume {name} was lost with node {lost.node_name}: restore a backup by '{command} "
-        f"{name}.tar', or begin with an empty one by '{command} --empty'"
+        f"{name}.tar', continue with the files on a node that has joined again by '{command} "
+        f"--existing --node {lost.node_name}', or begin with an empty one by '{command} --empty'"
     )
 
 

@@ -134,8 +134,10 @@ def _print_lost(volumes: Iterable[Volume]) -> None:
         command = f"skep volume restore {shlex.quote(volume.name)}"
         nodes = sorted({place.node_name for place in volume.lost} - {""})
         where = f"was on {', '.join(nodes)}" if nodes else "is shared"
+        services = sorted({place.service_name for place in volume.lost} - {""})
+        tasks = f"the tasks of {', '.join(services)}" if services else "its tasks"
         print(
-            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; its tasks "
+            f"  {'bind mount' if volume.is_bind else 'volume'} {volume.name} {where}; {tasks} "
             "wait for one of:"
         )
         if not volume.is_bind:
