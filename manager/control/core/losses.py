@@ -35,7 +35,9 @@ def why_needed_for_volumes(view: View, node: Node) -> str:
     if not users:
         return ""
     names = ", ".join(sorted(users)[:NAMES_LIMIT])
-    services = ", ".join(sorted(set[str]().union(*users.values()))[:NAMES_LIMIT])
+    # A renamed service keeps its entry for a rollback, but its successor has the files.
+    owners = ({name for name in own if view.named(Service, name)} or own for own in users.values())
+    services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
     start = "start the node again, and " if node.state is NodeState.DOWN else ""
     first = min(users)
     how = f"skep volume backup {first} {first}.tar --node {node.name}"

@@ -54,6 +54,7 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
     names = {str(node.id): node.name for node in nodes}
     views = await cluster.volumes.list(is_stale=options.stale, bind_mounts=options.bind_mounts)
     services = [view.service for view in await cluster.services.list(is_stale=options.stale)]
+    existing = {service.name for service in services}
     on_each_node = {each.name for each in services if not each.spec.mode.is_counted}
     found = filters.volumes(views, options.filter, names)
 
@@ -69,7 +70,9 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
             name = f"{service}.{gone.slot}"
             of = {"node": node, "service": service, "slot": gone.slot, "name": name}
             found.append({**of, "is_lost": True})
-        return found
+        # A renamed service keeps its entry for a rollback, but its successor has the files.
+        taken = {at["node"] for at in found if at["service"] in existing}
+        return [at for at in found if at["service"] in existing or at["node"] not in taken]
 
     def scope(view: VolumeView) -> str:
         return "global" if view.volume.driver == SHARED else "local"

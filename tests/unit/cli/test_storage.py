@@ -315,6 +315,13 @@ def test_volumes_and_where_they_are(shell: Shell) -> None:
     assert shell.out == "old\n"
 
 
+def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shell) -> None:
+    add_volume(shell, "data", ("old", 1, "w1-id"), ("old", 2, "w2-id"), ("db", 1, "w1-id"))
+    use(shell, ServiceSpec(name="db", task=TaskSpec(run=RunSpec(command=("keep",)))))
+    assert shell.skep("volume ls") == 0
+    assert columns(shell.out.splitlines()[1])[2] == "w2 (old.2), w1 (db.1)"
+
+
 def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> None:
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
     nodes = shell.control.nodes
