@@ -122,6 +122,17 @@ def _held_back(
             )
 
 
+def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
+    """Name the volumes whose only copy was on a removed node, and how their tasks can continue."""
+    return [
+        f"warning: {volume.name} was lost with {node_name}; tasks that mount it wait for 'skep "
+        f"volume restore {volume.name}' with {'' if volume.is_bind else 'FILE, '}--existing or "
+        "--empty"
+        for volume in volumes
+        if any(place.node_name == node_name for place in volume.lost)
+    ]
+
+
 def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
     storage = storage_to_fence(spec, nodes)
     if spec.fencing is Fencing.DEFAULT and storage:

@@ -54,6 +54,11 @@ async def print_drain(cluster: Cluster, nodes: Sequence[Node]) -> None:
             _print(storage.drain_notes(node, specs, tasks, volumes))
 
 
+async def print_losses(cluster: Cluster, node_name: str) -> None:
+    """Print the volumes that were lost with a node that has just been removed."""
+    _print(storage.loss_notes(node_name, await _volumes(cluster)))
+
+
 def _is_constrained_container(spec: ServiceSpec) -> bool:
     return spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
 

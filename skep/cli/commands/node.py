@@ -207,6 +207,7 @@ async def dismiss_duplicate(cluster: Cluster, options: argparse.Namespace) -> No
 
 def rm(options: argparse.Namespace) -> None:
     """Remove nodes permanently."""
+    from skep.cli.cluster import storage_notes
 
     ids = set[str]()
 
@@ -215,6 +216,8 @@ def rm(options: argparse.Namespace) -> None:
             removed = await cluster.nodes.remove(ref, is_forced=options.force)
             ids.add(removed.id)
             print(removed.name or removed.id)
+            if options.force:
+                await storage_notes.print_losses(cluster, removed.name)
 
     try:
         session.run(options, script)

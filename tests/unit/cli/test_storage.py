@@ -15,7 +15,7 @@ from skep.domain.base import ConfigId, VolumeId, pairs, replace
 from skep.domain.messages.control import WatchAction, WatchEvent
 from skep.domain.messages.files import SecretView
 from skep.domain.rows.nodes import NodeState, RemovedVolume
-from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumePlace
+from skep.domain.rows.objects import Config, LostPlace, Registry, Secret, Volume, VolumePlace
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceMode, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.explain.changes import Sight
@@ -320,6 +320,16 @@ def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shel
     use(shell, ServiceSpec(name="db", task=TaskSpec(run=RunSpec(command=("keep",)))))
     assert shell.skep("volume ls") == 0
     assert columns(shell.out.splitlines()[1])[2] == "w2 (old.2), w1 (db.1)"
+
+
+def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> None:
+    for name, node in (("data", "w1"), ("other", "w2")):
+        lost = (LostPlace(service_name="db", slot=1, node_name=node),)
+        shell.control.storage.put(Volume(id=VolumeId(name), name=name, lost=lost))
+    shell.control.nodes["w1-id"] = replace(shell.control.nodes["w1-id"], state=NodeState.DOWN)
+    assert shell.skep("node rm --force w1") == 0
+    assert "data was lost with w1; tasks that mount it wait for 'skep volume restore" in shell.err
+    assert "other" not in shell.err
 
 
 def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> None:
