@@ -14,7 +14,7 @@ PIP := $(BIN)/python -m pip --quiet --quiet --disable-pip-version-check
 UV := $(BIN)/uv pip install --python $(BIN)/python --no-build-isolation \
   $(if $(wildcard /etc/ssl/certs/ca-certificates.crt),--system-certs)
 
-.PHONY: help setup up down test bench docs-test cluster-test docker-test podman-test client-test swarm-test order-test ui-test engines-test kernel-test check format api site package package-test release release-test lock \
+.PHONY: help setup up down test bench docs-test cluster-test docker-test podman-test client-test swarm-test order-test ui-test engines-test durability-test kernel-test check format api site package package-test release release-test lock \
   sim-long fuzz-long load-long net-long clean
 .DEFAULT_GOAL := help
 
@@ -81,6 +81,9 @@ podman-test: setup  ## the same with Podman
 # Engines see the mounts of nodes: each has its programs in a namespace of its own.
 engines-test: setup  ## as root: images between nodes with Docker 20.10 and 28, and Podman; ARGS="..." goes to pytest
 	@SKEP_TEST_ENGINES=1 unshare --mount --propagation shared $(BIN)/python -m pytest -v tests/engines $(ARGS)
+
+durability-test: setup  ## as root: PostgreSQL loses no commit in 30 random operations; SEED=2 selects others; ARGS="..." goes to pytest
+	@SKEP_TEST_DURABILITY=$(or $(SEED),1) $(BIN)/python -m pytest -s tests/durability $(ARGS)
 
 kernel-test: setup  ## as root: published ports on Debian's own kernel, in an emulated machine; ARGS="..." goes to pytest
 	@deploy/test-kernel $(or $(ARGS),$(addprefix tests/unit/netproxy/kernel/test_,shortcut_programs.py ingress_promises.py ingress_untracked.py))

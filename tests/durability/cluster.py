@@ -1,0 +1,201 @@
+"""A manager, two workers, and a stack with one PostgreSQL database on each kind of storage."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from tests.durability.machines import DEADLINE_S, Machine
+from tests.durability.postgres import IMAGE, IMAGE_VOLUME, IMAGE_WITH_VOLUME, Client
+from tests.support.local_cluster import eventually
+
+STACK = "shop"
+HOST_PATH = "/srv/pg"
+
+
+@dataclass(frozen=True)
+class Database:
+    """A database and its storage. `mount` is its entry under `volumes`, if it has one."""
+
+    name: str
+    mount: str = ""
+    is_shared: bool = False
+
+    @property
+    def target(self) -> str:
+        """The path of its storage in the container."""
+        return self.mount.rpartition(":")[2] or IMAGE_VOLUME
+
+
+# SHARED has the default fencing of five minutes, so it waits for a lost node. FENCED fails over.
+SHARED = Database("shared", "shared:/data", is_shared=True)
+FENCED = Database("fenced", "fenced:/data", is_shared=True)
+BIND = Database("bind", f"{HOST_PATH}:/data")
+LOCAL = Database("local", "local:/data")
+DATABASES = (LOCAL, SHARED, FENCED, Database("anonymous", "/data"), Database("image"), BIND)
+
+
+class DataLossError(AssertionError):
+    """A database lacks acknowledged commits, or had two servers at once."""
+
+
+class Cluster:
+    """What an operator has: machines, a stack file, and the `skep` command, whose output is
+    printed. Services are named after their database and `generation`, which a rename changes."""
+
+    def __init__(
+        self, machines: Sequence[Machine], client: Client, images: bytes, directory: Path
+    ) -> None:
+        self.manager, *self.workers = machines
+        self.client = client
+        self.images = images
+        self.directory = directory
+        self.generation = 1
+        self.version = 1
+        self._started_s = time.monotonic()
+
+    def create(self) -> None:
+        """Install the machines, form the cluster, and deploy the stack."""
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda each: each.install(self.images), (self.manager, *self.workers)))
+        self.init()
+        self.skep("node", "update", "--availability", "drain", self.manager.name)
+        self.join(*self.workers)
+        self.deploy()
+        self.verify()
+
+    def init(self, *options: str) -> None:
+        """Create a cluster on the manager."""
+        self.skep("init", "--advertise-addr", self.manager.address, *options)
+        self.manager.start_skep()
+        self.wait_for_node(self.manager, "ready")
+
+    def join(self, *workers: Machine) -> None:
+        """Join workers to the cluster."""
+        token = self._run(self.manager, "join-token", "worker", "--quiet")[1].strip()
+        for worker in workers:
+            address = ("--advertise-addr", worker.address)
+            self.skep("join", *address, token, self.manager.address, on=worker)
+            worker.start_skep()
+        for worker in workers:
+            self.wait_for_node(worker, "ready")
+
+    def skep(self, *words: str, on: Machine | None = None, codes: Collection[int] = (0,)) -> str:
+        """Run a command, which must exit with one of `codes`, and return its output."""
+        machine = on or self.manager
+        code, output = self._run(machine, *words)
+        self.log(f"{machine.name}$ skep {' '.join(words)}\n{output}[exit code {code}]")
+        assert code in codes, f"skep {' '.join(words)}: exit code {code}\n{output}"
+        return output
+
+    def query(self, *words: str) -> list[dict[str, Any]]:
+        """Return what a command lists; nothing while no manager answers."""
+        code, output = self._run(self.manager, *words, "--format", "json")
+        rows: list[dict[str, Any]] = [] if code else json.JSONDecoder().raw_decode(output)[0]
+        return rows
+
+    def log(self, text: str) -> None:
+        """Print a line of the transcript."""
+        print(f"[{time.monotonic() - self._started_s:6.1f} s] {text}", flush=True)
+
+    def deploy(
+        self,
+        *options: str,
+        avoiding: Mapping[Database, Machine] | None = None,
+        broken: bool = False,
+        codes: Collection[int] = (0,),
+    ) -> str:
+        """Deploy the stack. Constraints keep each database in `avoiding` off a machine. With
+        `broken`, the stateless service that depends on the databases fails."""
+        services = {
+            f"{database.name}{self.generation}": self._describe(database, avoiding or {})
+            for database in DATABASES
+        }
+        services["web"] = {
+            "image": IMAGE,
+            "command": ["false"] if broken else ["sleep", "infinity"],
+            "stop_signal": "SIGKILL",
+            "depends_on": list(services),
+        }
+        volumes = {"local": {}, "shared": {"driver": "shared"}, "fenced": {"driver": "shared"}}
+        file = self.directory / "compose.yaml"
+        file.write_text(json.dumps({"name": STACK, "services": services, "volumes": volumes}))
+        return self.skep("deploy", "-c", str(file), "--resolve-image=never", *options, codes=codes)
+
+    def service(self, database: Database) -> str:
+        """Return the name of a database's service."""
+        return f"{STACK}_{database.name}{self.generation}"
+
+    def locate(self, database: Database) -> Machine:
+        """Return the machine on which a database's server runs."""
+        (server,) = self.client.servers(database.name)
+        return next(worker for worker in self.workers if worker.has_process(server.pid))
+
+    def wait_for_node(self, machine: Machine, status: str) -> None:
+        """Wait until `skep node ls` shows a status for a machine."""
+
+        def has_status() -> bool:
+            nodes = self.query("node", "ls")
+            return any((node["name"], node["status"]) == (machine.name, status) for node in nodes)
+
+        eventually(has_status, DEADLINE_S, f"{machine.name} is {status}")
+
+    def verify(self, databases: Sequence[Database] = DATABASES) -> None:
+        """Wait until the databases accept commits and their services have converged.
+
+        Raises:
+            DataLossError: An acknowledged commit is missing, or two servers have overlapped.
+        """
+        self.skep("service", "wait", "--quiet", *map(self.service, databases))
+        problems = [problem for database in databases if (problem := self._check(database))]
+        problems += [f"{name} had two servers at once" for name in sorted(self.client.overlaps)]
+        if problems:
+            raise DataLossError("; ".join(problems))
+
+    def _check(self, database: Database) -> str:
+        before = self.client.acknowledged(database.name)
+
+        def find_missing() -> list[set[int]]:
+            expected = self.client.acknowledged(database.name)
+            servers = self.client.servers(database.name) if expected != before else []
+            found = (self.client.read(server) for server in servers)
+            return [expected - rows for rows in found if rows is not None]
+
+        missing = max(eventually(find_missing, DEADLINE_S, f"{database.name} commits"), key=len)
+        return f"{database.name} lost {len(missing)} acknowledged commits" if missing else ""
+
+    def _describe(self, database: Database, avoiding: Mapping[Database, Machine]) -> dict[str, Any]:
+        service: dict[str, Any] = {
+            "image": IMAGE if database.mount else IMAGE_WITH_VOLUME,
+            "environment": {
+                "DATABASE": self.client.prefix + database.name,
+                "PGDATA": f"{database.target}/pg",
+                "VERSION": str(self.version),
+            },
+            "volumes": [database.mount] if database.mount else [],
+            "healthcheck": {
+                "test": "pg_isready -h /tmp -U postgres",
+                "interval": "10s",
+                "start_period": "2m",
+                "start_interval": "2s",
+            },
+            "deploy": {},
+        }
+        if database is SHARED:
+            service["deploy"]["update_config"] = {"order": "stop-first"}
+        if database is FENCED:
+            service["x-on-disconnect"] = "stop-after 20s"
+        if database in avoiding:
+            constraint = f"node.hostname != {avoiding[database].name}"
+            service["deploy"]["placement"] = {"constraints": [constraint]}
+        return service
+
+    def _run(self, machine: Machine, *words: str) -> tuple[int, str]:
+        done = machine.run(sys.executable, "-P", "-m", "skep.cli.main", *words)
+        return done.returncode, done.stdout.decode()

@@ -1,0 +1,190 @@
+"""Machines made of namespaces, each with its own Docker engine, files, processes and network.
+
+They run Skep from a source tree with its real paths, so `skep init` and `skep join` do what they do
+on a server without systemd. Only /mnt/shared is common to all of them. It stays writable for a
+machine that is disconnected, like a file server on a separate network.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from tests.support import netns
+from tests.support.local_cluster import eventually
+from tests.support.machines import MODULES
+
+# Ten times what a boot or a command takes on an idle machine.
+DEADLINE_S = 300.0
+CGROUPS = Path("/sys/fs/cgroup")
+_BOOT = """
+cd "$1"
+for directory in /etc /usr/local /mnt; do
+    mkdir -p "upper$directory" "work$directory"
+    mount -t overlay overlay \\
+        -o "lowerdir=$directory,upperdir=$1/upper$directory,workdir=$1/work$directory" $directory
+done
+mkdir -p lib srv/pg /mnt/shared /etc/docker
+mount --bind lib /var/lib
+mount --bind srv /srv
+mount --bind ../shared /mnt/shared
+mount -t tmpfs tmpfs /run
+mount --make-rshared /
+hostname "$2"
+[ -e daemon.json ] && mv daemon.json /etc/docker/
+dockerd >>"../$2.dockerd.log" 2>&1 &
+echo booted
+exec docker-init -- sleep infinity
+"""
+
+
+class Machine:
+    """One machine. `release` is the source tree that its programs and commands start from."""
+
+    def __init__(self, lab: netns.Lab, name: str, directory: Path, release: Path) -> None:
+        self.name = name
+        self.address = lab.address(name)
+        self.release = release
+        self.node_ids: set[str] = set()
+        self._lab = lab
+        self._disk = directory / name
+        self._unshare: subprocess.Popen[bytes] | None = None
+        self._init_pid = 0
+
+    def install(self, images: bytes) -> None:
+        """Boot with an empty disk, and load an archive of images into Docker."""
+        self.power_off()
+        shutil.rmtree(self._disk, ignore_errors=True)
+        self._disk.mkdir()
+        config = {
+            "live-restore": True,
+            "exec-opts": ["native.cgroupdriver=cgroupfs"],
+            "cgroup-parent": f"/{self._lab.name}",
+        }
+        (self._disk / "daemon.json").write_text(json.dumps(config))
+        self.boot()
+        self.execute("docker", "load", stdin=images)
+
+    def boot(self) -> None:
+        """Start Docker and those of Skep's programs that are configured."""
+        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--mount-proc", "--kill-child")
+        script = ("sh", "-ec", _BOOT, "sh", str(self._disk), self.name)
+        self._unshare = subprocess.Popen(
+            ("nsenter", f"--net={self._lab.path(self.name)}", "unshare", *namespaces, *script),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=self._environ(),
+        )
+        assert self._unshare.stdout is not None
+        line = self._unshare.stdout.readline()
+        assert line == b"booted\n", line.decode()
+        pid = self._unshare.pid
+        self._init_pid = int(Path(f"/proc/{pid}/task/{pid}/children").read_text())
+        eventually(lambda: self.run("docker", "version").returncode == 0, DEADLINE_S, "dockerd")
+        self.start_skep()
+
+    def power_off(self) -> None:
+        """Kill all processes at once. What they have written stays, even if it was not synced."""
+        if self._unshare is not None:
+            os.kill(self._init_pid, signal.SIGKILL)
+            self._unshare.communicate(timeout=DEADLINE_S)
+            self._unshare = None
+
+    def disconnect(self) -> None:
+        """Unplug the network. Everything keeps running."""
+        self._lab.cut(self.name)
+
+    def reconnect(self) -> None:
+        """Plug the network in again."""
+        self._lab.cut(self.name, is_cut=False)
+
+    def start_skep(self) -> None:
+        """Start the programs that `skep init` or `skep join` has configured."""
+        for program, module in MODULES.items():
+            config = self.path(f"/etc/skep/{program}.json")
+            if not config.exists():
+                continue
+            if program == "agent":
+                settings = json.loads(config.read_text()) | {"shared_dir": "/mnt/shared"}
+                config.write_text(json.dumps(settings))
+                self.node_ids.add(settings["node_id"])
+            log = self._disk.with_name(f"{self.name}.{program}.log")
+            command = f"{sys.executable} -P -m {module} --config /etc/skep/{program}.json"
+            self.execute("sh", "-c", f"setsid {command} >>{log} 2>&1 & echo $! >/run/{program}.pid")
+
+    def stop_skep(self) -> None:
+        """Stop Skep's programs as systemd does: tasks keep running."""
+        for program in reversed(MODULES):
+            if (file := self.path(f"/run/{program}.pid")).exists():
+                pid = file.read_text().strip()
+                self.execute("kill", pid)
+                self.execute("tail", f"--pid={pid}", "--sleep-interval=0.1", "-f", "/dev/null")
+                file.unlink()
+
+    def path(self, path: str) -> Path:
+        """Return the path by which the test reaches a file of this machine."""
+        return Path(f"/proc/{self._init_pid}/root{path}")
+
+    def has_process(self, pid: int) -> bool:
+        """Whether a process runs on this machine, or in one of its containers."""
+        while pid not in (0, self._init_pid):
+            pid = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+        return pid != 0
+
+    def run(self, *command: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        """Run a command on this machine; its output includes its errors."""
+        namespaces = ("--mount", "--uts", "--ipc", "--pid", "--net")
+        return subprocess.run(
+            ("nsenter", f"--target={self._init_pid}", *namespaces, "--", *command),
+            input=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=self._environ(),
+            timeout=2 * DEADLINE_S,
+            check=False,
+        )
+
+    def execute(self, *command: str, stdin: bytes = b"") -> None:
+        """Run a command that must succeed."""
+        done = self.run(*command, stdin=stdin)
+        assert done.returncode == 0, f"{self.name}: {' '.join(command)}: {done.stdout.decode()}"
+
+    def _environ(self) -> dict[str, str]:
+        return {
+            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+            "HOME": str(self._disk),
+            "PYTHONPATH": str(self.release),
+            "NO_COLOR": "1",
+            "PYTHONUNBUFFERED": "1",
+        }
+
+
+@contextlib.contextmanager
+def create_machines(directory: Path, count: int, release: Path) -> Iterator[list[Machine]]:
+    """Provide machines n1, n2 and so on, not yet installed. Their logs stay in `directory`."""
+    (directory / "shared/volumes").mkdir(parents=True, mode=0o700)
+    with netns.lab(count) as lab:
+        machines = [Machine(lab, name, directory, release) for name in lab.nodes]
+        try:
+            yield machines
+        finally:
+            for machine in machines:
+                machine.power_off()
+                shutil.rmtree(directory / machine.name, ignore_errors=True)
+            node_ids = [node_id for machine in machines for node_id in machine.node_ids]
+            _remove_cgroups([lab.name, *(f"skep/{node_id}" for node_id in node_ids)])
+
+
+def _remove_cgroups(names: Sequence[str]) -> None:
+    for hierarchy in (CGROUPS, *CGROUPS.iterdir()):
+        for name in names:
+            for path, _, _ in os.walk(hierarchy / name, topdown=False):
+                with contextlib.suppress(OSError):
+                    os.rmdir(path)

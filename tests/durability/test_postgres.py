@@ -1,0 +1,37 @@
+"""PostgreSQL loses no acknowledged commit, however its task is replaced."""
+
+from __future__ import annotations
+
+import os
+from random import Random
+
+import pytest
+
+from tests.durability import operations
+from tests.durability.cluster import SHARED, Cluster, DataLossError
+
+OPERATION_COUNT = 30
+
+
+@pytest.mark.timeout(2 * 3600)
+def test_random_operations_lose_no_commit(cluster: Cluster) -> None:
+    seed = int(os.environ["SKEP_TEST_DURABILITY"])
+    random = Random(seed)
+    for number, operation in enumerate(operations.plan(random, OPERATION_COUNT), 1):
+        cluster.log(f"===== seed {seed}, operation {number}: {operation.__name__}")
+        operation(cluster, random)
+        cluster.verify()
+    client = cluster.client
+    cluster.log(f"{client.total} commits; {client.forgotten} were newer than a restored backup")
+
+
+def test_an_update_loses_commits_with_the_previous_release(cluster: Cluster) -> None:
+    operations.update(cluster, Random(0))
+    with pytest.raises(DataLossError, match=r"anonymous lost \d+ .* image lost \d+ ") as error:
+        cluster.verify()
+    cluster.log(str(error.value))
+
+
+def test_a_drain_runs_two_servers_with_the_previous_release(cluster: Cluster) -> None:
+    cluster.skep("node", "update", "--availability=drain", "--wait", cluster.locate(SHARED).name)
+    assert SHARED.name in cluster.client.overlaps
