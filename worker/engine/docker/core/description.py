@@ -54,6 +54,8 @@ def _docker(info: Mapping[str, Any]) -> dict[str, str]:
 
 def _podman(info: Mapping[str, Any]) -> dict[str, str]:
     return {
+        # Podman has no persistent engine ID. Its host and data root identify its volumes.
+        "id": f"{info.get('Name')}:{info.get('DockerRootDir')}",
         "restart": "containers keep running while Podman's service is down",
         "runtime": f"{info.get('DefaultRuntime', '?')}: Podman needs none of Skep's",
     }

@@ -208,10 +208,13 @@ def test_notes_of_podman() -> None:
         "Driver": "overlay",
         "DefaultRuntime": "runc",
         "Rootless": False,
+        "Name": "w1",
+        "DockerRootDir": "/var/lib/containers/storage",
     }
     assert notes_of(info, VERSION) == (
         ("docker", "Podman 5.8.6, API 1.44"),
         ("docker.cgroup", "v2, cgroupfs"),
+        ("docker.id", "w1:/var/lib/containers/storage"),
         ("docker.restart", "containers keep running while Podman's service is down"),
         ("docker.runtime", "runc: Podman needs none of Skep's"),
         ("docker.storage", "overlay"),
