@@ -42,7 +42,12 @@ def have_grown(
     attachments: Iterable[Attachment],
     networks: Mapping[NetworkId, NetworkEntry],
 ) -> bool:
-    """Whether a task's networks have got subnets since it was given these links."""
+    """Whether a task's networks have got subnets since it was given these links.
+
+    False if one of the networks has been removed: the task keeps its links until it is detached.
+    """
+    if any(link.network_id not in networks for link in links):
+        return False
     return links != task_links(attachments, networks)
 
 

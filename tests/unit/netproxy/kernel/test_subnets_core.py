@@ -6,8 +6,9 @@ import pytest
 
 from skep.domain.base import NetworkId, replace
 from skep.domain.messages.endpoints import NetworkEntry
+from skep.domain.rows.objects import Attachment
 from skep.errors import Retryable
-from skep.netproxy.kernel.core.subnets import common_prefix, link_to, number_on
+from skep.netproxy.kernel.core.subnets import common_prefix, have_grown, link_to, number_on
 from skep.netproxy.kernel.links.core.overlays import TaskLink
 
 SMALL = NetworkEntry(network_id=NetworkId("n"), name="app", vni=1, subnet="10.0.1.0/24")
@@ -32,3 +33,10 @@ def test_nodes_keep_their_numbers_when_the_ingress_network_grows() -> None:
 def test_the_tunnel_reaches_the_nodes_in_all_subnets() -> None:
     assert common_prefix(SMALL) == 24
     assert common_prefix(GROWN) == 19
+
+
+def test_a_removed_network_has_not_grown() -> None:
+    links = (link_to(SMALL, "10.0.1.7", "eth0"),)
+    attachments = [Attachment(network_id=SMALL.network_id, address="10.0.1.7")]
+    assert have_grown(links, attachments, {SMALL.network_id: GROWN})
+    assert not have_grown(links, attachments, {})
