@@ -54,7 +54,8 @@ def files_are_merged_into_one(course: Course, merged: Path) -> None:
 
 def one_is_replaced_after_the_other(course: Course) -> None:
     said = course.deployed("numbers", APP, PROD, CHECKS, "numbers/v2.yml")
-    assert seen(said, API) == (1, 5)
+    # Without an order in the file, a service without storage is updated start-first.
+    assert seen(said, API) == (1, 6)
     check = output(course, WEB, "Task")["Health check"]
     assert check == "the image's, every 2s, 3 failures are too many"
     images = [row[2] for row in course.rows("service", "ps", API)]
