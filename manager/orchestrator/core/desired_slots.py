@@ -48,10 +48,12 @@ def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots
 
 
 def revision_for_new_slots(snapshot: Snapshot) -> int:
-    """The task revision of new slots. While an update is paused, that is the one from before it."""
+    """The task revision of new slots. While an update is paused, that is the one from before it,
+    unless a later one has already had the service's data."""
     status = snapshot.service.update
     if status is not None and status.state is UpdateState.PAUSED:
-        return snapshot.base_task_revision or snapshot.service.task_revision
+        earlier = snapshot.protected_task_revision() or snapshot.base_task_revision
+        return earlier or snapshot.service.task_revision
     return snapshot.service.task_revision
 
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from skep.domain.base import replace
 from skep.domain.releases import identity, with_kept
-from skep.domain.rows.objects import Revision, Service, Task
+from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import NEVER_STARTED_MESSAGE, DesiredState, TaskState
 from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
@@ -61,6 +61,16 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
         return started
     is_safe = started.number <= target.number or is_same_version(started.spec, target.spec)
     return None if is_safe else started
+
+
+def protected_task_revision(view: View, service: Service) -> int | None:
+    """Return the task revision that new slots must have instead of the one from before the
+    service's update; None if that one would downgrade no data."""
+    if service.update is None or allows_downgrade(service.spec):
+        return None
+    base = view.get(Revision, revision_id(service.id, service.update.base_revision))
+    protected = protected_revision(view, service, base)
+    return None if protected is None else _task_revision(protected)
 
 
 def last_started(view: View, service: Service) -> Revision | None:

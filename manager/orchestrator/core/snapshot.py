@@ -18,6 +18,7 @@ from skep.domain.rows.objects import Revision, Service, Task, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
+from skep.manager.orchestrator.core.downgrades import protected_task_revision
 from skep.manager.scheduler.core.demands import Demands, has_room, is_pinned
 from skep.manager.scheduler.core.filters import Demand, excludes_successor, incompatibility
 from skep.manager.services.revisions import spec_of
@@ -54,6 +55,9 @@ class Snapshot:
     room_checks: list[NodeId] = field(default_factory=list)
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
+    protected_task_revision: Callable[[], int | None] = lambda: None
+    """Returns the task revision that has had the service's data since the update began, if the
+    revision from before the update must not be started on that data."""
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task's data is only on its node."""
 
@@ -310,6 +314,7 @@ def read_snapshot(
         base_task_revision=base_task_revision(view, service),
         room_checks=room_checks,
         previous_writers=functools.cache(lambda: previous_writers(view, service)),
+        protected_task_revision=lambda: protected_task_revision(view, service),
         is_pinned=lambda task: is_pinned(view, demands.of(task)),
     )
 
