@@ -27,6 +27,7 @@ from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import SHARED
+from skep.domain.storage import writes_to_any
 from skep.domain.volumes import can_use
 from skep.errors import CallError, Code
 from skep.manager.control.core.audit import Note
@@ -190,7 +191,20 @@ def is_for_lost(view: View, volume: Volume, request: VolumeRequest) -> bool:
         return False
     # Others may have files of their own in it.
     wanted = find(view, Node, request.node).id if request.node else None
-    return all(place.node_id != wanted for place in volume.places)
+    return wanted not in _nodes_with_data(view, volume)
+
+
+def _nodes_with_data(view: View, volume: Volume) -> set[NodeId]:
+    """The nodes where tasks may have written to a volume. Those that only read it have nothing that
+    a restore could replace."""
+    users = ((place, view.named(Service, place.service_name)) for place in volume.places)
+    return {
+        place.node_id
+        for place, user in users
+        if user is None
+        or writes_to_any(user.spec, [volume.name])
+        or not uses(user.spec, volume.name)
+    }
 
 
 def _tasks_without(view: View, volume: Volume) -> Iterator[Task]:
@@ -232,6 +246,7 @@ def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node
     places = {place.node_id for place in volume.places}
     is_lost = is_for_lost(view, volume, request)
     if is_lost:
+        places = _nodes_with_data(view, volume)
         able = set(nodes_for(view, _tasks_without(view, volume)))
         if able and able <= places:
             raise failed_precondition(
