@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.filesystems import is_network_path
+from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import Storage, StorageKind, is_single_replica, writable_storage_of
@@ -36,7 +36,7 @@ def storage_to_fence(spec: ServiceSpec, nodes: Iterable[Node]) -> list[Storage]:
         storage
         for storage in exclusive
         if storage.kind is StorageKind.SHARED
-        or (storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name))
+        or (storage.kind is StorageKind.BIND and _may_be_shared(nodes, storage.name))
     ]
 
 
@@ -63,6 +63,11 @@ def without_default_fencing(spec: ServiceSpec) -> ServiceSpec:
     if task.stop_after_disconnect_ns == DEFAULT_STOP_AFTER_NS:
         task = replace(task, stop_after_disconnect_ns=None)
     return replace(spec, task=task, fencing=None)
+
+
+def _may_be_shared(nodes: Iterable[Node], path: str) -> bool:
+    """An automount point counts: its task fails over if it turns out to be a network mount."""
+    return any(filesystem_of(node, path) is not Filesystem.LOCAL for node in nodes)
 
 
 def _fence(spec: ServiceSpec) -> ServiceSpec:

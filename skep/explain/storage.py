@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
-from skep.domain.fencing import storage_to_fence
+from skep.domain.fencing import storage_to_fence, with_default_fencing
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.rows.nodes import Node, has_engine
@@ -135,7 +135,12 @@ def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
 
 def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
     storage = storage_to_fence(spec, nodes)
-    if spec.fencing is Fencing.DEFAULT and storage:
+    if not spec.task.is_exclusive and with_default_fencing(spec, nodes).task.is_exclusive:
+        yield (
+            f"warning: {spec.name} is not fenced until its next deploy; if its node becomes "
+            f"unreachable before that, {storage[0].name} may get two writers"
+        )
+    elif spec.fencing is Fencing.DEFAULT and storage:
         limit = duration_text(spec.task.stop_after_disconnect_ns or 0)
         yield (
             f"note: {spec.name} gets 'x-on-disconnect: stop-after {limit}', so that "
@@ -157,13 +162,12 @@ def _locality(
         if not users:
             continue  # A host path that is only read.
         names = ", ".join(sorted(user.name for user in users))
-        row = next((volume for volume in volumes if volume.name == storage.name), None)
         if storage.kind is StorageKind.LOCAL and len({user.task.engine for user in users}) > 1:
             yield (
                 f"warning: tasks of {names} will not see the same files in {storage.name}: "
                 "containers and processes have separate local volumes; use 'driver: shared'"
             )
-        elif why := _why_split(users, group, row, nodes):
+        elif why := _why_split(users, group, volumes, nodes):
             remedy = (
                 "use a network file system, or a shared volume"
                 if storage.kind is StorageKind.BIND
@@ -191,13 +195,12 @@ def _mounts(spec: ServiceSpec, storage: Storage, nodes: Sequence[Node]) -> bool:
 def _why_split(
     users: Sequence[ServiceSpec],
     group: Sequence[ServiceSpec],
-    volume: Volume | None,
+    volumes: Sequence[Volume],
     nodes: Sequence[Node],
 ) -> str:
     """Why the tasks that mount some storage may run on several nodes; "" if they cannot."""
     usable = {node.id for user in users for node in nodes if _can_run(user, node)}
-    names = {user.name for user in users}
-    used = {at.node_id for at in (volume.places if volume else ()) if at.service_name in names}
+    used = {place.node_id for spec in (*group, *users) for _, place in _pins(spec, volumes)}
     if len(usable | used) <= 1:
         return ""
     if spreading := next((user for user in users if must_spread(user)), None):
@@ -205,7 +208,9 @@ def _why_split(
     if len(users) == 1:
         return "its replicas are spread over the nodes" if users[0].replicas > 1 else ""
     if len(used) > 1:
-        return "they already have data on several nodes"
+        return (
+            "they already have data on several nodes (a task that needs two of them cannot start)"
+        )
     candidates = [node for node in nodes if node.id in used or not used]
     if not any(all(_can_run(spec, node) for spec in group) for node in candidates):
         return "their constraints do not allow them on the same node"

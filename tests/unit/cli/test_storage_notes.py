@@ -74,6 +74,18 @@ def test_a_constraint_that_excludes_the_data_gets_a_warning() -> None:
     assert "a.1 cannot move" in notes(named("a", volume("data"), "n2"), volumes=pinned)
 
 
+def test_a_reader_of_data_on_two_nodes_gets_a_warning() -> None:
+    specs = [named(name, bind(f"/srv/{name}")) for name in "ab"]
+    places = (placed_at("/srv/a", ("a", 1, "n1")), placed_at("/srv/b", ("b", 1, "n2")))
+    lines = notes(*specs, named("backup", bind("/srv", is_read_only=True)), volumes=places)
+    assert "data on several nodes" in lines
+    assert "run on one node" not in lines
+
+
+def test_a_single_writer_that_is_not_fenced_yet_gets_a_warning() -> None:
+    assert "is not fenced until its next deploy" in notes(named("a", volume("d", driver=SHARED)))
+
+
 def test_default_fencing_is_stated_with_its_cost() -> None:
     line = notes(with_default_fencing(named("a", volume("data", driver=SHARED)), NODES))
     assert "'x-on-disconnect: stop-after 5m'" in line
