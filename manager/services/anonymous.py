@@ -27,8 +27,17 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
-    """Return those of `volumes` that are retained anonymous volumes of a service."""
-    return [volume for volume in volumes if _belongs_to(view, volume, service)]
+    """Return those of `volumes` that are retained anonymous volumes of a service. One that was
+    recorded for a slot that no longer exists is returned for the lowest slot."""
+    own = [volume for volume in volumes if _belongs_to(view, volume, service)]
+    tasks = view.tasks_of_service(service.id) if own else ()
+    slots = {task.slot for task in tasks if task.desired_state is not DesiredState.REMOVE}
+    return [
+        replace(volume, anonymous=replace(volume.anonymous, slot=min(slots)))
+        if slots and volume.anonymous is not None and volume.anonymous.slot not in slots
+        else volume
+        for volume in own
+    ]
 
 
 def volumes_of_slot(
@@ -102,8 +111,8 @@ def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume
 
 
 def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
-    """After a rename, a volume names both services. If both exist side by side, the older one keeps
-    it, so that it never has two writers."""
+    """During a rename, a volume names both services. If both exist side by side, the older one
+    keeps it, so that it never has two writers."""
     if volume.anonymous is None or service.name not in volume.anonymous.services:
         return False
     if volume.stack != stack_name(view, service):
@@ -112,7 +121,7 @@ def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
     return not any(
         other is not None
         and not other.is_removing
-        and other.created_ns < service.created_ns
+        and (other.created_ns, other.name) < (service.created_ns, service.name)
         and service.name not in other.successors
         for other in others
     )

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import (
@@ -39,14 +40,20 @@ def previous_writers(view: View, service: Service) -> list[Task]:
         return []
     own = tuple(view.tasks_of_service(service.id))
     retained = {name for task in own for _, name in task.volumes}
+    targets = _target_specs(view, service)
     writers: list[Task] = []
     for other in view.all(Service):
         if service.name in other.successors and not other.is_removing:
             tasks = view.tasks_of_service(other.id)
-            writers += (task for task in tasks if task.is_wanted or not task.is_terminal)
-        elif other.id != service.id and (other.name in namesakes or _is_changing(other)):
+            writers += (
+                task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)
+            )
+        elif other.id != service.id and (
+            other.name in namesakes or other.name in targets or _is_changing(other)
+        ):
+            target = targets.get(other.name, other.spec)
             for task, spec in _live_tasks(view, other):
-                is_leaving = other.is_removing or not write_same_storage(spec, other.spec)
+                is_leaving = other.is_removing or not write_same_storage(spec, target)
                 is_shared = is_leaving and write_same_storage(spec, service.spec)
                 has_volume = any(name in retained for _, name in task.volumes)
                 is_heir = other.is_removing and (
@@ -56,6 +63,15 @@ def previous_writers(view: View, service: Service) -> list[Task]:
                 if has_volume or is_heir or (is_shared and not _has_written(view, own, spec)):
                     writers.append(task)
     return writers
+
+
+def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
+    """The specs that services of the same stack get once their dependencies are met, by name."""
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    if stack is None or stack.update is None or stack.update.state.is_rollback:
+        return {}
+    waiting = {change.name for change in stack.update.services if change.is_waiting}
+    return {spec.name: spec for spec in stack.spec.services if spec.name in waiting}
 
 
 def _is_changing(service: Service) -> bool:

@@ -71,15 +71,20 @@ class Storage(Struct, frozen=True):
         is_path = name.startswith("/")
         return is_path is (self.kind is StorageKind.BIND) and may_become(self.name, name)
 
+    def may_reach(self, name: str) -> bool:
+        """Like `may_be`, but also true for a host path that contains this one or is below it."""
+        is_bind = self.kind is StorageKind.BIND and name.startswith("/")
+        return self.may_be(name) or (is_bind and are_nested(self.name, name))
+
     def overlaps(self, other: Storage) -> bool:
         """Whether two mounts on one node reach the same files: they name the same volume, or one
         host path contains the other. A mount of the root directory overlaps only with another."""
         if not self.name or not other.name:
             return False
         if StorageKind.BIND in (self.kind, other.kind):
-            return self.kind is other.kind and _are_nested(self.name, other.name)
+            return self.kind is other.kind and are_nested(self.name, other.name)
         subpaths = (self.mount.subpath, other.mount.subpath)
-        return self.name == other.name and (not all(subpaths) or _are_nested(*subpaths))
+        return self.name == other.name and (not all(subpaths) or are_nested(*subpaths))
 
 
 def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
@@ -183,6 +188,12 @@ def normalize_path(path: str) -> str:
     return posixpath.normpath(f"/{path.lstrip('/')}")
 
 
+def are_nested(first: str, second: str) -> bool:
+    """Whether two paths are equal, or one is below the other. The root contains nothing here."""
+    shorter, longer = sorted((normalize_path(first), normalize_path(second)), key=len)
+    return f"{longer}/".startswith(f"{shorter}/")
+
+
 def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
     if any(template in mount.source for template in _PER_TASK_TEMPLATES):
         return None
@@ -201,8 +212,3 @@ def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
 def _is_system_path(path: str) -> bool:
     is_below = any(f"{path}/".startswith(f"{system}/") for system in SYSTEM_PATHS)
     return is_below or path.endswith(_SOCKET_SUFFIXES)
-
-
-def _are_nested(first: str, second: str) -> bool:
-    shorter, longer = sorted((normalize_path(first), normalize_path(second)), key=len)
-    return f"{longer}/".startswith(f"{shorter}/")

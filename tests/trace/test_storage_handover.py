@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, replace
+from skep.domain.base import SECOND_NS, NodeId, VolumeId, replace
 from skep.domain.fencing import DEFAULT_STOP_AFTER_NS
 from skep.domain.filesystems import MOUNTS_NOTE
 from skep.domain.rows.nodes import Availability
-from skep.domain.rows.objects import Revision, Service, Task, Volume
+from skep.domain.rows.objects import AnonymousMount, Revision, Service, Task, Volume, VolumePlace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition
 from skep.domain.spec.service import (
     PROCESS,
     Fencing,
@@ -30,8 +31,16 @@ from skep.errors import CallError
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage
-from tests.trace.test_partial_rollback import UNPULLABLE, db, deploy, run, shop
-from tests.trace.test_stack_order import exists, service, update
+from tests.trace.test_partial_rollback import (
+    CRASHING,
+    UNPULLABLE,
+    db,
+    deploy,
+    run,
+    shop,
+    version_of,
+)
+from tests.trace.test_stack_order import after, exists, service, update
 
 __all__ = ["stage"]
 
@@ -140,6 +149,95 @@ def test_a_successor_that_cannot_be_prepared_leaves_the_old_task_running(
     assert (running(stage, "db"), stage.service("db").ports) == (before, ports)
 
 
+def test_a_service_that_is_scaled_to_zero_must_be_pruned_too(stage: Stage) -> None:
+    deploy(stage, db(1, replicas=0))
+    with pytest.raises(CallError, match="--prune"):
+        stage.deploy(shop(db(1, "postgres")))
+
+
+def test_a_finished_job_need_not_be_pruned(stage: Stage) -> None:
+    deploy(stage, db(1, "init", mode=ServiceMode.REPLICATED_JOB))
+    deploy(stage, db(1, "setup", mode=ServiceMode.REPLICATED_JOB))
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize("prune", [False, True])
+def test_an_abandoned_successor_never_starts(stage: Stage, prune: bool) -> None:
+    deploy(stage, db(1), service("web"))
+    stage.deploy(shop(db(1, "postgres"), service("web")), is_prune=True)
+    run(stage, stalled=("postgres",))
+    stage.deploy(shop(db(1), service("web", 2)), is_prune=prune)
+    run(stage, stalled=("web",))
+    assert [task.name for task in running(stage, "db", "postgres")] == ["db.1"]
+
+
+def test_a_successor_follows_a_host_path_into_a_subdirectory(stage: Stage) -> None:
+    deploy(stage, db(1, mounts=(BIND,)))
+    home = nodes_of(stage, "db")
+    deploy(stage, db(1, "postgres", mounts=(replace(BIND, source="/srv/pg/data"),)), prune=True)
+    assert nodes_of(stage, "postgres") == home
+
+
+def test_a_new_writer_waits_for_a_service_that_has_yet_to_give_up_the_volume(stage: Stage) -> None:
+    deploy(stage, db(1))
+    services = (db(2, mounts=()), db(1, "postgres"), service("cache"))
+    with pytest.raises(CallError, match="takes over storage from 'db', which depends on it"):
+        stage.deploy(shop(*services, dependencies=(after("db", "postgres", Condition.HEALTHY),)))
+    stage.deploy(shop(*services, dependencies=(after("db", "cache", Condition.HEALTHY),)))
+    run(stage, stalled=("cache",))
+    assert running(stage, "postgres") == []
+    run(stage)
+    assert update(stage).state is UpdateState.COMPLETED
+
+
+def test_scaling_after_a_failed_update_does_not_downgrade_the_data(stage: Stage) -> None:
+    deploy(stage, db(1))
+    deploy(stage, db(CRASHING))
+    for replicas in (0, 1):
+        stage.update(replace(stage.service("db").spec, replicas=replicas))
+        run(stage)
+    assert {version_of(stage, task) for task in stage.tasks("db")} == {CRASHING}
+
+
+# ------------------------------------------------------------------------------ anonymous volumes
+
+
+def with_retained_volume(stage: Stage, slot: int) -> None:
+    """Deploy db, scaled to zero, with an anonymous volume on n2 that a slot has had."""
+    deploy(stage, db(1, mounts=(), replicas=0))
+    row = Volume(
+        id=VolumeId("v"),
+        name="retained",
+        stack="shop",
+        places=(VolumePlace(service_name="db", slot=slot, node_id=NodeId("n2")),),
+        anonymous=AnonymousMount(target="/data", services=("db",), slot=slot),
+    )
+    stage.store.commit(lambda tx: tx.create(row))
+
+
+def holders(stage: Stage, *names: str) -> list[tuple[str, str | None]]:
+    return [(task.name, task.node_id) for task in running(stage, *names) if task.volumes]
+
+
+@pytest.mark.parametrize(("slot", "counts"), [(2, (1, 2)), (3, (2, 1))])
+def test_a_retained_volume_has_one_holder_whatever_the_scale(
+    stage: Stage, slot: int, counts: tuple[int, ...]
+) -> None:
+    with_retained_volume(stage, slot)
+    for replicas in counts:
+        deploy(stage, db(1, mounts=(), replicas=replicas))
+        assert holders(stage, "db") == [("db.1", "n2")]
+
+
+def test_the_old_name_loses_an_inherited_volume(stage: Stage) -> None:
+    with_retained_volume(stage, 1)
+    deploy(stage, db(1, "postgres", mounts=()), prune=True)
+    stage.remove_stack()
+    run(stage)
+    deploy(stage, db(1, mounts=()), db(1, "postgres", mounts=()))
+    assert holders(stage, "db", "postgres") == [("postgres.1", "n2")]
+
+
 # ---------------------------------------------------------------------------------------- fencing
 
 
@@ -165,6 +263,12 @@ def test_a_single_writer_of_shared_storage_is_fenced(
 ) -> None:
     deploy(stage, db(1, **{"mounts": (NFS,), **changes}))
     assert fenced_after(stage) == (DEFAULT_STOP_AFTER_NS if is_fenced else None)
+
+
+def test_a_path_that_may_turn_out_to_be_a_network_mount_is_fenced(stage: Stage) -> None:
+    stage.register("n1", notes=((MOUNTS_NOTE, "automount /srv"),))
+    deploy(stage, db(1, mounts=(BIND,)))
+    assert fenced_after(stage) == DEFAULT_STOP_AFTER_NS
 
 
 def test_scaling_keeps_the_fencing_and_the_task(stage: Stage) -> None:

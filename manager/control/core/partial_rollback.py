@@ -249,7 +249,9 @@ def _is_handed_over(view: View, one: ServiceSpec, other: ServiceSpec) -> bool:
     """Whether both services write to the same storage, including an inherited anonymous volume."""
     names = {one.name, other.name}
     mounts = (volume.anonymous for volume in view.all(Volume) if volume.anonymous is not None)
-    return write_same_storage(one, other) or any(names <= set(at.services) for at in mounts)
+    return write_same_storage(one, other) or any(
+        names <= {*at.services, *at.former_services} for at in mounts
+    )
 
 
 def _current_revision(view: View, name: str) -> Revision | None:

@@ -8,12 +8,14 @@ exited (`skep.manager.services.writers`).
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from skep.domain.base import replace
 from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.imagename import parse_image
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.storage import (
@@ -22,6 +24,7 @@ from skep.domain.storage import (
     may_retain_anonymous_volumes,
     normalize_path,
     storage_of,
+    writable_storage_of,
     write_same_storage,
     writes_to_any,
 )
@@ -79,13 +82,12 @@ def apply_renames(
     applied = []
     for rename in renames:
         old = rename.old
-        if old.name not in pruned and old.name in stack.omitted:
-            continue
-        if old.name not in pruned and _may_write(old):
+        if old.name in pruned:
+            _inherit_volumes(tx, rename)
+            applied.append(rename)
+        elif old.name not in stack.omitted and _may_write(old):
             raise failed_precondition(_describe_conflict(rename))
-        _inherit_volumes(tx, rename)
-        applied.append(rename)
-    affected = (*(spec.name for spec in stack.services), *(each.old.name for each in applied))
+    affected = (*(spec.name for spec in stack.services), *(rename.old.name for rename in applied))
     successors = {name: _undo_rename(tx, stack, name, pruned) for name in affected}
     for rename in applied:
         successors[rename.old.name] = (*successors.get(rename.old.name, ()), rename.new.name)
@@ -100,7 +102,7 @@ def _undo_rename(
     tx: Transaction, stack: StackSpec, name: str, pruned: Collection[str]
 ) -> tuple[str, ...]:
     """Handle a deploy that drops a service's successors before they have taken over. They must not
-    start beside it: remove those that are pruned now, and return those that keep waiting."""
+    start next to it: remove those that are pruned now, and return those that keep waiting."""
     old = tx.named(Service, name)
     declared = {spec.name for spec in stack.services}
     waiting = []
@@ -117,28 +119,87 @@ def _undo_rename(
 
 def has_never_started(view: View, service: Service) -> bool:
     """Whether a service should have tasks, and none of them has been allowed to start."""
-    return _may_write(service) and all(
+    return _should_have_tasks(service) and all(
         task.healthy_ns is None and task.desired_state is not DesiredState.RUNNING
         for task in view.tasks_of_service(service.id)
     )
 
 
-def hand_over(tx: Transaction, pruned: Iterable[str]) -> None:
-    """Remove those of the `pruned` services whose successors are prepared and wait for them."""
-    for name in pruned:
+def reject_circular_handovers(view: View, stack: StackSpec) -> None:
+    """Reject a deploy in which a service gives its storage to a service that it depends on. Each
+    would wait for the other. Raises CallError."""
+    specs = {spec.name: spec for spec in stack.services if writable_storage_of(spec)}
+    for giver in stack.services if specs and stack.dependencies else ():
+        current = view.named(Service, giver.name)
+        if current is None or not writable_storage_of(current.spec):
+            continue
+        for taker in (
+            specs[name] for name in sorted(_dependencies_of(stack, giver.name) & specs.keys())
+        ):
+            is_given_up = not write_same_storage(giver, taker)
+            if is_given_up and _takes_over(view, taker, current.spec):
+                raise failed_precondition(
+                    f"service {taker.name!r} takes over storage from {giver.name!r}, which depends "
+                    "on it and would keep writing until then; deploy once without that dependency"
+                )
+
+
+def hand_over(tx: Transaction, update: StackUpdate) -> None:
+    """Remove the pruned services of an update whose successors are prepared and wait for them."""
+    inactive = {*update.removed, *(change.name for change in update.services if change.is_waiting)}
+    for name in update.removed:
         old = tx.named(Service, name)
         if old is None or old.is_removing:
             continue
-        successors = [new for other in old.successors if (new := tx.named(Service, other))]
+        rows = (tx.named(Service, other) for other in old.successors if other not in inactive)
+        successors = [new for new in rows if new is not None]
         if successors and all(_is_prepared(tx, new, old) for new in successors):
             mark_removed(tx, old)
 
 
+def settle_owners(tx: Transaction, stack: Stack) -> None:
+    """End the joint ownership of inherited anonymous volumes, once a stack's update or rollback is
+    over. A later service with the other name must not get them."""
+    for volume in tx.all(Volume):
+        mount = volume.anonymous
+        if mount is None or len(mount.services) == 1 or volume.stack != stack.name:
+            continue
+        rows = (tx.named(Service, name) for name in mount.services)
+        owners = tuple(row.name for row in rows if row is not None and not row.is_removing)
+        if len(owners) == 1:
+            former = tuple(name for name in mount.services if name not in owners)
+            history = tuple(dict.fromkeys((*mount.former_services, *former)))[-_NAMES_LIMIT:]
+            tx.update(
+                replace(
+                    volume,
+                    anonymous=replace(mount, services=owners, former_services=history),
+                    places=tuple(at for at in volume.places if at.service_name not in former),
+                    lost=tuple(at for at in volume.lost if at.service_name not in former),
+                )
+            )
+
+
+def _dependencies_of(stack: StackSpec, name: str) -> set[str]:
+    """The services that one depends on, directly or indirectly."""
+    names = [name]
+    for reached in names:
+        edges = (edge for edge in stack.dependencies if edge.service == reached)
+        names += [edge.on for edge in edges if edge.on not in names]
+    return set(names[1:])
+
+
+def _takes_over(view: View, new: ServiceSpec, old: ServiceSpec) -> bool:
+    """Whether a service starts to write to storage of the old spec with this deploy."""
+    current = view.named(Service, new.name)
+    is_shared = current is not None and write_same_storage(current.spec, old)
+    return write_same_storage(new, old) and not is_shared
+
+
 def _is_prepared(view: View, new: Service, old: Service) -> bool:
     """Whether a successor can take over. One without replicas or runs has nothing to prepare."""
-    if not _may_write(new) or (new.job is not None and not new.job.active):
+    if not _should_have_tasks(new) or (new.job is not None and not new.job.active):
         return True
-    tasks = view.tasks_of_service(new.id)
+    tasks = (task for task in view.tasks_of_service(new.id) if task.revision == new.task_revision)
     return any(task.is_wanted and _can_take_over(view, task, old) for task in tasks)
 
 
@@ -156,16 +217,19 @@ def _may_succeed(view: View, new: ServiceSpec, old: Service) -> bool:
     """Whether a service could take over from the old one, rather than run alongside it already."""
     if new.mode.is_job is not old.spec.mode.is_job:
         return False
-    current = view.named(Service, new.name)
-    if current is None or new.name in old.successors:
-        return True
-    return write_same_storage(new, old.spec) and not write_same_storage(current.spec, old.spec)
+    is_new = view.named(Service, new.name) is None or new.name in old.successors
+    return is_new or _takes_over(view, new, old.spec)
 
 
 def _may_write(service: Service) -> bool:
-    if service.job is not None:
-        return service.spec.schedule is not None or bool(service.job.active)
-    return not service.spec.mode.is_counted or service.spec.replicas > 0
+    """Whether a service can get tasks without a deploy. That includes one that is scaled to
+    zero."""
+    job = service.job
+    return job is None or service.spec.schedule is not None or bool(job.active)
+
+
+def _should_have_tasks(service: Service) -> bool:
+    return _may_write(service) and service.spec.replicas > 0
 
 
 def _anonymous_volumes(view: View, service: Service) -> tuple[Volume, ...]:
@@ -214,7 +278,8 @@ def _may_inherit(view: View, new: ServiceSpec, old: Service, volumes: Sequence[V
         return False
     if view.named(Service, new.name) is not None and new.name not in old.successors:
         return False
-    return _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
+    is_similar = _has_same_target(new, volumes) or _has_same_repository(new, old.spec)
+    return is_similar or _has_had(new, volumes)
 
 
 def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple[bool, ...]:
@@ -222,7 +287,7 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
     run, old_run = new.task.run, old.spec.task.run
     return (
         new.name in old.successors,
-        any(volume.anonymous and new.name in volume.anonymous.services for volume in volumes),
+        _has_had(new, volumes),
         write_same_storage(old.spec, new),
         _has_same_repository(new, old.spec),
         _has_same_target(new, volumes),
@@ -230,6 +295,12 @@ def _compare(new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> tuple
         (run.command, run.args) == (old_run.command, old_run.args),
         run.env == old_run.env,
     )
+
+
+def _has_had(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
+    """Whether the volumes have belonged to a service with this name, as before a rollback."""
+    mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
+    return any(spec.name in (*mount.services, *mount.former_services) for mount in mounts)
 
 
 def _has_same_target(spec: ServiceSpec, volumes: Sequence[Volume]) -> bool:
@@ -246,7 +317,7 @@ def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
     old, new = rename.old.name, rename.new.name
     inherited = {volume.id for volume in rename.anonymous}
     for volume in tx.all(Volume):
-        is_mounted = any(storage.may_be(volume.name) for storage in storage_of(rename.new))
+        is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
             continue
         places = [place for place in volume.places if place.service_name != new]

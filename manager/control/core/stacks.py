@@ -71,6 +71,8 @@ def deploy_stack(
     names = tuple(sorted(service.name for service in gone))
     steps = _steps(old)
     removed = tuple(name for name in names if request.is_prune or name in steps)
+    if not request.is_rollback:
+        renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, gone)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
     stack = _write_stack(tx, old, request, new_id)

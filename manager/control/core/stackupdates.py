@@ -25,7 +25,7 @@ from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
 from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
-from skep.manager.control.core.renames import hand_over, has_never_started
+from skep.manager.control.core.renames import hand_over, has_never_started, settle_owners
 from skep.manager.control.core.stackrevisions import add_revision
 from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.services import revisions
@@ -208,7 +208,7 @@ def _continue_update(
                 progress.forget(change.name)
         changes.append(change)
     changed = replace(update, services=tuple(changes))
-    hand_over(tx, update.removed)
+    hand_over(tx, changed)
     if all(map(progress.is_done, changes)):
         complete(tx, replace(stack, update=changed))
         return None
@@ -286,6 +286,7 @@ def complete(tx: Transaction, stack: Stack) -> None:
     if update.is_prune:
         prune_networks(tx, stack, stack.spec)
     collect_files(tx, stack)
+    settle_owners(tx, stack)
 
 
 # ------------------------------------------------------------------------------------- backward
@@ -446,6 +447,7 @@ def _continue_rollback(
         tx.update(stack)
         prune_networks(tx, stack, stack.spec)
         collect_files(tx, stack)
+        settle_owners(tx, stack)
         return None
     stuck = {change.name: why for change in changes if (why := progress.stuck(change))}
     for name, why in stuck.items():

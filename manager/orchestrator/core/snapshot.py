@@ -122,12 +122,10 @@ class Snapshot:
 
     def blockers(self, new: Task) -> list[Task]:
         """The tasks that must exit before a new one may start: those of its slot that are stopping
-        or forbid overlap, and previous writers of its storage. A single replica also waits for
-        slots that were just scaled away."""
+        or forbid overlap, and previous writers of its storage."""
         there = self._by_slot.get(new.slot, ())
-        if is_single_replica(self.spec) and len(self._by_slot) > bool(there):
-            removed = (old for old in self.tasks if old.desired_state is DesiredState.REMOVE)
-            there = [*there, *(old for old in removed if old.slot != new.slot)]
+        if self._removed_writers:
+            there = [*there, *(old for old in self._removed_writers if old.slot != new.slot)]
         own = [
             old
             for old in there
@@ -136,6 +134,13 @@ class Snapshot:
             and (old.desired_state is DesiredState.SHUTDOWN or self.forbids_overlap(old))
         ]
         return [*own, *self.previous_writers()]
+
+    @functools.cached_property
+    def _removed_writers(self) -> Sequence[Task]:
+        """The tasks of removed slots whose data a slot with another number may take over."""
+        is_single = is_single_replica(self.spec)
+        removed = (task for task in self.tasks if task.desired_state is DesiredState.REMOVE)
+        return [task for task in removed if is_single or task.volumes]
 
     def must_await_exit(self, blocker: Task) -> bool:
         """Whether a new task waits for one of its `blockers` without a time limit."""

@@ -139,6 +139,8 @@ def write_places(
     for name, where in places.items():
         volume = tx.named(Volume, name)
         if volume is not None:
+            if volume.anonymous is not None:
+                volume = replace(volume, anonymous=replace(volume.anonymous, slot=where[-1].slot))
             tx.update(replace(volume, places=where, former_places=_vacated(volume, where)))
             continue
         service = tx.named(Service, where[0].service_name) if where else None

@@ -17,7 +17,7 @@ from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
 from skep.domain.rows.objects import LostPlace, Task, Volume, VolumePlace
 from skep.domain.spec.service import ServiceSpec
-from skep.domain.storage import StorageKind
+from skep.domain.storage import StorageKind, are_nested
 from skep.manager.scheduler.core.filters import (
     Demand,
     NodeLoad,
@@ -43,6 +43,7 @@ class VolumePlaces:
         self._places: dict[str, tuple[VolumePlace, ...]] = {
             volume.name: volume.places for volume in volumes
         }
+        self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
 
     def pinned(self, demand: Demand) -> Demand:
@@ -84,6 +85,9 @@ class VolumePlaces:
             if here in before:
                 continue
             others = tuple(place for place in before if not is_of_slot(place, task))
+            if use.kind is StorageKind.ANONYMOUS:
+                # It belongs to one slot at a time.
+                others = tuple(at for at in others if at.service_name != task.service_name)
             changed[use.name] = self._places[use.name] = (*others, here)
         return changed
 
@@ -120,7 +124,7 @@ class VolumePlaces:
         own = [place for place in lost if place.service_name == task.service_name]
         has_place = bool(self._own_places(use, demand))
         for place in own:
-            if place.slot == task.slot or (demand.inherits_data and not has_place):
+            if place.slot == task.slot or (_inherits(use, demand) and not has_place):
                 return place
         follows_others = not own or use.is_common
         return lost[0] if follows_others and not self._places.get(use.name) else None
@@ -129,12 +133,18 @@ class VolumePlaces:
         return [place for place in self._places.get(name, ()) if place.node_id in self._loads]
 
     def _own_places(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
-        """Where the task's slot has its data."""
-        places, task = self._live_places(use.name), demand.task
-        own = [place for place in places if is_of_slot(place, task)]
-        if own or not demand.inherits_data:
-            return own
-        return [place for place in places if place.service_name == task.service_name][-1:]
+        """Where the task's slot has its data. For a new host path, that may be where the slot had a
+        directory above or below it."""
+        names, task = [use.name], demand.task
+        if use.kind is StorageKind.BIND:
+            names += (path for path in self._paths if are_nested(path, use.name))
+        for places in map(self._live_places, names):
+            own = [place for place in places if is_of_slot(place, task)]
+            if not own and _inherits(use, demand):
+                own = [place for place in places if place.service_name == task.service_name][-1:]
+            if own:
+                return own
+        return []
 
     def _places_to_follow(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
         """The places that a slot goes to when it first uses the storage."""
@@ -193,6 +203,11 @@ class VolumePlaces:
         names = sorted(self._loads[node_id].node.name for node_id in nodes)
         shown = ", ".join(names[:_SHOWN_NODES]) + (", ..." if len(names) > _SHOWN_NODES else "")
         return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
+
+
+def _inherits(use: VolumeUse, demand: Demand) -> bool:
+    """Whether a task takes over data that was recorded for another slot of its service."""
+    return demand.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 
 def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:

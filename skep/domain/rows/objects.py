@@ -400,9 +400,11 @@ class AnonymousMount(Struct, frozen=True, kw_only=True):
 
     target: str
     services: tuple[str, ...]
-    """The names that its service has had, ending with the latest."""
+    """The name of its service; during a rename, all names involved, ending with the latest."""
     slot: int
     """The slot that keeps it while the service has several replicas."""
+    former_services: tuple[str, ...] = ()
+    """The names that its service had before completed renames."""
 
 
 class Volume(Object, frozen=True, kw_only=True):
