@@ -64,6 +64,9 @@ class Admission:
             raise _must_wait(f"node {node.name} has moved to another machine or address")
         # A record that cannot be distinguished from the node would lock out the node.
         is_rival = self.rivals.has_run_alongside(*rival) and claim.machine != node.current_machine
+        # No message of a dead agent outlasts both a reboot and a change of disk or hardware.
+        if machines.is_other_computer(claim, node.current_machine) and not node.is_changing_machine:
+            is_rival = self.rivals.has_overlapped(*rival)
         if verdict is Verdict.DUPLICATE or is_rival:
             self.rivals.forget(*rival)
             raise await self._record_duplicate(node, claim)

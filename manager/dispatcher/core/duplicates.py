@@ -60,6 +60,11 @@ class WorkerDuplicates:
         """Whether a process was first rejected so long ago that this is not a delayed request."""
         return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > BESIDE_S
 
+    def has_overlapped(self, node_id: NodeId, instance_id: str) -> bool:
+        """Whether the node's session was active at any time after this process was rejected."""
+        rejected_at = self._rejected_at.get(node_id, {}).get(instance_id, math.inf)
+        return self._active_at.get(node_id, -math.inf) > rejected_at
+
     def has_run_alongside(self, node_id: NodeId, instance_id: str) -> bool:
         """Whether the node's session was active well after this process was first rejected. The
         delay matters because messages of a dead agent may arrive after its successor's first."""

@@ -45,7 +45,7 @@ class Verdict(enum.Enum):
     SAME = "same"
     """The machine on record."""
     CHANGED = "changed"
-    """Presumably the machine on record, with another address or fingerprint."""
+    """Presumably the machine on record, with another address, fingerprint or lineage."""
     PREVIOUS = "previous"
     """The machine that was on record before such a change."""
     DUPLICATE = "duplicate"
@@ -77,12 +77,38 @@ def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:
         return Verdict.SAME
     is_moved = claim.address != own.address
     is_copied = _has_other_fingerprint(claim, own)
-    is_forked = bool(own.start_id) and own.start_id not in claim.start_ids
     if _is_previous(node, claim, now_ns):
         return Verdict.PREVIOUS
-    if is_moved + is_copied + is_forked > 1:
+    if is_moved + is_copied + _is_forked(claim, own) > 1:
         return Verdict.DUPLICATE
-    return Verdict.CHANGED if is_moved or is_copied else Verdict.SAME
+    return Verdict.CHANGED if _has_changed(claim, own) else Verdict.SAME
+
+
+def is_other_computer(claim: MachineClaim, machine: Machine) -> bool:
+    """Whether both the fingerprint and the boot ID are known, and differ from the machine's."""
+    has_other_boot = bool(claim.boot_id and machine.boot_id) and claim.boot_id != machine.boot_id
+    return has_other_boot and _has_other_fingerprint(claim, machine)
+
+
+def _has_changed(claim: MachineClaim, machine: Machine) -> bool:
+    return (
+        claim.address != machine.address
+        or _has_other_fingerprint(claim, machine)
+        or (_is_forked(claim, machine) and not _is_same_kernel(claim, machine))
+    )
+
+
+def _is_forked(claim: MachineClaim, machine: Machine) -> bool:
+    return bool(machine.start_id) and machine.start_id not in claim.start_ids
+
+
+def _is_same_kernel(claim: MachineClaim, machine: Machine) -> bool:
+    return bool(claim.boot_id) and claim.boot_id == machine.boot_id
+
+
+def _can_previous_return(node: Node, now_ns: int) -> bool:
+    is_recent = now_ns - node.machine_changed_at_ns < RETURN_WITHIN_NS
+    return node.previous_machine is not None and is_recent
 
 
 def _has_had_agent(node: Node) -> bool:
@@ -98,7 +124,7 @@ def _is_previous(node: Node, claim: MachineClaim, now_ns: int) -> bool:
     previous, own = node.previous_machine, node.current_machine
     return (
         previous is not None
-        and now_ns - node.machine_changed_at_ns < RETURN_WITHIN_NS
+        and _can_previous_return(node, now_ns)
         and claim.address == previous.address
         and not _has_other_fingerprint(claim, previous)
         and not (own.start_id and own.start_id in claim.start_ids)
@@ -135,7 +161,7 @@ def why_must_wait(view: View, node: Node, claim: MachineClaim, verdict: Verdict)
     A machine that may not be the one that last ran the node's tasks would report them as lost, and
     they would be replaced while they still run. It waits as a replacement on another node does.
     """
-    is_same_kernel = bool(claim.boot_id) and claim.boot_id == node.current_machine.boot_id
+    is_same_kernel = _is_same_kernel(claim, node.current_machine)
     if not node.is_changing_machine and (verdict is Verdict.SAME or is_same_kernel):
         return ""
     if node.state is NodeState.READY:
@@ -165,8 +191,12 @@ def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> Non
     changed = replace(
         node, machine=claim.machine if claim.fingerprint else None, is_changing_machine=False
     )
-    is_changed = claim.address != own.address or _has_other_fingerprint(claim, own)
-    if is_changed and _has_had_agent(node):
+    if _is_previous(node, claim, tx.now_ns):
+        changed = replace(changed, previous_machine=None)
+    # Under the same kernel, no other machine is left that could return. After several changes, the
+    # oldest machine is the original: a copy must not erase it by changing again.
+    is_replaced = _has_changed(claim, own) and not _is_same_kernel(claim, own)
+    if is_replaced and _has_had_agent(node) and not _can_previous_return(changed, tx.now_ns):
         changed = replace(changed, previous_machine=own, machine_changed_at_ns=tx.now_ns)
     if node.is_changing_machine:
         for task in tx.tasks_of_node(node.id):
@@ -208,6 +238,5 @@ def check_is_node(node: Node, claim: MachineClaim | None, now_ns: int) -> None:
     """Raise CallError if a machine that acts for a node outside a session is not that node."""
     if claim is None:
         return
-    is_elsewhere = node.state is NodeState.READY and claim.address != node.current_machine.address
-    if is_elsewhere or classify(node, claim, now_ns) in (Verdict.DUPLICATE, Verdict.PREVIOUS):
+    if classify(node, claim, now_ns) is not Verdict.SAME:
         raise duplicate_error(node)

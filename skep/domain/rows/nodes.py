@@ -156,7 +156,7 @@ class Node(Object, frozen=True, kw_only=True):
     that name comes to the node.
 
     `machine` is the machine that is the node, and `duplicates` are others that have used its key.
-    `previous_machine` was the node until its address or fingerprint changed, at
+    `previous_machine` was the node until its address, fingerprint or lineage changed, at
     `machine_changed_at_ns`. While it `is_changing_machine`, the node has been handed over to
     `machine`, which has not registered yet."""
 

@@ -180,7 +180,8 @@ def test_a_late_request_of_an_exited_agent_is_not_a_duplicate() -> None:
 
 @pytest.mark.parametrize("fingerprint", ["f", ""])
 def test_the_original_gets_the_node_back_from_an_exact_copy(fingerprint: str) -> None:
-    original, copy = Host("10.0.0.1", fingerprint, "a"), Host("10.0.0.2", fingerprint, "ax")
+    original = Host("10.0.0.1", fingerprint, "a", "first boot")
+    copy = Host("10.0.0.2", fingerprint, "ax")
 
     async def body(setup: Setup) -> None:
         await go_down(setup, await admit(setup, original))
@@ -194,6 +195,89 @@ def test_the_original_gets_the_node_back_from_an_exact_copy(fingerprint: str) ->
         await go_down(setup, stream)
         await admit(setup, original)
         assert duplicates(setup) == [copy.address]
+
+    with_setup(body)
+
+
+@pytest.mark.parametrize(
+    "copies",
+    [
+        pytest.param([Host("10.0.0.1", "f", "ax")], id="only the lineage differs"),
+        pytest.param([Host("10.0.0.1", "", "x")], id="made before the upgrade"),
+        pytest.param(
+            [Host("10.0.0.1", "g", "abx"), Host("10.0.0.2", "g", "abxy")], id="new address"
+        ),
+        pytest.param(
+            [Host("10.0.0.1", "g", "abx"), Host("10.0.0.2", "g", "abxy", "third boot")],
+            id="new address and reboot",
+        ),
+    ],
+)
+def test_the_original_returns_after_a_copy_was_admitted(copies: list[Host]) -> None:
+    original = Host("10.0.0.1", "f", "abc", "last boot")
+
+    async def body(setup: Setup) -> None:
+        stream = await admit(setup, ORIGINAL)
+        for copy in copies:
+            await go_down(setup, stream)
+            stream = await admit(setup, copy)
+        await run_alongside(setup, stream, original)
+        assert setup.node().current_machine.start_id == "c"
+        await go_down(setup, stream)
+        await admit(setup, original)
+        assert duplicates(setup) == [copies[-1].address]
+
+    with_setup(body)
+
+
+def test_a_forked_lineage_is_admitted_before_the_node_is_down_only_without_a_reboot() -> None:
+    async def body(setup: Setup) -> None:
+        (await admit(setup, ORIGINAL)).hang_up()
+        await asyncio.sleep(0.1)
+        assert (await setup.refused(Host("10.0.0.1", "f", "ax").hello)).code is Code.UNAVAILABLE
+        await admit(setup, Host("10.0.0.1", "f", "c", ORIGINAL.boot_id))
+
+    with_setup(body)
+
+
+def test_a_copy_at_the_old_address_does_not_evict_a_node_that_moved_without_a_reboot() -> None:
+    async def body(setup: Setup) -> None:
+        (await admit(setup, ORIGINAL)).hang_up()
+        await asyncio.sleep(0.1)
+        stream = await admit(setup, Host("10.0.0.9", "f", "abc", ORIGINAL.boot_id))
+        await run_alongside(setup, stream, Host("10.0.0.1", "f", "abx"))
+        assert setup.node().current_machine.address == "10.0.0.9"
+        assert duplicates(setup) == ["10.0.0.1"]
+
+    with_setup(body)
+
+
+def test_an_old_agent_that_moves_back_is_not_its_own_previous_machine() -> None:
+    async def body(setup: Setup) -> None:
+        for address, start in (("10.0.0.1", "a"), ("10.0.0.2", "b"), ("10.0.0.1", "c")):
+            host = Host(address, "", start, f"boot {start}")
+            await go_down(setup, await admit(setup, host))
+        assert machines.classify(setup.node(), host.claim, setup.store.wall_ns).value == "same"
+
+    with_setup(body)
+
+
+@pytest.mark.parametrize("is_original_active", [True, False])
+def test_another_computer_is_a_duplicate_after_any_overlap(is_original_active: bool) -> None:
+    other = Host("10.0.0.1", "g", "abx")
+
+    async def body(setup: Setup) -> None:
+        stream = await admit(setup, ORIGINAL)
+        await setup.refused(other.hello)
+        await asyncio.sleep(0.5)
+        if is_original_active:
+            stream.deliver(WorkerMessage(heartbeat=Heartbeat(number=1)))
+            await asyncio.sleep(0.1)
+        await go_down(setup, stream)
+        if is_original_active:
+            assert DUPLICATE in (await setup.refused(other.hello)).details
+        else:
+            await admit(setup, other)
 
     with_setup(body)
 
@@ -277,12 +361,16 @@ def test_one_of_several_duplicates_is_dismissed_by_address_or_id() -> None:
     with_setup(body)
 
 
-@pytest.mark.parametrize("copy", [COPY, EXACT_COPY])
+@pytest.mark.parametrize(
+    "copy", [COPY, EXACT_COPY, Host("10.0.0.1", "g", "abx"), Host("10.0.0.1", "f", "ax")]
+)
 def test_a_copy_cannot_leave_in_the_name_of_the_node(copy: Host) -> None:
     async def body(setup: Setup) -> None:
         await admit(setup, ORIGINAL)
         machines.check_is_node(setup.node(), ORIGINAL.claim, setup.store.wall_ns)
-        with pytest.raises(CallError, match="is a duplicate of node w1"):
+        machines.check_is_node(setup.node(), None, setup.store.wall_ns)
+        advice = r"is a duplicate of node w1.*accept-duplicate.*leave --force.*deletes.*volumes"
+        with pytest.raises(CallError, match=advice):
             machines.check_is_node(setup.node(), copy.claim, setup.store.wall_ns)
 
     with_setup(body)
