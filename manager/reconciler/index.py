@@ -186,15 +186,25 @@ class Followed(Generic[I]):
                 for row in self._store.tables.all(kind):
                     index.change(view, None, row)
             return index
+        last = {_write_of(change): change for change in changes} if self._ahead else {}
         for change in changes:
             kind = type(change.row)
             if kind in index.kinds:
                 old, new = _step(change)
+                if (kind, change.row.id) in self._ahead and last[_write_of(change)] is not change:
+                    # The index already knows a later write of the same command. Going back would
+                    # claim again what that write has released, and another row may have taken.
+                    continue
                 if self._ahead:
                     old = self._ahead.pop((kind, change.row.id), old)
                 if old is not new:  # Both are None if the index knows of the removal.
                     index.change(view, old, new)
         return index
+
+
+def _write_of(change: Change) -> tuple[type[Object], str, int]:
+    """Equal for the changes that one command makes to one row."""
+    return type(change.row), change.row.id, change.version
 
 
 def _step(change: Change) -> Step:

@@ -75,6 +75,13 @@ def test_a_storm_is_survived(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", _of("cluster", 502), ids=_name)
+def test_an_address_is_reused_in_the_command_that_releases_it(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _of("datagrams", 1), ids=_name)
 def test_a_storm_is_survived_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()
