@@ -19,7 +19,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from skep.domain.base import NodeId, Pairs, ServiceId, Struct
+from skep.domain.base import NodeId, ServiceId, Struct
 from skep.domain.options.constraints import are_met, is_supported
 from skep.domain.options.templates import may_become
 from skep.domain.rows.nodes import Availability, Node, NodeState, can_encrypt, has_engine
@@ -72,7 +72,7 @@ class Demand(Struct, frozen=True):
     """Whether the task may continue with another slot's data. A single replica restarts as slot 1
     after a scale-down to zero, whichever number it had before."""
     retains_volumes: bool = False
-    retained: Pairs = ()
+    retained: tuple[tuple[str, str], ...] = ()
     """These two become `Task.retains_volumes` and `Task.volumes` when the task is placed."""
 
 

@@ -50,6 +50,8 @@ class VolumePlaces:
         """The demand restricted to the nodes that its storage allows, or to the task's pinned
         node; unchanged if any node will do. A pinned task uses the volumes of its node."""
         task = demand.task
+        if not demand.volumes and task.pinned_node_id is None:
+            return demand
         pins = [pin for use in demand.volumes if (pin := self._pin(use, demand)) is not None]
         has_place = any(self._own_places(use, demand) for use in demand.volumes)
         if demand.group is not None and not has_place:
