@@ -23,6 +23,7 @@ _DEFINITION = re.compile(
 )
 # Settings that apply only to the service that has the label.
 _LOCAL_SETTINGS = ("traefik.enable", "traefik.docker.", "traefik.swarm.")
+_LABEL_PROVIDERS = ("", "swarm", "docker")
 _REFERENCES = {"service": "services", "middlewares": "middlewares"}
 
 Definitions = Set[tuple[str, str]]
@@ -50,7 +51,16 @@ def reaches_outside(stack: str, key: str, value: str) -> bool:
     definition = _DEFINITION.fullmatch(key)
     if definition and not definition["name"].startswith(f"{stack}_"):
         return True
+    if definition and key.lower().endswith(".service") and not _owns_backend(stack, value):
+        return True
     return is_reserved(stack, key, value) or is_unscoped(key) or bool(router_label((key, value)))
+
+
+def _owns_backend(stack: str, reference: str) -> bool:
+    """Whether a reference to a Traefik service sends requests nowhere outside the preview."""
+    name, _, provider = reference.partition("@")
+    is_own = name.startswith(f"{stack}_") and provider in _LABEL_PROVIDERS
+    return is_own or reference in ("", "noop@internal")
 
 
 def find_definitions(keys: Iterable[str]) -> Definitions:
@@ -64,7 +74,7 @@ def prefix_names(labels: Pairs, prefix: str, definitions: Definitions) -> Pairs:
 
     def rename(kind: str, reference: str) -> str:
         name, _, provider = reference.partition("@")
-        is_defined = (kind, name) in definitions and provider in ("", "swarm", "docker")
+        is_defined = (kind, name) in definitions and provider in _LABEL_PROVIDERS
         return f"{prefix}{reference}" if is_defined and not name.startswith(prefix) else reference
 
     renamed = {}

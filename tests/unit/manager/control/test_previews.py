@@ -249,6 +249,17 @@ NEED_AN_ALLOWANCE = [
     (labels(f"{ROUTER}.rule=Host(`a.org`) || Path(`/pay`)", f"{ROUTER}.priority=999"), "host:*"),
     (labels(f"{ROUTER}.rule=!Host(`a.org`)"), "host:*"),
     (labels(f"{ROUTER}.rule=HostRegexp(`^a|.*`)"), "host:*"),
+    *(
+        (
+            labels(f"{ROUTER}.rule=Host(`shop.org`)", f"{ROUTER}.service={backend}"),
+            f"label:traefik.http.routers.{WEB}.service",
+        )
+        for backend in ("shop-admin", "shop-admin@swarm", "api@internal")
+    ),
+    (
+        labels("traefik.http.middlewares.web.errors.service=shop-admin"),
+        f"label:traefik.http.middlewares.{WEB}.errors.service",
+    ),
     (labels("skep.ingress.router=true"), "label:skep.ingress.router"),
     (labels(f"{STACK_LABEL}=shop"), f"label:{STACK_LABEL}"),
     (
