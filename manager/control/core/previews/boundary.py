@@ -85,7 +85,7 @@ class Boundary:
         """Return the allowance that a mount needs for its data; "" if the data is the preview's."""
         suffix = READ_ONLY if mount.is_read_only else ""
         if mount.kind is MountKind.BIND:
-            is_harmless = mount.is_read_only and posixpath.normpath(mount.source) in TIME_ZONE_FILES
+            is_harmless = mount.is_read_only and _is_time_zone_file(mount.source)
             return "" if is_harmless else f"bind:{mount.source}{suffix}"
         if mount.kind is not MountKind.VOLUME:
             return ""
@@ -131,6 +131,12 @@ def find_network_stack(view: View, network: Network) -> str:
         return labelled_stack(network.spec.labels)
     stack = view.get(Stack, network.stack_id)
     return "" if stack is None else stack.name
+
+
+def _is_time_zone_file(source: str) -> bool:
+    """Normalizing can drop a template or a symlink, either of which may lead to any other path."""
+    is_literal = "{{" not in source and ".." not in source
+    return is_literal and posixpath.normpath(source) in TIME_ZONE_FILES
 
 
 def _has_external_storage(mount: Mount) -> bool:

@@ -26,6 +26,7 @@ from skep.errors import CallError
 from skep.manager.control.core import previews
 from skep.manager.control.core.files import create_config, create_secret
 from skep.manager.control.core.networks import create_network
+from skep.manager.control.core.previews.boundary import Boundary
 from skep.manager.control.core.services import create_service, rollback_service, update_service
 from skep.manager.control.core.stacks import deploy_stack, remove_stack
 from skep.manager.store.core.transaction import Transaction
@@ -277,6 +278,15 @@ def test_outside_access_needs_an_allowance(option: str, allowance: str) -> None:
     assert f"--allow {allowance}," in caught.value.message.replace("'", "")
     assert shop.content() == []
     shop.deploy_preview(stack_file(option), allowance)
+
+
+@pytest.mark.parametrize("source", ["/etc/localtime/{{.Task.Slot}}/..", "/srv/../etc/localtime"])
+def test_only_the_literal_path_of_a_time_zone_file_is_harmless(source: str) -> None:
+    shop = Shop()
+    shop.deploy_preview(stack_file())
+    boundary = Boundary(shop.do(lambda tx: tx), "shop-pr-7", None)
+    mount = replace(BIND, source=source, is_read_only=True)
+    assert boundary.find_mount_allowance(shop.service(WEB).spec, mount) == f"bind:{source}:ro"
 
 
 def test_only_the_deployed_production_stack_can_grant_an_allowance() -> None:
