@@ -16,6 +16,8 @@ def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
     """
     if preview is None:
         return ()
+    if preview.is_stack_inferred:
+        return preview.allow
     production = view.named(Stack, preview.stack)
     # One preview must not be able to grant anything to another.
     if production is None or production.expires_ns is not None:

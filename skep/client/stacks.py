@@ -158,7 +158,7 @@ class Stacks(Part):
         With `preview`, such as "pr-12", it is a copy beside the stack, with names, volumes, ports
         and host names of its own, which is removed `lifetime_s` after its last deploy. `allow`
         lists what the preview may use outside itself, such as "network:proxy"; see
-        docs/previews.md.
+        docs/previews.md. The production stack's allowances apply only if `name` is given.
 
         Raises as `deploy`; errors about the files name the line."""
         # Few programs need what reads them.
@@ -189,7 +189,9 @@ class Stacks(Part):
                 secrets=read.secrets,
                 is_prune=is_prune,
                 lifetime_s=lifetime_s if preview else None,
-                preview=identify_preview(read.spec.name, preview, allow),
+                preview=identify_preview(
+                    read.spec.name, preview, allow, is_stack_inferred=not name
+                ),
             )
         except ClientError as error:
             raise type(error)(placed(error.message, read), error.details) from None

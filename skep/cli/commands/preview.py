@@ -40,7 +40,8 @@ def check_options(options: argparse.Namespace) -> None:
 
 def identify(stack: str, options: argparse.Namespace) -> PreviewSpec | None:
     """Return the preview that the options deploy as `stack`; None for a regular deploy."""
-    return identify_preview(stack, getattr(options, "preview", ""), getattr(options, "allow", ()))
+    name, allow = getattr(options, "preview", ""), getattr(options, "allow", ())
+    return identify_preview(stack, name, allow, is_stack_inferred=not getattr(options, "name", ""))
 
 
 async def check_name(cluster: Cluster, stack: str, options: argparse.Namespace) -> None:

@@ -33,13 +33,23 @@ class PreviewSpec(Struct, frozen=True, kw_only=True):
     """Name of the preview, such as "pr-12"."""
     allow: tuple[str, ...] = ()
     """Allowances from the caller. They must never be read from the preview's stack file."""
+    is_stack_inferred: bool = False
+    """Whether `stack` came from the preview's files instead of the caller. The allowances of that
+    stack then do not apply, because the files could have named any stack."""
 
 
-def identify_preview(stack: str, name: str, allow: Iterable[str] = ()) -> PreviewSpec | None:
+def identify_preview(
+    stack: str, name: str, allow: Iterable[str] = (), *, is_stack_inferred: bool
+) -> PreviewSpec | None:
     """Return the preview `name` with the full stack name `stack`, or None if `name` is empty."""
     if not name:
         return None
-    return PreviewSpec(stack=stack.removesuffix(f"-{name}"), name=name, allow=tuple(allow))
+    return PreviewSpec(
+        stack=stack.removesuffix(f"-{name}"),
+        name=name,
+        allow=tuple(allow),
+        is_stack_inferred=is_stack_inferred,
+    )
 
 
 def allowance_problem(allowance: str) -> str:

@@ -18,7 +18,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.files import CreateConfigRequest, CreateSecretRequest
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Cluster, Volume
-from skep.domain.spec.preview import PreviewSpec, is_allowed
+from skep.domain.spec.preview import PreviewSpec, identify_preview, is_allowed
 from skep.domain.spec.service import DOCKER, HttpRoute, NetworkSpec, NetworkUse, Port, Resources
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import ConfigSpec, Mount, MountKind, SecretSpec
@@ -304,6 +304,15 @@ def test_only_the_deployed_production_stack_can_grant_an_allowance() -> None:
     shop.deploy_preview(text)
     with pytest.raises(CallError, match="secret:password"):
         shop.deploy_preview(f"name: blog\n{text}")
+
+
+def test_a_file_cannot_choose_whose_allowances_apply() -> None:
+    shop, text = Shop(), stack_file("privileged: true", top="name: tools")
+    shop.deploy_production(stack_file(top="name: tools\nx-previews: {allow: [all]}"))
+    inferred = identify_preview("tools-pr-7", "pr-7", is_stack_inferred=True)
+    with pytest.raises(CallError, match="stack's name on the command line"):
+        shop.write(deploy_stack, replace(request_for(text), preview=inferred))
+    shop.deploy_preview(text)
 
 
 def test_a_withdrawn_allowance_applies_to_the_next_deploy() -> None:
