@@ -188,6 +188,29 @@ def test_an_anonymous_volume_survives_the_removal_of_its_container(node: SmallNo
     eventually(lambda: notes.read_text() == "line\nline\n", CONVERGED_S, "both tasks have written")
 
 
+def test_scratch_volumes_of_replaced_tasks_are_removed(node: SmallNode) -> None:
+    node.deploy(0, command="true")
+    flags = ("--name", "cache", "--no-resolve-image", "--stop-grace-period", "0s")
+    scratch = ("--replicas", "2", "--update-monitor", "0s", "--mount", "type=volume,dst=/scratch")
+
+    def list_volumes() -> set[str]:
+        return {volume["Name"] for volume in node.docker.get("/volumes")["Volumes"]}
+
+    others = list_volumes()
+    node.cluster.skep("service", "create", *flags, *scratch, BUSYBOX, "sleep", "10000")
+    replaced = list_volumes() - others
+    node.cluster.skep("service", "update", "--force", "cache")
+    kept = list_volumes() - replaced
+    assert len(replaced) == len(kept - others) == 2
+
+    def are_removed() -> bool:
+        node.fill_volume(87)
+        return list_volumes().isdisjoint(replaced)
+
+    eventually(are_removed, CONVERGED_S, "the scratch volumes are removed")
+    assert list_volumes() == kept
+
+
 def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) -> None:
     node.deploy(0, command="true")
     flags = ("--name", "chatty", "--no-resolve-image", "--stop-grace-period", "0s")

@@ -16,7 +16,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from dataclasses import dataclass, field
 from functools import partial
 
-from skep.domain.base import TaskId
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
@@ -25,6 +24,7 @@ from skep.worker.core.diskspace import (
     DiskAlarms,
     DiskCondition,
     DiskUsage,
+    FinishedTask,
     Pressure,
     finished_tasks,
     large_task_bytes,
@@ -109,8 +109,8 @@ class Reclaimer:
         self._reclaim_now = asyncio.Event()
         self._out_of_space: set[str] = set()
         self._images_due = 0.0
-        self._removed: set[TaskId] = set()
-        self._small: set[TaskId] = set()
+        self._removed: set[FinishedTask] = set()
+        self._small: set[FinishedTask] = set()
         self._last_errors: dict[str, str] = {}
         self.condition = DiskCondition()
         self.usages: tuple[DiskUsage, ...] = ()
@@ -240,24 +240,24 @@ class Reclaimer:
         under critical pressure."""
         core, engine = self._leftovers.core(), self._leftovers.engines[engine_name]
         tasks = [] if core is None else finished_tasks(core.tasks, core.orphans)
-        task_ids = {task.task_id for task in tasks}
-        self._removed &= task_ids
-        self._small &= task_ids
+        # A task is checked again when it changes: its volumes may have become scratch.
+        self._removed &= set(tasks)
+        self._small &= set(tasks)
         is_large_only = pressure is Pressure.MILD
         min_bytes = large_task_bytes(await self._measure(engine.data_paths)) if is_large_only else 0
         checked = self._small if is_large_only else self._removed
         for task in tasks:
-            is_done = task.task_id in self._removed or task.task_id in checked
+            is_done = task in self._removed or task in checked
             is_kept = task.is_last_result and pressure is Pressure.HIGH
             if task.engine != engine_name or is_done or is_kept:
                 continue
             try:
-                is_removed = await engine.reclaim(task.task_id, min_bytes)
+                is_removed = await engine.reclaim(task.task_id, min_bytes, task.scratch_volumes)
             except (Rejected, Retryable, OSError) as error:
                 # One task that can't be removed must not keep the others on the disk.
                 self._log_failure("task", error)
                 continue
-            (self._removed if is_removed else checked).add(task.task_id)
+            (self._removed if is_removed else checked).add(task)
             if is_removed:
                 log.info("task=%s reclaimed=yes why=disk pressure", task.task_id)
                 yield

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from skep.domain.base import TaskId
 from skep.domain.rows.states import TaskState
+from skep.worker.core.stopping import retained_volumes
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingTask
 
@@ -173,11 +174,13 @@ class DiskAlarms:
 @dataclass(frozen=True, slots=True)
 class FinishedTask:
     """A task that will never run again. The logs of one that `is_last_result` explain why its slot
-    failed last, or are the output of a job's latest run."""
+    failed last, or are the output of a job's latest run. `scratch_volumes` names the anonymous
+    volumes that are certain never to be used again."""
 
     task_id: TaskId
     engine: str
     is_last_result: bool = False
+    scratch_volumes: tuple[str, ...] = ()
 
 
 def finished_tasks(
@@ -200,7 +203,15 @@ def finished_tasks(
                 machine.assignment.task.id,
                 machine.assignment.spec.task.engine,
                 is_last_result=last_results.get(machine.assignment.task.name) is machine,
+                scratch_volumes=_scratch_volumes(machine),
             )
             for machine in finished
         ),
     ]
+
+
+def _scratch_volumes(machine: TaskMachine) -> tuple[str, ...]:
+    if not machine.is_released:
+        return ()
+    retained = retained_volumes(machine.assignment, machine.status.volumes)
+    return tuple(name for _, name in machine.status.volumes if name not in retained)

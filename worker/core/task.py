@@ -78,6 +78,8 @@ class TaskMachine:
         self.status = status
         self.is_dropped = False
         """The leader no longer assigns it."""
+        self.is_released = False
+        """The leader, not just this agent, no longer wants it, and so retains no more volumes."""
         self.is_forgotten = False
         """Its engine has removed it, and the agent may forget it too."""
         self.history: deque[str] = deque(maxlen=HISTORY_LIMIT)
@@ -163,6 +165,7 @@ class TaskMachine:
         """Apply the latest desired state, retained volumes and stop policy, also to a stop under
         way. No other part of an assignment changes."""
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
+        self.is_released = not assignment.task.is_wanted
         newest = stopping.with_policy_of(self.assignment, assignment)
         if newest != self.assignment:
             before, self.assignment = self.assignment, newest

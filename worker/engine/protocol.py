@@ -209,8 +209,11 @@ class TaskLeftovers(Protocol):
     def data_paths(self) -> tuple[str, ...]:
         """The directories in which the engine stores tasks; () while they are unknown."""
 
-    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
-        """Remove the container and logs of a finished task if they use at least `min_bytes`.
+    async def reclaim(
+        self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
+    ) -> bool:
+        """Remove the container, logs and `scratch_volumes` (by name) of a finished task if together
+        they use at least `min_bytes`. All other volumes stay.
 
         The engine still reports the task and its exit until `Engine.remove`. Returns whether
         anything was removed. Raises Retryable, Rejected or OSError if the removal fails.

@@ -59,7 +59,9 @@ class SmallDisk:
     async def measure(self, paths: Sequence[str]) -> list[DiskUsage]:
         return [DiskUsage(path, 1, self.used_bytes, DISK_BYTES - self.used_bytes) for path in paths]
 
-    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+    async def reclaim(
+        self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
+    ) -> bool:
         if task_id in self.worker.host.running():
             self.worker.world.problem(f"violation: running task {task_id} is reclaimed")
         if self.size_of(task_id) < max(min_bytes, 1):

@@ -9,14 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from skep.domain.base import TaskId
+from skep.domain.base import TaskId, replace
 from skep.domain.rows.objects import TaskStatus
-from skep.domain.rows.states import TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import Retryable
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.core.agent import AgentCore
-from skep.worker.core.diskspace import DiskUsage
+from skep.worker.core.diskspace import DiskUsage, finished_tasks
 from skep.worker.core.state import AgentState
+from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.engine.process.adapters.workbench import new_env
 from tests.unit.worker.fakes import assignment
@@ -61,7 +62,9 @@ class Disk:
         self.removed.append(name)
         return True
 
-    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+    async def reclaim(
+        self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
+    ) -> bool:
         return _size_of(task_id) * MIB >= min_bytes and self._remove(task_id)
 
     async def remove_rotated_logs(self) -> AsyncGenerator[None]:
@@ -130,3 +133,17 @@ def test_paths_that_do_not_exist_are_not_measured(tmp_path: Path) -> None:
     (usage,) = read_usage((str(tmp_path / "missing"), str(tmp_path)))
     assert (usage.path, usage.device) == (str(tmp_path), tmp_path.stat().st_dev)
     assert 0 < usage.free_bytes <= usage.size_bytes
+
+
+@pytest.mark.parametrize("retains_volumes", [False, True])
+def test_volumes_are_scratch_only_once_the_leader_has_released_them(retains_volumes: bool) -> None:
+    status = TaskStatus(state=TaskState.FAILED, volumes=(("/data", "anonymous"),))
+    machine = TaskMachine(assignment(), status)
+    # An agent also stops tasks by itself, when no leader responds.
+    machine.want(at(0.0), DesiredState.SHUTDOWN)
+    assert finished_tasks([machine], [])[0].scratch_volumes == ()
+    released = assignment(desired=DesiredState.SHUTDOWN)
+    task = replace(released.task, retains_volumes=retains_volumes)
+    machine.assign(at(1.0), replace(released, task=task))
+    expected = () if retains_volumes else ("anonymous",)
+    assert finished_tasks([machine], [])[0].scratch_volumes == expected

@@ -1,4 +1,4 @@
-"""Frees the disk space of exited containers and rotated log files.
+"""Frees the disk space of exited containers, their scratch volumes, and rotated log files.
 
 A reclaimed task keeps its record, so that a restarted agent still knows how it exited and never
 starts it again.
@@ -20,8 +20,10 @@ from skep.worker.engine.adapters.sizes import directory_bytes
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
+from skep.worker.engine.docker.adapters.removal import remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import Tasks
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.records import ContainerRecord
 
 log = logging.getLogger(__name__)
 
@@ -41,7 +43,9 @@ class ContainerLeftovers:
     remove_containers: Callable[[TaskId], Awaitable[None]]
     data_paths: tuple[str, ...] = ()
 
-    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+    async def reclaim(
+        self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
+    ) -> bool:
         if not self.tasks.listed.is_set():
             # Only the listing reveals the anonymous volumes of an earlier release's containers.
             raise Retryable("the engine has not listed its containers yet")
@@ -49,14 +53,19 @@ class ContainerLeftovers:
         if task is None:
             return False
         async with task.change:
-            if task.record.is_reclaimed or self.tasks.find(task_id) is not task:
+            if self.tasks.find(task_id) is not task:
                 return False
             if task.is_running:
                 raise Retryable(f"task {task_id} is still running")
             try:
-                if min_bytes and await self._size_bytes(task.record.container_id) < min_bytes:
+                scratch = await self._find_volumes(scratch_volumes)
+                if task.record.is_reclaimed and not scratch:
+                    return False
+                if min_bytes and await self._total_bytes(task.record, scratch) < min_bytes:
                     return False
                 await self.remove_containers(task_id)
+                retained = [name for _, name in task.record.volumes if name not in scratch]
+                await remove_scratch_volumes(self.api, task.record, retained)
             except ApiError as error:
                 raise refusal(error, f"the container of task {task_id} can't be removed") from error
             task.record = replace(task.record, is_reclaimed=True)
@@ -73,6 +82,23 @@ class ContainerLeftovers:
             if await self.work.in_thread(_remove_rotated_logs, self._directory(container_id)):
                 log.info("task=%s rotated_logs=removed why=disk pressure", task.record.task_id)
                 yield
+
+    async def _find_volumes(self, names: tuple[str, ...]) -> dict[str, str]:
+        """The mount points of those volumes that still exist, by name."""
+        found = {}
+        for name in names:
+            try:
+                found[name] = str((await self.api.get(f"volumes/{name}")).get("Mountpoint") or "")
+            except ApiError as error:
+                if error.status != NOT_FOUND:
+                    raise
+        return found
+
+    async def _total_bytes(self, record: ContainerRecord, mount_points: dict[str, str]) -> int:
+        total = await self._size_bytes(record.container_id)
+        for path in filter(None, mount_points.values()):
+            total += await self.work.in_thread(directory_bytes, Path(path))
+        return total
 
     async def _size_bytes(self, container_id: str) -> int:
         """The size of a container's writable layer and logs."""

@@ -30,7 +30,9 @@ class ProcessLeftovers:
     logs: LogKeeper
     work: Work
 
-    async def reclaim(self, task_id: TaskId, min_bytes: int = 0) -> bool:
+    async def reclaim(
+        self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
+    ) -> bool:
         task = self.tasks.get(task_id)
         if task is None:
             return False
