@@ -9,7 +9,7 @@ import pytest
 
 from skep import client
 from skep.domain.base import ServiceId, StackId, TaskId, replace
-from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.control import DeployStackRequest, ServiceView, WatchAction, WatchEvent
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
@@ -17,6 +17,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.order import Condition, Dependency
+from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.explain.changes import Sight
 from skep.explain.services import Story
@@ -397,6 +398,23 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     ):
         assert shell.skep(f"deploy -c {file} {options}") == 2
         assert words in shell.err
+
+
+@pytest.mark.parametrize("name", ["", "shop"])
+def test_managers_learn_whether_the_caller_named_a_previews_stack(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    previews: list[PreviewSpec | None] = []
+    deploy = shell.control.on_DeployStack
+
+    def record(q: DeployStackRequest) -> object:
+        previews.append(q.preview)
+        return deploy(q)
+
+    monkeypatch.setattr(shell.control, "on_DeployStack", record)
+    file = shell.file("name: shop\nservices: {web: {command: serve}}")
+    assert shell.skep(f"deploy -c {file} --preview pr-1 {name}") == 0, shell.err
+    assert [preview and preview.is_stack_inferred for preview in previews] == [not name]
 
 
 def test_old_managers_get_no_preview_that_needs_isolation(
