@@ -292,7 +292,7 @@ def test_a_database_whose_machine_is_removed_waits_for_a_decision(shop: Shop) ->
     skep("node", "rm", "--force", row["node"], within_s=WITHIN_S)
 
     advice = re.findall("'skep (volume restore [^']+)'", skep("service", "why", "db"))
-    restore_base, _, _, begin_logs = advice
+    restore_base, *_, begin_logs = advice
     skep(*begin_logs.split())
     skep(*restore_base.replace("base.tar", file).split())
     eventually(lambda: len(shop.cluster.running("db")) == 1, WITHIN_S, "it runs again")

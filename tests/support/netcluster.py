@@ -154,10 +154,11 @@ class Net:
 
     def _in_container(self, run: RunSpec) -> RunSpec:
         """The same in a container, with the program and the folder of ready files mounted."""
-        folders = {str(PEER.parent): True, str(self._ready): False}
-        mounts = tuple(
-            Mount(kind=MountKind.BIND, source=folder, target=folder, is_read_only=is_read_only)
-            for folder, is_read_only in folders.items()
+        program, ready = str(PEER.parent), str(self._ready)
+        mounts = (
+            Mount(kind=MountKind.BIND, source=program, target=program, is_read_only=True),
+            # All nodes share this directory, so it must not pin tasks.
+            Mount(kind=MountKind.BIND, source=ready, target=ready, is_movable=True),
         )
         env = pairs({**IDENTITY, **dict(run.env)})
         return replace(run, image=PYTHON, mounts=mounts, env=env)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,6 +11,8 @@ import pytest
 
 from skep.domain import fencing
 from skep.domain.filesystems import Filesystem
+from skep.domain.rows.objects import Service, Volume
+from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
 from skep.manager.control.core import losses, nodes, renames, stacks
 from skep.manager.orchestrator import actor as orchestrator
@@ -20,6 +22,7 @@ from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.scheduler.core import volumes
 from skep.manager.services import writers
+from skep.manager.store.core.tables import View
 from skep.worker.core import agent, neighbours
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
@@ -88,6 +91,16 @@ def _keep_any_slot(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(desired_slots, "_slots_to_keep", ignore_data)
 
 
+def _ignore_unfinished_renames(patch: pytest.MonkeyPatch) -> None:
+    may_inherit = renames._may_inherit
+
+    def only_once(view: View, new: ServiceSpec, old: Service, volumes: Sequence[Volume]) -> bool:
+        is_renaming = any(row.anonymous and len(row.anonymous.services) > 1 for row in volumes)
+        return not is_renaming and may_inherit(view, new, old, volumes)
+
+    patch.setattr(renames, "_may_inherit", only_once)
+
+
 def _continue_on_shared_volumes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(losses, "_LOST_AS_A_WHOLE", ())
 
@@ -107,7 +120,7 @@ DATA = {
     ),
     "default fencing": _in_way("node loss", SECOND_WRITER, _skip_default_fencing),
     "default fencing of network mounts": _in_way(
-        "node loss", SECOND_WRITER, _stub(fencing, "is_network_path", False)
+        "node loss", SECOND_WRITER, _stub(fencing, "_may_be_shared", False)
     ),
     "a node with a fenced task cannot be removed": _in_way(
         "node removal", "beside", _stub(nodes, "spec_of", None)
@@ -122,7 +135,7 @@ DATA = {
         "rename without pruning", SECOND_WRITER, _stub(renames, "find_renames", [])
     ),
     "a second rename inherits the data": _in_way(
-        "second rename during the first", EMPTY_STORAGE, _stub(renames, "_count_offers", 2)
+        "second rename during the first", EMPTY_STORAGE, _ignore_unfinished_renames
     ),
     "the successor of an undone rename does not start": _in_way(
         "undone rename", SECOND_WRITER, _stub(renames, "_undo_rename", ())
