@@ -60,7 +60,6 @@ def earlier_commits() -> dict[str, str]:
     CHANGELOG.md names none. Tests of upgrades build the release before from its commit."""
     found = {version: _COMMIT.search(text) for version, text in changes().items()}
     found.pop(__version__, None)
-    found.pop("Unreleased", None)
     return {version: line[1] if line else "" for version, line in found.items()}
 
 
