@@ -11,7 +11,7 @@ from skep.domain.base import TaskId
 from skep.domain.rows.states import TaskState
 from skep.worker.core.stopping import retained_volumes
 from skep.worker.core.task import TaskMachine
-from skep.worker.engine.protocol import ExistingTask
+from skep.worker.engine.protocol import FULL_BYTES, ExistingTask
 
 DEFAULT_DISK_PERCENT = 85
 # On a small disk, 15% is less than a single task writes. Half of the disk is kept free there, up to
@@ -25,8 +25,6 @@ CRITICAL_BYTES = 2 << 30
 # A finished task is large from the smaller of these on.
 LARGE_TASK_BYTES = 100 << 20
 LARGE_TASK_PERCENT = 5
-# Enough for the state files of the agent and the netproxy in a large cluster, or for a container.
-FULL_BYTES = 8 << 20
 FULL_INODES = 128
 # A full disk accepts tasks again only with this much more, so that its state doesn't flap.
 RECOVERY_FACTOR = 1.25

@@ -20,6 +20,10 @@ from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
 
+FULL_BYTES = 8 << 20
+"""A disk with less free space counts as full. It is enough for the state files of the agent and the
+netproxy in a large cluster, or for a container."""
+
 Report = Callable[[str], None]
 """Reports a call's progress to users. Never waits; the newest report counts."""
 

@@ -43,7 +43,7 @@ from skep.worker.engine.docker.core.state import (
     taken_away,
 )
 from skep.worker.engine.network import TaskNetwork
-from skep.worker.engine.protocol import Exit
+from skep.worker.engine.protocol import FULL_BYTES, Exit
 from skep.worker.storage.adapters.storage import Storage
 
 log = logging.getLogger(__name__)
@@ -54,7 +54,6 @@ SIGKILL = 9
 OTHERS_SIGNAL_S = 30.0
 # Managers wait for a task's end, to replace it.
 LAST_OUTPUT_DEADLINE_S = 2.0
-LAST_OUTPUT_BYTES = 64 * 1024
 # The engine may report that a container was out of memory only after its end: 170 ms later with
 # Docker 20.10 on a busy machine.
 OUT_OF_MEMORY_DEADLINE_S = 1.0
@@ -360,11 +359,12 @@ def _may_have_lacked_memory(task: KnownTask, state: Mapping[str, Any]) -> bool:
 
 
 def _is_full(log_path: str) -> bool:
-    """Whether the disk had no room for a container's last output, if its log is on this node."""
+    """Whether the disk of a container's log is full, if that is on this node. Some space may have
+    been reclaimed since its last output failed to fit."""
     if not log_path:
         return False
     try:
         disk = os.statvfs(Path(log_path).parent)
     except OSError:
         return False
-    return disk.f_bavail * disk.f_frsize < LAST_OUTPUT_BYTES
+    return disk.f_bavail * disk.f_frsize < FULL_BYTES
