@@ -10,7 +10,7 @@ from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Task, Volume, VolumePlace
-from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec
+from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec, UpdateOrder
 from skep.domain.storage import (
     Storage,
     StorageKind,
@@ -19,6 +19,7 @@ from skep.domain.storage import (
     may_retain_anonymous_volumes,
     normalize_path,
     storage_of,
+    writable_storage_of,
 )
 
 
@@ -133,6 +134,18 @@ def loss_notes(node_name: str, volumes: Iterable[Volume]) -> list[str]:
     ]
 
 
+def may_overlap_on_failover(spec: ServiceSpec) -> bool:
+    """Whether a single replica with an explicit `order: stop-first` is neither fenced nor pinned by
+    its data, and its spec does not accept that with `x-on-disconnect: keep`."""
+    return (
+        spec.update.order is UpdateOrder.STOP_FIRST
+        and is_single_replica(spec)
+        and not spec.task.is_exclusive
+        and spec.fencing is not Fencing.KEEP
+        and not any(storage.is_local for storage in writable_storage_of(spec))
+    )
+
+
 def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
     storage = storage_to_fence(spec, nodes)
     if not spec.task.is_exclusive and with_default_fencing(spec, nodes).task.is_exclusive:
@@ -147,6 +160,12 @@ def _fencing(spec: ServiceSpec, nodes: Sequence[Node]) -> Iterator[str]:
             f"{storage[0].name} never has two writers: it fails over {limit} after its node is "
             "lost, and stops if no manager leads for that long; set another duration, or 'keep' to "
             "opt out"
+        )
+    elif may_overlap_on_failover(spec) and len(nodes) > 1:
+        yield (
+            f"note: {spec.name} is stop-first, but if it fails over from an unreachable node, its "
+            "old task may still be running; set 'x-on-disconnect: stop-after 5m' to prevent that, "
+            "or 'keep' to accept it"
         )
 
 

@@ -19,8 +19,7 @@ async def print_placement(
 ) -> None:
     """Print fencing and placement of the `changed` services. Without the `stack` that they are
     deployed with, they are compared with all services of the cluster."""
-    # An image's volumes are not in the spec, and can only conflict with constraints.
-    if not any(storage_of(spec) or _is_constrained_container(spec) for spec in changed):
+    if not any(map(_may_have_notes, changed)):
         return
     if stack is None:
         stack = [view.service.spec for view in await cluster.services.list()]
@@ -59,8 +58,10 @@ async def print_losses(cluster: Cluster, node_name: str) -> None:
     _print(storage.loss_notes(node_name, await _volumes(cluster)))
 
 
-def _is_constrained_container(spec: ServiceSpec) -> bool:
-    return spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
+def _may_have_notes(spec: ServiceSpec) -> bool:
+    # An image's volumes are not in the spec, and can only conflict with constraints.
+    is_constrained = spec.task.engine == DOCKER and bool(spec.task.placement.constraints)
+    return is_constrained or bool(storage_of(spec)) or storage.may_overlap_on_failover(spec)
 
 
 async def _tasks(cluster: Cluster, services: Iterable[str]) -> list[Task]:

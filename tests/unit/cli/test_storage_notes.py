@@ -9,7 +9,14 @@ import pytest
 from skep.domain.base import replace
 from skep.domain.fencing import with_default_fencing
 from skep.domain.rows.objects import Volume
-from skep.domain.spec.service import Placement, ServiceMode, ServiceSpec
+from skep.domain.spec.service import (
+    Fencing,
+    Placement,
+    ServiceMode,
+    ServiceSpec,
+    UpdateOrder,
+    UpdatePolicy,
+)
 from skep.domain.spec.storage import SHARED, Mount
 from skep.explain.storage import anonymous_volume_notes, placement_notes
 from tests.unit.domain.test_storage import bind, service, volume
@@ -90,6 +97,14 @@ def test_default_fencing_is_stated_with_its_cost() -> None:
     line = notes(with_default_fencing(named("a", volume("data", driver=SHARED)), NODES))
     assert "'x-on-disconnect: stop-after 5m'" in line
     assert "stops if no manager leads for that long" in line
+
+
+def test_a_stop_first_replica_that_fails_over_at_once_gets_a_note() -> None:
+    stop_first = UpdatePolicy(order=UpdateOrder.STOP_FIRST)
+    stateless = named("a", bind("/etc/ssl", is_read_only=True), update=stop_first)
+    assert "its old task may still be running" in notes(stateless)
+    assert notes(replace(stateless, fencing=Fencing.KEEP)) == ""
+    assert notes(named("a", volume("data"), update=stop_first)) == ""
 
 
 def test_anonymous_volumes_are_retained_or_scratch() -> None:
