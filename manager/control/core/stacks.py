@@ -24,6 +24,7 @@ from skep.manager.control.core import (
     previews,
     removal,
     renames,
+    stack_changes,
     stackupdates,
 )
 from skep.manager.control.core.checks import check_of_stack
@@ -85,7 +86,7 @@ def deploy_stack(
         found.write(spec, f"spec.services[{place}]")
     if is_changed or found.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
-            stackupdates.pass_ports_on(tx, spec, removed)
+            stack_changes.pass_ports_on(tx, spec, removed)
         update = stackupdates.begun(tx, stack, found.before, removed, request)
         stack = replace(stack, update=update)
         tx.update(stack)

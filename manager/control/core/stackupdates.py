@@ -1,38 +1,31 @@
-"""Updates of whole stacks: which service changes when, and what happens after a failure.
+"""Updates of whole stacks: which service changes when.
 
 A deploy first writes the new specs of all services, so that everything about them is checked at
 once. `hold_back` then returns those to their earlier specs that have to wait for others. `advance`
 does the rest, on the leader, whenever one of the stack's services has changed: it gives a service
-its new spec once its gates are open (see `gates`), and ends the update, or takes it back, all
-services together. Jobs are never taken back: what a migration has done stays done. Nor are
-services that have started a new version on their data (see `partial_rollback`).
+its new spec once its gates are open (see `gates`), and completes the update. Failures are handled
+in `stack_rollback`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
-from skep.domain.base import ServiceId, replace
-from skep.domain.checks.service import collide
+from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
-from skep.domain.releases import with_kept
 from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
-from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate, UpdateState
-from skep.domain.spec.service import FailureAction, ServiceSpec
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
 from skep.manager.control.core import partial_rollback
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
 from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
 from skep.manager.control.core.renames import hand_over, has_never_started, settle_owners
-from skep.manager.control.core.stackrevisions import add_revision
-from skep.manager.orchestrator.core.downgrades import cancel_unstarted
+from skep.manager.control.core.stack_changes import NewId, apply_change, pass_ports_on
+from skep.manager.control.core.stack_rollback import continue_rollback, fail_update
 from skep.manager.services import revisions
-from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
-
-NewId = Callable[[], str]
 
 
 def begun(
@@ -181,10 +174,7 @@ def advance(tx: Transaction, stack_id: str, new_id: NewId) -> int | None:
         return None
     if stack.update.state is UpdateState.UPDATING:
         return _continue_update(tx, stack, stack.update, new_id)
-    return _continue_rollback(tx, stack, stack.update, new_id)
-
-
-# ------------------------------------------------------------------------------------- forward
+    return continue_rollback(tx, stack, stack.update, new_id)
 
 
 def _continue_update(
@@ -192,7 +182,7 @@ def _continue_update(
 ) -> int | None:
     progress = Progress(tx, stack, update, tx.now_ns)
     if failure := progress.failure():
-        _fail(tx, stack, update, *failure)
+        fail_update(tx, stack, update, *failure)
         return None
     changes: list[ServiceChange] = []
     for change in update.services:
@@ -201,8 +191,8 @@ def _continue_update(
             why = progress.obstacle(change, None if present is None else present.spec)
             change = replace(change, message=why)
             if not why:
-                if problem := _open(tx, stack, progress.specs, change, new_id):
-                    _fail(tx, stack, update, change.name, problem)
+                if problem := apply_change(tx, stack, progress.specs, change, new_id):
+                    fail_update(tx, stack, update, change.name, problem)
                     return None
                 change = replace(change, is_waiting=False, since_ns=tx.now_ns)
                 progress.forget(change.name)
@@ -215,61 +205,6 @@ def _continue_update(
     if changed != update:
         tx.update(replace(stack, update=changed))
     return progress.next_ns(changes)
-
-
-def _open(
-    tx: Transaction,
-    stack: Stack,
-    specs: Mapping[str, ServiceSpec],
-    change: ServiceChange,
-    new_id: NewId,
-) -> str:
-    """Give a service its new spec. Returns what is in the way, "" if nothing is."""
-    service = tx.named(Service, change.name)
-    if change.is_restarted:
-        if service is not None and not service.is_removing:
-            task = service.spec.task
-            task = replace(task, force_update=task.force_update + 1)
-            revisions.change(tx, service, replace(service.spec, task=task))
-        return ""
-    spec = specs[change.name]
-    if service is not None:
-        spec = with_kept(spec, service.spec, stack.spec.replicas_kept)
-    pass_ports_on(tx, spec, stack.update.removed if stack.update is not None else ())
-    if problem := obstacle(tx, spec):
-        return problem
-    if service is None:
-        new = Service(id=ServiceId(new_id()), name=spec.name, spec=spec, stack_id=stack.id)
-        revisions.first(tx, new)
-    elif service.is_removing:
-        return "it is being removed"
-    else:
-        revisions.change(tx, service, spec)
-    return ""
-
-
-def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) -> None:
-    """Remove those services now whose published ports another one takes over, for instance since
-    the service has a new name. The others go at the end of the update, or, if the other service
-    also takes over their storage, once it is prepared (`hand_over`)."""
-    for name in removed:
-        old = tx.named(Service, name)
-        if old is None or spec.name in old.successors:
-            continue
-        if any(collide(mine, theirs) for mine in spec.ports for theirs in old.shown_ports):
-            mark_removed(tx, old)
-
-
-def obstacle(view: Transaction, spec: ServiceSpec) -> str:
-    """Why a spec can't be used any more; "" if it can."""
-    leaving = _leaving_for(view, spec)
-    found = revisions.published_clash(view, spec, leaving) or revisions.missing_network(view, spec)
-    return revisions.missing_file(view, spec) if found is None else found[1]
-
-
-def _leaving_for(view: View, spec: ServiceSpec) -> list[str]:
-    """The services whose ports a spec may publish."""
-    return [old.name for old in view.all(Service) if old.is_removing or spec.name in old.successors]
 
 
 def complete(tx: Transaction, stack: Stack) -> None:
@@ -287,184 +222,3 @@ def complete(tx: Transaction, stack: Stack) -> None:
         prune_networks(tx, stack, stack.spec)
     collect_files(tx, stack)
     settle_owners(tx, stack)
-
-
-# ------------------------------------------------------------------------------------- backward
-
-
-def _fail(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str) -> None:
-    """End an update with the failure of a service: pause it, or take all of it back."""
-    update = replace(update, failed=name, reason=why, ended_ns=tx.now_ns)
-    spec = next((each for each in stack.spec.services if each.name == name), None)
-    is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
-    # Taking the release back would help no service that it hasn't changed.
-    is_pausing |= all(change.name != name for change in update.services)
-    base_id = stack_revision_id(stack.id, update.base_revision or 0)
-    base = tx.get(StackRevision, base_id)
-    if base is None or update.is_kept or is_pausing:
-        message = f"paused, since {name} has failed: {why}"
-        paused = replace(update, state=UpdateState.PAUSED, message=message)
-        tx.update(replace(stack, update=paused))
-        return
-    _start_rollback(tx, stack, update, base)
-
-
-def _start_rollback(
-    tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision
-) -> None:
-    """Roll a failed update back, except for services that must stay on their new version."""
-    name, cause = update.failed, f"since {update.failed} has failed: {update.reason}"
-    plan = partial_rollback.plan_rollback(tx, stack, update, base)
-    for superseded in plan.superseded:
-        if (service := tx.named(Service, superseded)) is not None:
-            mark_removed(tx, service)
-    partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
-    if partial is not None and _restores_nothing(tx, update, plan):
-        message = f"paused, {cause}; {partial.message}"
-        update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
-        tx.update(replace(stack, update=update))
-        _record_partial(tx, stack, partial)
-        return
-    message = f"rolled back to revision {base.number}, {cause}"
-    # An earlier update, which this one has replaced, may have changed those that wait.
-    taken_back = (
-        _retain(tx, change, plan.retained[change.name], name, message)
-        if change.name in plan.retained
-        else _taken_back(tx, change, name, message)
-        for change in update.services
-    )
-    changes = tuple(change for change in taken_back if change is not None)
-    # A job that is gone would run once more.
-    services = {each.name for each in plan.spec.services if not each.mode.is_job}
-    changes += tuple(
-        ServiceChange(name=gone, message="comes back")
-        for gone in update.removed
-        if gone in services and ((row := tx.named(Service, gone)) is None or row.is_removing)
-    )
-    update = replace(
-        update,
-        state=UpdateState.ROLLBACK_STARTED,
-        services=changes,
-        removed=(),
-        started_ns=tx.now_ns,
-        ended_ns=None,
-        message=message if partial is None else f"partially {message}; {partial.message}",
-        partial=partial,
-        removed_writers=(),
-    )
-    stack = replace(stack, spec=plan.spec, revision=stack.revision + 1, update=update)
-    if partial is not None:
-        # A deploy that interrupts this rollback must not fall back to the previous base either.
-        stack = replace(stack, complete_revision=stack.revision)
-    tx.update(stack)
-    add_revision(tx, stack, f"automatic rollback to {base.number}", partial)
-
-
-def _restores_nothing(
-    tx: Transaction, update: StackUpdate, plan: partial_rollback.RollbackPlan
-) -> bool:
-    """Whether every service of an update stays as it is, so that there is nothing to roll back."""
-    for change in update.services:
-        service, row = tx.named(Service, change.name), plan.retained.get(change.name)
-        if service is None or row is None or row.number != service.revision:
-            return False
-    return set(update.removed) <= set(plan.superseded)
-
-
-def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> None:
-    """Show a partial rollback in the history, at the stack's current revision."""
-    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
-    if row is not None:
-        tx.update(replace(row, partial=partial))
-
-
-def _retain(
-    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, why: str
-) -> ServiceChange | None:
-    """Leave a service on the `retained` revision, or return it there from a later version that has
-    not started. Returns the change that the rollback waits for, if any."""
-    service = tx.named(Service, change.name)
-    assert service is not None, change
-    if retained.number != service.revision:
-        return _taken_back(tx, replace(change, before=retained.number), failed, why)
-    if change.name == failed:
-        return None
-    return replace(change, is_waiting=False, is_retained=True, message="")
-
-
-def _taken_back(
-    tx: Transaction, change: ServiceChange, failed: str, why: str
-) -> ServiceChange | None:
-    """Return one service to its spec from before the update, which has `failed` with another one or
-    this. None if it stays as it is."""
-    service = tx.named(Service, change.name)
-    if service is None or service.is_removing:
-        return None
-    if change.before is None:
-        if service.job is not None and service.job.active:
-            # A migration is never ended half-way.
-            return replace(change, since_ns=tx.now_ns, message="ends its run")
-        if service.job is None or change.name != failed:
-            # The output of a job that has failed says why.
-            cancel_unstarted(tx, service)
-            mark_removed(tx, service)
-        return None
-    row = tx.get(Revision, revision_id(service.id, change.before))
-    if row is not None and row.spec != service.spec:
-        since = tx.get(Revision, revision_id(service.id, change.before + 1))
-        if revisions.needs_new_tasks(row.spec, service.spec):
-            cancel_unstarted(tx, service)
-        revisions.roll_back(tx, service, row, why, is_automatic=True, since=since)
-    elif service.job is not None:
-        return None  # Only its run has failed.
-    return replace(change, is_waiting=False, since_ns=tx.now_ns, message="")
-
-
-def _continue_rollback(
-    tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
-) -> int | None:
-    progress = Progress(tx, stack, update, tx.now_ns)
-    changes: list[ServiceChange] = []
-    for change in update.services:
-        service = tx.named(Service, change.name)
-        if why := progress.retained_failure(change):
-            update = _with_retained_failure(tx, stack, update, change.name, why)
-            continue
-        is_new = change.before is None and not change.is_retained
-        if is_new and not change.is_waiting and service is not None:
-            if service.job is not None and not service.job.active:
-                mark_removed(tx, service)
-                continue
-        elif change.is_waiting and service is None:
-            problem = _open(tx, stack, progress.specs, change, new_id)
-            change = replace(change, is_waiting=False, since_ns=tx.now_ns, message=problem)
-            progress.forget(change.name)
-        changes.append(change)
-    changed = replace(update, services=tuple(changes))
-    if all(map(progress.is_done, changes)):
-        changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=tx.now_ns)
-        stack = replace(stack, update=changed, complete_revision=stack.revision)
-        tx.update(stack)
-        prune_networks(tx, stack, stack.spec)
-        collect_files(tx, stack)
-        settle_owners(tx, stack)
-        return None
-    stuck = {change.name: why for change in changes if (why := progress.stuck(change))}
-    for name, why in stuck.items():
-        message = f"{update.message}; {name} isn't back: {why}"
-        state = UpdateState.ROLLBACK_PAUSED
-        changed = replace(changed, state=state, ended_ns=tx.now_ns, message=message)
-    if changed != stack.update:
-        tx.update(replace(stack, update=changed))
-    return progress.next_ns(changes)
-
-
-def _with_retained_failure(
-    tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str
-) -> StackUpdate:
-    """Report that a service has failed after the rollback left it on its new version."""
-    assert update.partial is not None, update
-    partial = partial_rollback.with_failure(tx, update.partial, name, why)
-    _record_partial(tx, stack, partial)
-    message = update.message.removesuffix(update.partial.message) + partial.message
-    return replace(update, partial=partial, message=message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.control.core import gates, partial_rollback, previews, stackupdates
+from skep.manager.control.core import gates, partial_rollback, previews, stack_rollback
 from skep.manager.orchestrator.core import downgrades
 from tests.sim.ablations.ablation import Ablation
 
@@ -16,7 +16,7 @@ def _open(patch: pytest.MonkeyPatch) -> None:
 
 def _mixed(patch: pytest.MonkeyPatch) -> None:
     """After a failure, only the service that failed returns to its earlier release."""
-    patch.setattr(stackupdates, "_taken_back", lambda *_: None)
+    patch.setattr(stack_rollback, "_roll_back_service", lambda *_: None)
 
 
 def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
