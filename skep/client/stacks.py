@@ -282,8 +282,10 @@ class Stacks(Part):
             NotFound: The stack does not exist.
         """
         request = ListStackRevisionsRequest(stack=ref, rollback_to=revision)
-        answer = await self._caller.call("ListStackRevisions", request, ListStackRevisionsResponse)
-        return answer.downgrades
+        response = await self._caller.call(
+            "ListStackRevisions", request, ListStackRevisionsResponse
+        )
+        return response.downgrades
 
     async def whole(
         self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None

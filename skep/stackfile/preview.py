@@ -70,8 +70,8 @@ def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> Rea
         },
         configs=tuple(replace(each, name=file(each, "config")) for each in stack.configs),
         secrets=tuple(
-            _without_ingress_labels(replace(each, name=file(each, "secret")))
-            for each in stack.secrets
+            _without_ingress_labels(replace(secret, name=file(secret, "secret")))
+            for secret in stack.secrets
         ),
         builds=tuple(map(_isolate_build, stack.builds)),
     )

@@ -63,7 +63,8 @@ class Cluster:
     def create(self) -> None:
         """Install the machines, form the cluster, and deploy the stack."""
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda each: each.install(self.images), (self.manager, *self.workers)))
+            machines = (self.manager, *self.workers)
+            list(pool.map(lambda machine: machine.install(self.images), machines))
         self.init()
         self.skep("node", "update", "--availability", "drain", self.manager.name)
         self.join(*self.workers)
@@ -95,7 +96,7 @@ class Cluster:
         return output
 
     def query(self, *words: str) -> list[dict[str, Any]]:
-        """Return what a command lists; nothing while no manager answers."""
+        """Return what a command lists; nothing while no manager responds."""
         code, output = self._run(self.manager, *words, "--format", "json")
         rows: list[dict[str, Any]] = [] if code else json.JSONDecoder().raw_decode(output)[0]
         return rows
@@ -164,8 +165,8 @@ class Cluster:
         def find_missing() -> list[set[int]]:
             expected = self.client.acknowledged(database.name)
             servers = self.client.servers(database.name) if expected != before else []
-            found = (self.client.read(server) for server in servers)
-            return [expected - rows for rows in found if rows is not None]
+            results = (self.client.read(server) for server in servers)
+            return [expected - rows for rows in results if rows is not None]
 
         missing = max(eventually(find_missing, DEADLINE_S, f"{database.name} commits"), key=len)
         return f"{database.name} lost {len(missing)} acknowledged commits" if missing else ""

@@ -201,7 +201,7 @@ def plan(random: Random, count: int) -> list[Operation]:
 
 
 def _scale(cluster: Cluster, databases: Sequence[Database], replicas: int) -> None:
-    cluster.skep("scale", *(f"{cluster.service(each)}={replicas}" for each in databases))
+    cluster.skep("scale", *(f"{cluster.service(name)}={replicas}" for name in databases))
 
 
 def _await_failover(cluster: Cluster, machine: Machine) -> None:

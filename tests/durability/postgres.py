@@ -44,7 +44,7 @@ def build_images(installation: Path) -> bytes:
     """Return an archive for `docker load` with `IMAGE` and `IMAGE_WITH_VOLUME`."""
     programs = [installation / "bin" / name for name in ("postgres", "initdb", "pg_isready")]
     programs += [installation / "lib" / name for name in ("plpgsql.so", "dict_snowball.so")]
-    paths = {*programs, *(Path(path) for each in programs for path in libraries(str(each)))}
+    paths = {*programs, *(Path(path) for binary in programs for path in libraries(str(binary)))}
     share = Path("/usr/share/postgresql") / installation.name
     paths.update(path for path in share.rglob("*") if path.is_file() and "man" not in path.parts)
     paths.add(Path("/usr/share/zoneinfo/UTC"))
@@ -113,16 +113,16 @@ class Client:
     def servers(self, database: str = "") -> list[Server]:
         """Return the running servers of one database, or of all."""
         marker = f"cluster_name={self.prefix}"
-        found = []
+        servers = []
         for pid in filter(str.isdecimal, os.listdir("/proc")):
             with contextlib.suppress(OSError):
                 last = Path(f"/proc/{pid}/cmdline").read_text().rstrip("\0").rpartition("\0")[2]
                 if last.startswith(marker) and not _is_backend(pid):
-                    found.append(Server(last.removeprefix(marker), int(pid)))
-        return [server for server in found if database in ("", server.database)]
+                    servers.append(Server(last.removeprefix(marker), int(pid)))
+        return [server for server in servers if database in ("", server.database)]
 
     def read(self, server: Server) -> set[int] | None:
-        """Return the rows that a server has, or None if it does not answer."""
+        """Return the rows that a server has, or None if it does not respond."""
         command = (*self._connect(server), "--command", "SELECT id FROM commits")
         done = subprocess.run(command, capture_output=True, timeout=QUERY_DEADLINE_S, check=False)
         return None if done.returncode else set(map(int, done.stdout.split()))

@@ -181,7 +181,7 @@ def test_an_anonymous_volume_survives_the_removal_of_its_container(node: SmallNo
 
     def is_removed() -> bool:
         node.fill_volume(87)
-        return all(f"/{container}" not in each["Names"] for each in node.docker.containers())
+        return all(f"/{container}" not in entry["Names"] for entry in node.docker.containers())
 
     eventually(is_removed, CONVERGED_S, "the container is removed")
     notes = Path(mount["Source"], "notes")

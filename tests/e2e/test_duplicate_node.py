@@ -26,10 +26,10 @@ REJECTED = "this machine is a duplicate of node w1"
 
 
 @contextmanager
-def agent_of(folder: Path) -> Generator[Path]:
+def agent_of(directory: Path) -> Generator[Path]:
     """Run the agent of a copied directory; yields its log."""
-    log = folder / "log"
-    command = (sys.executable, "-m", "skep.worker.main", "--config", str(folder / "agent.json"))
+    log = directory / "log"
+    command = (sys.executable, "-m", "skep.worker.main", "--config", str(directory / "agent.json"))
     with log.open("w") as output, subprocess.Popen(command, stderr=output) as agent:
         try:
             yield log

@@ -94,7 +94,7 @@ def deploy(stage: Stage, *services: ServiceSpec, prune: bool = False, **changes:
 
 
 def fail_web(stage: Stage) -> None:
-    """Fail the update of web, and run nothing but the managers until the rollback has begun."""
+    """Fail the update of web, and run nothing but the managers until the rollback has started."""
     stage.fail("web.1")
     stage.settle()
     assert update(stage).failed == "web"

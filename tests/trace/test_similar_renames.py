@@ -33,7 +33,7 @@ def report_volume(stage: Stage, name: str) -> tuple[tuple[str, str], ...]:
     return volumes
 
 
-def test_a_service_with_named_storage_is_no_rival(stage: Stage) -> None:
+def test_a_service_with_named_storage_is_not_a_rival(stage: Stage) -> None:
     deploy(stage, anonymous("a"), db(1, "b"))
     volumes = report_volume(stage, "a")
     deploy(stage, anonymous("x"), db(1, "y"), prune=True)

@@ -37,11 +37,11 @@ def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str
     return tuple(name for name in names if assignment.task.retains_volumes or name in named)
 
 
-def with_volumes_of(assignment: Assignment, newest: Assignment) -> Assignment:
+def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
     """An assignment with the retained volumes of a newer one. Retention is never withdrawn."""
-    if not newest.task.retains_volumes:
+    if not latest.task.retains_volumes:
         return assignment
-    task = replace(assignment.task, retains_volumes=True, volumes=newest.task.volumes)
+    task = replace(assignment.task, retains_volumes=True, volumes=latest.task.volumes)
     return replace(assignment, task=task)
 
 

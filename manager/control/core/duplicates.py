@@ -52,7 +52,8 @@ def dismiss_duplicate(tx: Transaction, request: DismissDuplicateRequest) -> Node
     """Delete the record of a duplicate. Raises CallError if the node or the record is not found."""
     node = find(tx, Node, request.ref)
     dismissed = _select(node, request.duplicate)
-    changed = replace(node, duplicates=tuple(each for each in node.duplicates if each != dismissed))
+    remaining = tuple(duplicate for duplicate in node.duplicates if duplicate != dismissed)
+    changed = replace(node, duplicates=remaining)
     tx.update(changed)
     return changed
 
@@ -61,12 +62,12 @@ def _select(node: Node, ref: str) -> Duplicate:
     """Return the duplicate with this address or ID prefix; for "", the only duplicate."""
     if not node.duplicates:
         raise CallError(Code.NOT_FOUND, f"node {node.name!r} has no duplicate")
-    matches = [each for each in node.duplicates if each.machine.address == ref] or [
-        each for each in node.duplicates if each.id.startswith(ref)
+    matches = [duplicate for duplicate in node.duplicates if duplicate.machine.address == ref] or [
+        duplicate for duplicate in node.duplicates if duplicate.id.startswith(ref)
     ]
     if len(matches) == 1:
         return matches[0]
-    choices = ", ".join(each.label for each in matches or node.duplicates)
+    choices = ", ".join(duplicate.label for duplicate in matches or node.duplicates)
     if matches:
         raise failed_precondition(
             f"node {node.name!r} has several duplicates; specify one by ID: {choices}"

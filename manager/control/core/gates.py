@@ -87,8 +87,8 @@ class Progress:
 
     def retained_failure(self, change: ServiceChange) -> str:
         """Why a service that the rollback leaves on its new version has failed; "" if it hasn't."""
-        found = self.service(change.name)
-        return self._why_failed(change, found) if change.is_retained and found else ""
+        view = self.service(change.name)
+        return self._why_failed(change, view) if change.is_retained and view else ""
 
     def _proven_ns(self, change: ServiceChange, found: ServiceView) -> int:
         """When a new service has run for long enough to count as well; 0 for others."""

@@ -52,7 +52,7 @@ def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> Pla
     found = [planned.get(name) or _unchanged(tx, name) for name in order]
     unplaced = _unplaced(tx, [each.name for each in found if each.change in _WITH_TASKS])
     services = [replace(each, **unplaced.get(each.name, {})) for each in found]
-    services = [with_rollback_notes(tx, old, each) for each in services]
+    services = [with_rollback_notes(tx, old, service) for service in services]
     services += [
         PlannedService(name=name, change=PlannedChange.REMOVE, old=before[name].spec)
         for name in answer.removed

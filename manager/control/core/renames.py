@@ -243,7 +243,7 @@ def _match_heirs(view: View, stack: StackSpec, dropped: Sequence[Service]) -> di
     database on another one's data, and no match would start it empty.
     """
     similarity: dict[tuple[str, str], tuple[bool, ...]] = {}
-    # Both services of an unfinished rename have the same volumes, so they are no rivals.
+    # Both services of an unfinished rename have the same volumes, so they are not rivals.
     owned: dict[str, set[str]] = {}
     for old in dropped:
         volumes = () if old.name in stack.omitted else _anonymous_volumes(view, old)

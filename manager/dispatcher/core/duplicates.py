@@ -103,9 +103,9 @@ class NetproxyDuplicates:
         return self._verdict
 
     def _check(self, now: float) -> CopyVerdict:
-        valid = [each for at, each in self._reports.values() if now - at <= REPORT_VALID_S]
-        there = {(n.node_id, n.instance_id) for each in valid for n in each if n.instance_id}
-        at_home = {n.instance_id for each in valid for n in each if n.is_at_node_address}
+        valid = [report for at, report in self._reports.values() if now - at <= REPORT_VALID_S]
+        there = {(n.node_id, n.instance_id) for report in valid for n in report if n.instance_id}
+        at_home = {n.instance_id for report in valid for n in report if n.is_at_node_address}
         for node_id, instance_id in sorted(there):
             own = self._own.get(node_id)
             if (

@@ -145,7 +145,9 @@ def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
             break
         if start_id in by_start_id:
             return by_start_id[start_id]
-    return next((each for each in node.duplicates if _resembles(claim, each.machine, own)), None)
+    return next(
+        (record for record in node.duplicates if _resembles(claim, record.machine, own)), None
+    )
 
 
 def _resembles(claim: MachineClaim, other: Machine, own: Machine) -> bool:
@@ -211,7 +213,7 @@ def with_duplicate(node: Node, claim: MachineClaim, now_ns: int, new_id: Callabl
     known = find_duplicate(node, claim)
     if known is not None and not _has_other_fingerprint(claim, known.machine):
         updated = replace(known, machine=claim.machine)
-        duplicates = tuple(updated if each is known else each for each in node.duplicates)
+        duplicates = tuple(updated if record is known else record for record in node.duplicates)
         return replace(node, duplicates=duplicates)
     if len(node.duplicates) >= DUPLICATES_LIMIT:
         return node

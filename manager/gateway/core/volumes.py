@@ -59,7 +59,7 @@ def unused_volumes(view: View) -> frozenset[str]:
         for row in view.all(Volume)
         if row.name not in sources
         and not row.is_bind
-        and not any(may_become(each, row.name) for each in templates)
+        and not any(may_become(template, row.name) for template in templates)
         and not (row.anonymous and any(view.named(Service, at) for at in row.anonymous.services))
     )
 

@@ -56,7 +56,7 @@ class Snapshot:
     previous_writers: Callable[[], Sequence[Task]] = tuple
     """Returns the tasks of other services that must exit before this service uses its storage."""
     protected_task_revision: Callable[[], int | None] = lambda: None
-    """Returns the task revision that has had the service's data since the update began, if the
+    """Returns the task revision that has had the service's data since the update started, if the
     revision from before the update must not be started on that data."""
     is_pinned: Callable[[Task], bool] = lambda _: False
     """Returns whether a task's data is only on its node."""

@@ -19,7 +19,7 @@ from skep.domain.spec.storage import LOCAL, SHARED
 
 
 def confirm(question: str, declined: str = "nothing was deleted") -> None:
-    """Ask at the terminal. Raises Failure, with the message `declined`, unless the answer is
+    """Ask at the terminal. Raises Failure, with the message `declined`, unless the reply is
     yes."""
     if not sys.stdin.isatty():
         raise Failure(f"{question} No terminal to ask at; give --force", Exit.USAGE)

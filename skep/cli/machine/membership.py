@@ -350,9 +350,9 @@ def leave(of: Layout, *, is_forced: bool) -> None:
         of.file(unit).unlink(missing_ok=True)
 
 
-def _read_claim(of: Layout) -> MachineClaim | None:
+def _read_claim(layout: Layout) -> MachineClaim | None:
     """Identify this machine, so that a copy of a node cannot remove the original."""
-    agent = host.read(of.file(AGENT))
+    agent = host.read(layout.file(AGENT))
     return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 
 

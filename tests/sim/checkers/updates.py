@@ -378,8 +378,8 @@ class UpdateChecker:
         ):
             floor.is_armed = False
             return
-        ready = [each for each in self._of_slot(old) if each.status.state is TaskState.READY]
-        is_restarted = any(each.id in self._successors for each in ready)
+        ready = [task for task in self._of_slot(old) if task.status.state is TaskState.READY]
+        is_restarted = any(task.id in self._successors for task in ready)
         if is_restarted or (ready and self._moves_stop_first(service, node, old)):
             floor.is_armed = False
             return

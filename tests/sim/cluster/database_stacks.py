@@ -1,6 +1,6 @@
 """A cluster with a database for each kind of storage, and a record of how each was replaced.
 
-All databases begin on one node, and all other nodes are idle, so that any task that is free to move
+All databases start on one node, and all other nodes are idle, so that any task that is free to move
 does. Tasks ignore their stop signal, so that a replacement that does not wait overlaps with them.
 """
 
@@ -177,7 +177,11 @@ class Databases:
 
     def _list_processes(self, kind: Kind) -> list[Process]:
         running = self.cluster.list_running()
-        return [each for each in running if each.task.service_name == self.specs[kind].name]
+        return [
+            assignment
+            for assignment in running
+            if assignment.task.service_name == self.specs[kind].name
+        ]
 
     def _note_start(
         self,

@@ -43,7 +43,7 @@ def previous_release(cluster: SimCluster) -> Generator[None]:
     cluster.checker.data.expects_fencing = True
     for worker in cluster.workers:
         worker.volumes.reports_volumes, worker.volumes.notes = True, notes[worker.name]
-    for process in (*cluster.processes[:MANAGERS], *(each.agent for each in cluster.workers)):
+    for process in (*cluster.processes[:MANAGERS], *(worker.agent for worker in cluster.workers)):
         process.crash()
         process.boot()
 

@@ -78,7 +78,7 @@ async def unrecorded_volume(world: World) -> None:
         await client.services.create(make_database("db", Kind.IMAGE, ""))
 
         def list_assigned() -> list[Worker]:
-            return [each for each in cluster.workers if each.kernel.attached]
+            return [worker for worker in cluster.workers if worker.kernel.attached]
 
         await world.eventually("it is assigned", lambda: bool(list_assigned()), within_s=AT_ONCE_S)
         cluster.isolate(list_assigned()[0].name)

@@ -103,7 +103,7 @@ class Stage:
 
 def runs_db(worker: Worker) -> bool:
     """Whether a process of db runs on a machine."""
-    return any(each.task.service_name == "db" for each in worker.host.assignments())
+    return any(assignment.task.service_name == "db" for assignment in worker.host.assignments())
 
 
 def power_on(worker: Worker) -> None:

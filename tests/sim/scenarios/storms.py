@@ -187,8 +187,8 @@ def _slots(cluster: SimCluster, operator: Operator) -> list[str]:
 
 def describe_services(tables: Tables) -> list[str]:
     """Describe the services that have not converged."""
-    services = (each for each in tables.all(Service) if not service_view(tables, each).is_converged)
-    return [_story(each, tables) for each in services]
+    services = (row for row in tables.all(Service) if not service_view(tables, row).is_converged)
+    return [_story(service, tables) for service in services]
 
 
 def _story(service: Service, tables: Tables) -> str:

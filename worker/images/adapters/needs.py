@@ -39,7 +39,7 @@ class NeedChecker:
         Raises:
             Retryable: No manager responds, or the managers are of an earlier release.
         """
-        references = tuple(sorted({each for names in images.values() for each in names}))
+        references = tuple(sorted({name for names in images.values() for name in names}))
         needed: tuple[NeededImage, ...] = ()
         if references:
             try:
@@ -70,15 +70,17 @@ class NeedChecker:
             try:
                 await asyncio.wait(checks, timeout=REGISTRY_DEADLINE_S)
             finally:
-                for each in checks:
-                    each.cancel()
+                for task in checks:
+                    task.cancel()
         return set(expendable)
 
     async def _can_fetch(self, need: NeededImage, references: Collection[str]) -> bool:
         if need.is_stored or not need.source:
             return need.is_stored
         name = parse_image(need.source)
-        logins = [each for each in self.logins() if each.server.rpartition("@")[2] == name.server]
+        logins = [
+            login for login in self.logins() if login.server.rpartition("@")[2] == name.server
+        ]
         for login in (None, *logins):
             # A tag that has moved would fetch other content.
             if await self.digest_of(name, login) in references:

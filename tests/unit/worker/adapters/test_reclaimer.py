@@ -87,9 +87,9 @@ def reclaim(disk: Disk, disk_percent: int = 85, *, is_out_of_space: bool = False
         state.assignments[TaskId(name)] = assignment(name, slot=1)
         state.statuses[TaskId(name)] = TaskStatus(state=task_state, since_ns=age)
     core = AgentCore(state)
-    found = [existing("running", ExistingState.RUNNING), existing("orphan", ExistingState.ENDED)]
-    core.begin(at(0.0), found)
-    engines = {found[0].engine: disk}
+    tasks = [existing("running", ExistingState.RUNNING), existing("orphan", ExistingState.ENDED)]
+    core.begin(at(0.0), tasks)
+    engines = {tasks[0].engine: disk}
     leftovers = Leftovers(("/state",), engines, lambda: core, (disk,))
     reclaimer = Reclaimer(new_env(), leftovers, disk.measure, disk_percent)
     if is_out_of_space:

@@ -85,14 +85,15 @@ class ContainerLeftovers:
 
     async def _find_volumes(self, names: tuple[str, ...]) -> dict[str, str]:
         """The mount points of those volumes that still exist, by name."""
-        found = {}
+        mount_points = {}
         for name in names:
             try:
-                found[name] = str((await self.api.get(f"volumes/{name}")).get("Mountpoint") or "")
+                volume = await self.api.get(f"volumes/{name}")
+                mount_points[name] = str(volume.get("Mountpoint") or "")
             except ApiError as error:
                 if error.status != NOT_FOUND:
                     raise
-        return found
+        return mount_points
 
     async def _total_bytes(self, record: ContainerRecord, mount_points: dict[str, str]) -> int:
         total = await self._size_bytes(record.container_id)
