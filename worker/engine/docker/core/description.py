@@ -46,7 +46,7 @@ def _docker(info: Mapping[str, Any]) -> dict[str, str]:
     stays = "containers keep running while dockerd is down (live-restore)"
     ends = "containers end with dockerd: it has no live-restore"
     return {
-        "id": str(info.get("ID")),
+        "id": _identify(info, "ID", "Name", "DockerRootDir"),
         "restart": stays if info.get("LiveRestoreEnabled") else ends,
         "runtime": f"{RUNTIME}: {path}" if RUNTIME in runtimes else missing,
     }
@@ -54,11 +54,17 @@ def _docker(info: Mapping[str, Any]) -> dict[str, str]:
 
 def _podman(info: Mapping[str, Any]) -> dict[str, str]:
     return {
-        # Podman has no persistent engine ID. Its host and data root identify its volumes.
-        "id": f"{info.get('Name')}:{info.get('DockerRootDir')}",
+        # Podman has no persistent engine ID.
+        "id": _identify(info, "Name", "DockerRootDir"),
         "restart": "containers keep running while Podman's service is down",
         "runtime": f"{info.get('DefaultRuntime', '?')}: Podman needs none of Skep's",
     }
+
+
+def _identify(info: Mapping[str, Any], *fields: str) -> str:
+    """Identify the engine's volumes. With Docker 20.10, engines on one host have the same ID even
+    with separate data roots (findings/docker-engine-id-shared.sh)."""
+    return ":".join(str(info[field]) for field in fields if info.get(field))
 
 
 def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:

@@ -282,6 +282,14 @@ def test_health(
     assert merged_health(spec, image) == found
 
 
+def test_engines_with_the_same_id_are_told_apart_by_their_data_roots() -> None:
+    first, second = (
+        dict(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))["docker.id"]
+        for root in ("/var/lib/docker", "/srv/docker")
+    )
+    assert first != second
+
+
 def test_notes() -> None:
     info = {
         "ID": "AB:CD",
