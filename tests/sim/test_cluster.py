@@ -82,6 +82,13 @@ def test_an_address_is_reused_in_the_command_that_releases_it(
     jobs[job].result()
 
 
+@pytest.mark.parametrize("job", [*_of("cluster", 820549351), *_of("drains", 502)], ids=str)
+def test_a_stack_rollback_removes_new_services_and_cancels_pruning(
+    jobs: dict[Job, Future[Any]], job: Job
+) -> None:
+    jobs[job].result()
+
+
 @pytest.mark.parametrize("job", _of("datagrams", 1), ids=_name)
 def test_a_storm_is_survived_with_lost_heartbeats(jobs: dict[Job, Future[Any]], job: Job) -> None:
     jobs[job].result()

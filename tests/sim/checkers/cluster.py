@@ -18,6 +18,7 @@ from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from tests.sim.checkers.data import DataChecker
+from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.storage import StorageChecker
 from tests.sim.checkers.traffic import TrafficChecker
@@ -53,6 +54,7 @@ class ClusterChecker:
         self._world = world
         self.updates = UpdateChecker(self._fail, is_calm)
         self.stacks = StackChecker(self._fail)
+        self.stack_rollbacks = StackRollbackChecker(self._fail)
         self.traffic = TrafficChecker(self._fail)
         self.storage = StorageChecker(self._fail)
         self.data = DataChecker(lambda _, text: self._fail(text))
@@ -116,6 +118,7 @@ class ClusterChecker:
                 self._fail(fault)
         self.updates.applied(changes, tables)
         self.stacks.applied(changes, tables)
+        self.stack_rollbacks.applied(changes, tables)
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)

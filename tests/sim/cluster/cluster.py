@@ -326,8 +326,9 @@ class SimCluster:
 
 async def run_operator(cluster: SimCluster, until: float) -> Operator:
     """Start an operator on a machine of its own."""
+    workers = [worker.name for worker in cluster.workers]
     operator = Operator(
-        cluster.world, cluster.control_addresses, [worker.name for worker in cluster.workers]
+        cluster.world, cluster.control_addresses, workers, cluster.checker.stack_rollbacks
     )
     operator.storage.is_used = cluster.has_storage
     env = cluster.world.node("operator").boot()

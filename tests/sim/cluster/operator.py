@@ -1,7 +1,8 @@
 """An operator who runs services on the simulated cluster, and remembers what was acknowledged.
 
 Each action is one request, repeated with its id until the cluster gives a definite answer. So it is
-known exactly what the cluster must hold at the end.
+known exactly what the cluster must hold at the end. `StackModel` accounts for automatic rollbacks
+of the stack.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import FailureAction, ServiceSpec, StackSpec
 from skep.runtime.env import Env
+from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.cluster.operator_networks import STACK_NETWORK, Networks
 from tests.sim.cluster.operator_services import (
     REPLICAS_LIMIT,
@@ -56,6 +58,7 @@ from tests.sim.cluster.operator_services import (
     released,
     with_hooks,
 )
+from tests.sim.cluster.operator_stack import STACK, StackModel
 from tests.sim.cluster.operator_storage import Storage, by_name
 from tests.sim.environment.world import World
 
@@ -64,11 +67,14 @@ R = TypeVar("R", bound=Struct)
 CALL_DEADLINE_S = 8.0
 # Small enough that everything fits on a single worker, so that the end can always be reached.
 SERVICES_LIMIT = 4
-STACK = "stack"
 LOOK_S = 1.0
 
 UNDER_WAY = (UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED)
 PAUSED = (UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED)
+
+
+class _RemovedByRollback(Exception):
+    """Aborts an action because a stack rollback has removed its service concurrently."""
 
 
 class Operator:
@@ -80,7 +86,9 @@ class Operator:
     nodes often, and services of one that `has_hooks` have them.
     """
 
-    def __init__(self, world: World, addresses: list[str], workers: list[str]) -> None:
+    def __init__(
+        self, world: World, addresses: list[str], workers: list[str], history: StackRollbackChecker
+    ) -> None:
         self.wanted: dict[str, ServiceSpec] = {}
         self.acknowledged = 0
         self.waits_for, self.is_restless, self.has_hooks = "", False, False
@@ -90,11 +98,13 @@ class Operator:
         self._drained: set[str] = set()
         self._addresses = addresses
         self._serial = 0
+        self._stack = StackModel(self.wanted, history)
+        self._is_emptying = False
         self.networks = Networks(world.rng("networks"), self._insist)
         self.storage = Storage(world.rng("stored"), self._insist)
 
     async def run(self, env: Env, until: float) -> None:
-        """Act until then, and finish the last actions."""
+        """Act until then, and repair services until all have converged."""
         callers = [
             Caller(self._addresses[turn:] + self._addresses[:turn], env, CALL_DEADLINE_S)
             for turn in range(len(self._addresses))
@@ -102,24 +112,50 @@ class Operator:
         pause_s = self._rng.choice((0.3, 1.0, 3.0))
         while self._world.now() < until:
             self.waits_for = "an answer"
-            await self._act(self._rng.choice(callers))
+            self._stack.sync()
+            with contextlib.suppress(_RemovedByRollback):
+                await self._act(self._rng.choice(callers))
             # So that the last pause isn't taken for the end.
             self.waits_for = "a moment to pass"
             await env.clock.sleep(self._rng.expovariate(1.0 / pause_s))
         self.waits_for = "an answer"
         for name in sorted(self._drained):
             await self._set_availability(callers[0], name, Availability.ACTIVE)
+        await self._settle_all(env, callers[0])
+        for caller in callers:
+            await caller.close()
+        # The stack's update can still fail after its services have converged once.
+        while not self._is_emptying:
+            if self.has_stack_work():
+                caller = Caller(self._addresses, env, CALL_DEADLINE_S)
+                await self._settle_all(env, caller)
+                await caller.close()
+            await env.clock.sleep(LOOK_S)
+
+    def has_stack_work(self) -> bool:
+        """Whether the stack's update has rolled back or paused, and the operator must react."""
+        has_work = self._stack.has_pending_changes() or bool(self._stack.list_unpruned())
+        return has_work and not self._is_emptying
+
+    async def _settle_all(self, env: Env, caller: Caller) -> None:
         waiting = sorted(self.wanted)
-        while waiting:
-            waiting = [name for name in waiting if not await self._settle(callers[0], name)]
+        while waiting or self.has_stack_work():
+            if self.has_stack_work():
+                self.waits_for = "the stack"
+                self._stack.sync()
+                for name in self._stack.list_unpruned():
+                    request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
+                    await self._insist(caller, "RemoveService", request, RemoveResponse)
+                waiting = sorted(self.wanted)
+            with contextlib.suppress(_RemovedByRollback):
+                waiting = [name for name in waiting if not await self._settle(caller, name)]
             self.waits_for = ", ".join(waiting)
             await env.clock.sleep(LOOK_S)
         self.waits_for = ""
-        for caller in callers:
-            await caller.close()
 
     async def empty(self, env: Env) -> None:
         """Remove everything."""
+        self._is_emptying = True
         caller = Caller(self._addresses, env, CALL_DEADLINE_S)
         if STACK_NETWORK.name in self.networks.wanted:
             request = RemoveRequest(request_id=caller.ids.new_id(), ref=STACK)
@@ -128,7 +164,7 @@ class Operator:
         for name in sorted(self.wanted):
             request = RemoveRequest(request_id=caller.ids.new_id(), ref=name)
             # Those of the stack may be gone already.
-            with contextlib.suppress(NotFound):
+            with contextlib.suppress(NotFound, _RemovedByRollback):
                 await self._insist(caller, "RemoveService", request, RemoveResponse)
             del self.wanted[name]
         for name in sorted(self.networks.wanted):
@@ -327,11 +363,9 @@ class Operator:
             spec=StackSpec(name=STACK, services=services, networks=(STACK_NETWORK,)),
             is_prune=True,
         )
-        await self._insist(caller, "DeployStack", request, DeployStackResponse)
+        response = await self._insist(caller, "DeployStack", request, DeployStackResponse)
         self.networks.wanted[STACK_NETWORK.name] = STACK_NETWORK
-        for name in had:
-            del self.wanted[name]
-        self.wanted.update((spec.name, spec) for spec in services)
+        self._stack.record_deploy(services, response)
         self.acknowledged += 1
 
     async def _drain(self, caller: Caller) -> None:
@@ -352,21 +386,26 @@ class Operator:
     async def _written(self, caller: Caller, service: Service, spec: ServiceSpec) -> None:
         """An acknowledged write must be in the next read, from any manager."""
         self.wanted[spec.name] = spec
+        self._stack.record_write(service)
         self.acknowledged += 1
         self._world.trace.note("operator", f"{spec.name} acked at {service.version}")
         view = await self._read(caller, spec.name)
         if view is None or view.service.version < service.version:
             self._world.problem(f"violation: {spec.name} does not read as it was acknowledged")
-        elif not is_as_acknowledged(view.service, spec, await self._history(caller, spec.name)):
+        elif not self._is_expected(view.service, spec, await self._history(caller, spec.name)):
             self._world.problem(
                 f"violation: {spec.name} is read with another spec than was written"
             )
 
     async def _unchanged(self, caller: Caller, name: str) -> None:
-        """A refused write must have had no effect: there is no other writer of specs."""
+        """A refused write must have had no effect: only rollbacks also write specs."""
         view, rows = await self._read(caller, name), await self._history(caller, name)
-        if view is None or not is_as_acknowledged(view.service, self.wanted[name], rows):
+        if view is None or not self._is_expected(view.service, self.wanted[name], rows):
             self._world.problem(f"violation: {name} was changed by what was refused")
+
+    def _is_expected(self, service: Service, spec: ServiceSpec, rows: tuple[Revision, ...]) -> bool:
+        is_restored = self._stack.is_restored_by_rollback(service)
+        return is_restored or is_as_acknowledged(service, spec, rows)
 
     async def _read(self, caller: Caller, name: str) -> ServiceView | None:
         try:
@@ -383,6 +422,10 @@ class Operator:
             except AlreadyExists as error:
                 self._world.problem(f"violation: {method} was done twice: {error}")
                 raise
+            except (NotFound, Refused) as error:
+                if any(map(self._stack.is_removed_by_rollback, _service_names(request))):
+                    raise _RemovedByRollback from error
+                raise
 
     def _new_spec(self, prefix: str) -> ServiceSpec:
         self._serial += 1
@@ -393,3 +436,15 @@ class Operator:
     def _has_all(self, spec: ServiceSpec) -> bool:
         """Whether all objects that a spec names, perhaps an earlier one, still exist."""
         return self.networks.has_all(spec) and self.storage.has_all(spec)
+
+
+def _service_names(request: Struct) -> list[str]:
+    """The names by which a request may refer to services."""
+    match request:
+        case DeployStackRequest():
+            return [spec.name for spec in request.spec.services]
+        case ListRevisionsRequest():
+            return [request.service]
+        case GetRequest() | RemoveRequest() | RollbackServiceRequest() | UpdateServiceRequest():
+            return [request.ref]
+    return []

@@ -131,6 +131,8 @@ def why_not_converged(cluster: SimCluster, operator: Operator) -> list[str]:
     if operator.waits_for:
         why = _slots(cluster, operator)
         return [f"the operator waits for {operator.waits_for}", *why]
+    if operator.has_stack_work():
+        return ["the operator has not handled the stack's failed update yet"]
     leader = cluster.leader()
     if leader is None or len(cluster.up_managers()) < len(cluster.managers):
         return ["no leader, or not all managers are up"]

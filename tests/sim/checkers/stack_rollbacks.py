@@ -1,0 +1,116 @@
+"""Checks and records automatic stack rollbacks, which change services without a request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.service import ServiceSpec
+from skep.manager.store.core.command import Change
+from skep.manager.store.core.tables import Tables
+
+_AUTOMATIC = "automatic rollback to "
+
+
+@dataclass
+class StackRollback:
+    """A committed automatic rollback of a stack."""
+
+    revision: int
+    """The stack revision that the rollback created."""
+    specs: Mapping[str, ServiceSpec]
+    """The services of that revision, by name."""
+    restored: Mapping[str, Revision]
+    """The service revisions that the rollback created, by service name."""
+    missing: frozenset[str]
+    """The services in `specs` that had already been removed, and may be recreated."""
+
+
+class StackRollbackChecker:
+    """Calls `fail` with violations, and records rollbacks for the simulated operator."""
+
+    def __init__(self, fail: Callable[[str], None]) -> None:
+        self.rollbacks: list[StackRollback] = []
+        # Services that a rollback has recreated, each with the stack revision of that rollback.
+        self.recreated: list[tuple[int, ServiceSpec]] = []
+        self._fail = fail
+        self._tables: Tables | None = None
+
+    def applied(self, changes: Sequence[Change], tables: Tables) -> None:
+        """Inspect a committed command."""
+        self._tables = tables
+        created = [change.row for change in changes if change.old is None]
+        for row in created:
+            if isinstance(row, StackRevision) and row.note.startswith(_AUTOMATIC):
+                self._check_services(row, tables)
+                self._check_specs(row, changes, tables)
+                self._record(row, [new for new in created if isinstance(new, Revision)], tables)
+        for row in created:
+            if isinstance(row, Service) and self.rollbacks:
+                latest = self.rollbacks[-1]
+                if row.name in latest.missing:
+                    self.recreated.append((latest.revision, latest.specs[row.name]))
+
+    def list_unpruned(self, stack_name: str) -> list[str]:
+        """Return the services that are not pruned because the stack's update is paused."""
+        tables = self._tables
+        stack = None if tables is None else tables.named(Stack, stack_name)
+        update = None if stack is None else stack.update
+        if tables is None or update is None or update.state is not UpdateState.PAUSED:
+            return []
+        return [name for name in update.removed if _is_live(tables, name)]
+
+    def _record(self, row: StackRevision, revisions: Sequence[Revision], tables: Tables) -> None:
+        specs = {spec.name: spec for spec in row.spec.services}
+        restored = {
+            revision.spec.name: revision
+            for revision in revisions
+            if revision.spec.name in specs and revision.note.startswith(_AUTOMATIC)
+        }
+        missing = frozenset(name for name in specs if not _is_live(tables, name))
+        self.rollbacks.append(StackRollback(row.number, specs, restored, missing))
+
+    def _check_services(self, row: StackRevision, tables: Tables) -> None:
+        """The stack has the services of its base revision, unless the rollback is partial."""
+        number = int(row.note.removeprefix(_AUTOMATIC))
+        base = tables.get(StackRevision, stack_revision_id(row.stack_id, number))
+        if base is None:
+            return  # The new revision has pushed it out of the history.
+        names = {spec.name for spec in row.spec.services if not spec.mode.is_job}
+        expected = {spec.name for spec in base.spec.services if not spec.mode.is_job}
+        if row.partial is not None:
+            # A retained service may have superseded a service of the base revision.
+            expected = names & (expected | set(row.partial.services))
+        if names != expected:
+            self._fail(f"stack rollback to {number} has {sorted(names)}, not {sorted(expected)}")
+
+    def _check_specs(self, row: StackRevision, changes: Sequence[Change], tables: Tables) -> None:
+        """Every updated service that is not retained returns to its spec from before the deploy."""
+        stacks = (change.old for change in changes if isinstance(change.old, Stack))
+        old = next((stack for stack in stacks if stack.id == row.stack_id), None)
+        if old is None or old.update is None or old.revision != row.number - 1:
+            return  # The same command also contains the deploy.
+        retained = () if row.partial is None else row.partial.services
+        for update in old.update.services:
+            service = tables.named(Service, update.name)
+            if service is None or service.is_removing or update.name in retained:
+                continue
+            target = tables.get(Revision, revision_id(service.id, update.before or 0))
+            if target is None or service.spec.mode.is_job:
+                continue
+            # The same command may contain a later write to the service.
+            rows = (version for change in changes for version in (change.old, change.row))
+            specs = [version.spec for version in rows if isinstance(version, Service | Revision)]
+            # Scaling during the update is kept.
+            replicas = target.spec.replicas
+            if all(replace(s, replicas=replicas) != target.spec for s in (service.spec, *specs)):
+                self._fail(f"stack rollback did not restore {update.name} to {update.before}")
+
+
+def _is_live(tables: Tables, name: str) -> bool:
+    service = tables.named(Service, name)
+    return service is not None and not service.is_removing

@@ -1,0 +1,96 @@
+"""The operator's model of its stack: what a deploy prunes, and what a rollback undoes.
+
+Rollbacks are taken from the committed history rather than polled, so the model sends no requests
+and leaves the traces of runs without a rollback unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.messages.control import DeployStackResponse
+from skep.domain.rows.objects import Service
+from skep.domain.spec.service import ServiceSpec
+from tests.sim.checkers.stack_rollbacks import StackRollback, StackRollbackChecker
+
+STACK = "stack"
+
+
+class StackModel:
+    """Applies deploys and automatic rollbacks to `wanted`, the operator's expected specs.
+
+    A rollback can commit while a response is in flight. It therefore stays pending until the
+    operator calls `sync` between two actions, and is ordered against writes by revision number.
+    """
+
+    def __init__(self, wanted: dict[str, ServiceSpec], history: StackRollbackChecker) -> None:
+        self._wanted = wanted
+        self._history = history
+        self._pruned: dict[str, ServiceSpec] = {}
+        self._acknowledged_revisions: dict[str, int] = {}
+        self._rollbacks_applied = 0
+        self._recreations_applied = 0
+
+    def has_pending_changes(self) -> bool:
+        """Whether `sync` has anything to apply."""
+        return bool(self._pending() or self._history.recreated[self._recreations_applied :])
+
+    def is_removed_by_rollback(self, name: str) -> bool:
+        """Whether a pending rollback removes this service."""
+        is_member = name.startswith(f"{STACK}_")
+        return is_member and any(name not in rollback.specs for rollback in self._pending())
+
+    def is_restored_by_rollback(self, service: Service) -> bool:
+        """Whether a pending rollback wrote the service's current revision."""
+        rows = (rollback.restored.get(service.name) for rollback in self._pending())
+        return any(
+            row and (row.number, row.spec) == (service.revision, service.spec) for row in rows
+        )
+
+    def list_unpruned(self) -> list[str]:
+        """Return the services that the last deploy dropped, but has paused before pruning."""
+        return [name for name in self._history.list_unpruned(STACK) if name in self._pruned]
+
+    def record_write(self, service: Service) -> None:
+        """Record an acknowledged write, which overrides earlier rollbacks of the service."""
+        self._acknowledged_revisions[service.name] = service.revision
+
+    def record_deploy(self, specs: Iterable[ServiceSpec], response: DeployStackResponse) -> None:
+        """Record an acknowledged deploy, which overrides earlier rollbacks of the stack."""
+        self.sync(before=response.stack.revision)
+        previous = self._pruned | {name: self._wanted.pop(name) for name in self._members()}
+        self._pruned = {name: spec for name, spec in previous.items() if name in response.removed}
+        self._wanted.update((spec.name, spec) for spec in specs)
+        for name in response.created:
+            self._acknowledged_revisions.pop(name, None)
+
+    def sync(self, before: float = float("inf")) -> None:
+        """Apply the pending rollbacks with a stack revision lower than `before`."""
+        for rollback in self._pending():
+            if rollback.revision < before:
+                self._apply(rollback)
+                self._rollbacks_applied += 1
+        for revision, spec in self._history.recreated[self._recreations_applied :]:
+            if revision < before:
+                self._wanted[spec.name] = spec
+                self._acknowledged_revisions.pop(spec.name, None)
+                self._recreations_applied += 1
+
+    def _apply(self, rollback: StackRollback) -> None:
+        for name in self._members():
+            if name not in rollback.specs:
+                del self._wanted[name]
+        # Pruning happens at the end of an update, so a rollback cancels it.
+        for name, spec in self._pruned.items():
+            if name in rollback.specs and name not in rollback.missing:
+                self._wanted[name] = spec
+        self._pruned = {}
+        for name, row in rollback.restored.items():
+            if name in self._wanted and row.number > self._acknowledged_revisions.get(name, 0):
+                self._wanted[name] = row.spec
+
+    def _members(self) -> list[str]:
+        return [name for name in self._wanted if name.startswith(f"{STACK}_")]
+
+    def _pending(self) -> list[StackRollback]:
+        return self._history.rollbacks[self._rollbacks_applied :]
