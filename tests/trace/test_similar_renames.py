@@ -7,6 +7,7 @@ import hashlib
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.rows.objects import Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.errors import CallError
 from tests.trace.support.events import stage
@@ -57,3 +58,20 @@ def test_an_ambiguous_rename_is_rejected(stage: Stage, new_names: tuple[str, ...
     assert not exists(stage, "x")
     deploy(stage, anonymous("x"), anonymous("b"), prune=True)
     assert stage.task("x.1").volumes == volumes
+
+
+def test_a_successor_of_two_services_inherits_the_slots_of_both(stage: Stage) -> None:
+    deploy(stage, replace(db(1, "a"), replicas=2), replace(db(1, "b"), replicas=1))
+    # Without tasks of its own, all locations of the successor are inherited.
+    merged = replace(db(1, "x"), replicas=0)
+    mounts = {mount for name in "ab" for mount in db(1, name).task.run.mounts}
+    ordered = sorted(mounts, key=lambda mount: mount.source)
+    run = replace(
+        merged.task.run, mounts=tuple(replace(at, target=f"/{at.source}") for at in ordered)
+    )
+    deploy(stage, replace(merged, task=replace(merged.task, run=run)), prune=True)
+    volumes = list(stage.store.tables.all(Volume))
+    assert volumes
+    for volume in volumes:
+        old = {at.slot for at in volume.places if at.service_name != "x"}
+        assert {at.slot for at in volume.places if at.service_name == "x"} == old

@@ -79,11 +79,12 @@ def apply_renames(
     Raises:
         CallError: An old service is not pruned, and both services would write to the storage.
     """
-    applied = []
+    applied: list[Rename] = []
     for rename in renames:
         old = rename.old
         if old.name in pruned:
-            _inherit_volumes(tx, rename)
+            is_merge = any(other.new.name == rename.new.name for other in applied)
+            _inherit_volumes(tx, rename, is_merge=is_merge)
             applied.append(rename)
         elif old.name not in stack.omitted and _may_write(old):
             raise failed_precondition(_describe_conflict(rename))
@@ -312,16 +313,30 @@ def _has_same_repository(spec: ServiceSpec, other: ServiceSpec) -> bool:
     return parse_image(spec.task.run.image).name == parse_image(other.task.run.image).name
 
 
-def _inherit_volumes(tx: Transaction, rename: Rename) -> None:
-    """Give each slot of the new service the location that the old service's slot has."""
+def _inherit_volumes(tx: Transaction, rename: Rename, *, is_merge: bool) -> None:
+    """Give each slot of the new service the location that the old service's slot has.
+
+    With `is_merge`, the new service has already inherited from another service in this deploy, and
+    keeps those locations for the slots that the old service does not have.
+    """
     old, new = rename.old.name, rename.new.name
     inherited = {volume.id for volume in rename.anonymous}
     for volume in tx.all(Volume):
         is_mounted = any(storage.may_reach(volume.name) for storage in storage_of(rename.new))
         if not is_mounted and volume.id not in inherited:
             continue
-        places = [place for place in volume.places if place.service_name != new]
-        lost = [place for place in volume.lost if place.service_name != new]
+        slots = {at.slot for at in volume.places if at.service_name == old}
+        slots |= {at.slot for at in volume.lost if at.service_name == old}
+        places = [
+            at
+            for at in volume.places
+            if at.service_name != new or (is_merge and at.slot not in slots)
+        ]
+        lost = [
+            at
+            for at in volume.lost
+            if at.service_name != new or (is_merge and at.slot not in slots)
+        ]
         places += [replace(at, service_name=new) for at in places if at.service_name == old]
         lost += [replace(at, service_name=new) for at in lost if at.service_name == old]
         changed = replace(volume, places=tuple(places), lost=tuple(lost))

@@ -34,7 +34,7 @@ UPGRADE = "upgrade of Skep, then update"
 
 def _stub(owner: object, name: str, result: object) -> Removal:
     """Return an ablation in which a function does nothing but return `result`."""
-    return lambda patch: patch.setattr(owner, name, lambda *_: result)
+    return lambda patch: patch.setattr(owner, name, lambda *_, **__: result)
 
 
 def _in_way(way: str, violation: str, remove: Removal) -> Ablation:
