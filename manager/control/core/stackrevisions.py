@@ -8,6 +8,8 @@ from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 REVISIONS_KEPT = 10
+# The prefix of the note on a revision that was not created by a deploy.
+AUTOMATIC_ROLLBACK = "automatic rollback"
 
 
 def add_revision(

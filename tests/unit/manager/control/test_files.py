@@ -349,6 +349,21 @@ def test_what_does_not_exist_can_not_be_removed() -> None:
 # ---------------------------------------------------------------------------- with their stack
 
 
+def test_files_uploaded_for_the_next_deploy_survive_the_previous_update() -> None:
+    store = MemoryStore()
+    config(store, "shop_conf", b"1", **SHOP)
+    deploy(store, using("web", ("shop_conf",)))
+    config(store, "shop_conf", b"2", **SHOP)
+    secret(store, "shop_key", b"1", **SHOP)
+    store.complete()
+    assert config_names(store) == ["shop_conf", "shop_conf-2"]
+    # The next deploy uses only the config, so its completion collects the secret.
+    deploy(store, using("web", ("shop_conf-2",)))
+    assert [row.name for row in store.tables.all(Secret)] == ["shop_key"]
+    store.complete()
+    assert not list(store.tables.all(Secret))
+
+
 def test_a_deploy_collects_what_nothing_can_use_any_more() -> None:
     store = MemoryStore()
     config(store, "by_hand")
