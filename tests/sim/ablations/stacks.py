@@ -48,6 +48,6 @@ STACKS = {
         _open, "stacks", range(1), ("is released before",)
     ),
     "a failed release is taken back as a whole": Ablation(
-        _mixed, "stacks", range(4), ("doesn't run what its stack says",)
+        _mixed, "stacks", range(4), ("doesn't run what its stack says", "did not restore")
     ),
 }
