@@ -8,6 +8,7 @@ from skep.domain.colocation import colocated_with, local_storage_of, must_spread
 from skep.domain.fencing import storage_to_fence, with_default_fencing
 from skep.domain.options.constraints import are_met
 from skep.domain.options.values import duration_text
+from skep.domain.releases import step_jobs
 from skep.domain.rows.nodes import Node, has_engine
 from skep.domain.rows.objects import Task, Volume, VolumePlace
 from skep.domain.spec.service import DOCKER, Fencing, ServiceMode, ServiceSpec, UpdateOrder
@@ -46,11 +47,12 @@ def placement_notes(
     return list(dict.fromkeys(lines))
 
 
-def anonymous_volume_notes(specs: Iterable[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
+def anonymous_volume_notes(specs: Sequence[ServiceSpec], tasks: Sequence[Task]) -> list[str]:
     """Say for each service with anonymous volumes whether they are retained, and how to change
     that. Volumes that only the image declares are known once one of the `tasks` is prepared."""
     lines = []
-    for spec in specs:
+    steps = {job.name for spec in specs for job in step_jobs(spec)}
+    for spec in (spec for spec in specs if spec.name not in steps):
         own = [task for task in tasks if task.service_name == spec.name]
         prepared = (task for task in own if task.status.volumes or task.healthy_ns is not None)
         latest = max(prepared, key=lambda task: task.created_ns, default=None)
@@ -58,7 +60,13 @@ def anonymous_volume_notes(specs: Iterable[ServiceSpec], tasks: Sequence[Task]) 
         targets.update(target for target, _ in (latest.status.volumes if latest else ()))
         if targets and spec.task.engine == DOCKER:
             has_retained = any(task.volumes for task in own if task.is_wanted)
-            lines.append(_anonymous(spec, ", ".join(sorted(targets)), has_retained=has_retained))
+            listed = ", ".join(sorted(targets))
+            lines.append(_anonymous(spec, listed, has_retained=has_retained))
+            if step_jobs(spec) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
+                lines.append(
+                    f"warning: pre_start of {spec.name} does not see its anonymous volumes "
+                    f"({listed}); to work on that data, use a named volume or 'per_replica: true'"
+                )
     return lines
 
 

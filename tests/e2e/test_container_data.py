@@ -159,6 +159,16 @@ def test_all_replicas_see_the_files_that_a_job_has_written(site: Site) -> None:
     site.remove("app")
 
 
+def test_a_step_warns_of_anonymous_volumes_and_stays_removed_after_a_rollback(site: Site) -> None:
+    file = "services: {db: {COMMON, STEP deploy: {QUICK}}}"
+    notes = site.deployed("crm", file.replace("STEP", "pre_start: [{command: ['true']}],"))
+    assert "pre_start of crm_db does not see its anonymous volumes (/data)" in notes
+    site.deployed("crm", file.replace("STEP", ""))
+    site.skep("stack", "rollback", "--force", "crm")
+    assert len(site.cluster.running("crm_db")) == 1
+    site.remove("crm")
+
+
 def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
     """This test removes a node, so it comes last."""
     site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")

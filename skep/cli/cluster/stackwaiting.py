@@ -111,11 +111,14 @@ async def ends(cluster: Cluster, answer: DeployStackResponse) -> dict[str, str]:
     return found
 
 
-async def needed(cluster: Cluster, stack: Stack) -> list[ServiceSpec]:
+async def needed(cluster: Cluster, deployed: DeployStackResponse) -> list[ServiceSpec]:
     """The services that must run once a deploy is over. Warns of those that have failed, and that
     others can do without."""
+    stack = deployed.stack
     found, others = [], optional(stack.spec.dependencies)
     for spec in stack.spec.services:
+        if spec.name in deployed.jobs_kept:
+            continue  # A rollback neither runs nor recreates a job.
         view = await cluster.services.get(spec.name) if spec.name in others else None
         if view is None or view.is_converged:
             found.append(spec)

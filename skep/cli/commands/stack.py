@@ -174,7 +174,7 @@ async def report_and_wait(
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
         try:
             await stackwaiting.updated(cluster, answer.stack, limits, is_quiet=is_quiet)
-            needed = await stackwaiting.needed(cluster, answer.stack)
+            needed = await stackwaiting.needed(cluster, answer)
             wanted = await waiting.written(cluster, needed)
             await waiting.converge(cluster, wanted, limits, stable_s=stable_s, is_quiet=is_quiet)
         except Failure as failure:
