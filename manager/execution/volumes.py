@@ -6,13 +6,14 @@ The way is that of programs in tasks (see `programs`).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
 from skep.api import codec
-from skep.domain.base import NodeId, TaskId, VolumeId
+from skep.domain.base import NodeId, TaskId, VolumeId, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
@@ -29,7 +30,7 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import writes_to_any
 from skep.domain.volumes import can_use
-from skep.errors import CallError, Code
+from skep.errors import CallError, Code, Retryable
 from skep.manager.control.core.audit import Note
 from skep.manager.control.core.checks import why_needed
 from skep.manager.control.core.find import find
@@ -41,14 +42,16 @@ from skep.manager.execution.programs import Execs
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.demands import nodes_for
+from skep.manager.services.restores import unlock, why_locked
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
-from skep.manager.store.store import Store
+from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.env import Env, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.Execution/Volume"
+UNLOCK_RETRY_S = 1.0
 
 
 @dataclass(eq=False)
@@ -88,7 +91,40 @@ class VolumeJobs:
         engine = engine_of(view, volume, node) if is_lost else ""
         if request.action is not VolumeAction.MEASURE:
             self.note(METHOD, volume.name, "")
-        await self._run(stream, volume, request.action, node, sessions, engine)
+        if request.action is VolumeAction.RESTORE and not is_lost:
+            await self._restore(stream, volume, node, sessions)
+        else:
+            await self._run(stream, volume, request.action, node, sessions, engine)
+
+    async def _restore(
+        self, stream: Stream, volume: Volume, node: Node, sessions: Dispatcher
+    ) -> None:
+        """Restore a volume under a lock. Slots that have lost a volume wait without one."""
+        restore_id = self.env.ids.new_id()
+
+        def lock(tx: Transaction) -> None:
+            row = find(tx, Volume, volume.id)
+            if why := why_refused(tx, row, VolumeAction.RESTORE):
+                raise failed_precondition(why)
+            tx.update(replace(row, restore_id=restore_id))
+
+        release = partial(self._unlock, volume.id, restore_id)
+        try:
+            await self.store.update(lock)
+            await self._run(Restored(stream, release), volume, VolumeAction.RESTORE, node, sessions)
+        except Retryable as error:
+            raise CallError(Code.UNAVAILABLE, f"volume {volume.name}: {error}") from None
+        finally:
+            # This handler is cancelled when its client disconnects.
+            await asyncio.shield(self.env.spawn(f"volume/unlock/{restore_id}", release()))
+
+    async def _unlock(self, volume_id: VolumeId, restore_id: str) -> None:
+        """Retry until the lock is released, or is the next leader's to release."""
+        while self.execs.leader.is_here:
+            with contextlib.suppress(Retryable, OutcomeUnknown):
+                await self.store.update(lambda tx: unlock(tx, volume_id, restore_id))
+                return
+            await self.env.clock.sleep(UNLOCK_RETRY_S)
 
     async def delete(self, volume: Volume) -> None:
         """Delete the files of a shared volume that nothing uses. Raises CallError, StreamBroken."""
@@ -232,6 +268,8 @@ def engine_of(view: View, volume: Volume, node: Node) -> str:
 
 def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
     """Why this can't be done with a volume now; empty if it can."""
+    if action is not VolumeAction.MEASURE and (why := why_locked(volume)):
+        return why
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
             return f"volume {volume.name!r} is not shared, and its files stay on its nodes"

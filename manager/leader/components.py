@@ -26,7 +26,9 @@ from skep.manager.raft.core.members import NO_MEMBERS, Members
 from skep.manager.raft.core.model import Leadership
 from skep.manager.reconciler.loop import Reconciler, key_queue
 from skep.manager.scheduler.actor import Scheduler
+from skep.manager.services.restores import unlock_all
 from skep.manager.storage.actor import StorageKeeper
+from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.actor import Actor, Mailbox, Overflow
 from skep.runtime.env import Answer, Env, Stream
@@ -148,7 +150,7 @@ class LeaderComponents(Actor[Leadership]):
         term = leadership.term
         log.info("leadership term=%d won", term)
         try:
-            await self._store.update(partial(found_cluster, config=self._config), term=term)
+            await self._store.update(self._take_over, term=term)
         except (Retryable, OutcomeUnknown) as error:
             log.warning("leadership term=%d components not started yet why=%s", term, error)
             await self.env.clock.sleep(RETRY_S)
@@ -176,6 +178,10 @@ class LeaderComponents(Actor[Leadership]):
             children.append(Child("certificates", keys, order))
         self._supervisor = Supervisor(self.env, "leader", tuple(children), self._on_escalate)
         self._supervisor.start()
+
+    def _take_over(self, tx: Transaction) -> None:
+        found_cluster(tx, self._config)
+        unlock_all(tx)
 
     def _suspicious_nodes(self) -> frozenset[NodeId]:
         dispatcher = self.client.dispatcher

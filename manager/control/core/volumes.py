@@ -28,6 +28,7 @@ from skep.manager.control.core.losses import resolve_loss
 from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
+from skep.manager.services.restores import why_locked
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -139,7 +140,7 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     mount, this only forgets where its data is."""
     row = find(tx, Volume, request.ref)
     why = why_needed(tx, f"volume {row.name!r}", lambda spec: uses(spec, row.name))
-    if why := why or _why_retained(tx, row):
+    if why := why or _why_retained(tx, row) or why_locked(row):
         raise failed_precondition(why)
     tx.remove(Volume, row.id)
     if row.is_bind:

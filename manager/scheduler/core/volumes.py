@@ -26,6 +26,7 @@ from skep.manager.scheduler.core.filters import (
     incompatibility,
     takes_tasks,
 )
+from skep.manager.services.restores import why_locked
 
 # The most nodes to name in an explanation.
 _SHOWN_NODES = 3
@@ -45,6 +46,7 @@ class VolumePlaces:
         }
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
+        self._locked = {volume.name: why_locked(volume) for volume in volumes if volume.restore_id}
 
     def pinned(self, demand: Demand) -> Demand:
         """The demand restricted to the nodes that its storage allows, or to the task's pinned
@@ -95,6 +97,8 @@ class VolumePlaces:
 
     def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
         """The restriction by one volume or bind mount; None if there is none."""
+        if use.name in self._locked:
+            return frozenset(), self._locked[use.name]
         is_shared = use.kind is StorageKind.SHARED
         if not is_shared and (use.is_movable or demand.task.pinned_node_id is not None):
             return None

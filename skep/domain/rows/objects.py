@@ -431,6 +431,8 @@ class Volume(Object, frozen=True, kw_only=True):
     is_from_preview: bool = False
     anonymous: AnonymousMount | None = None
     """Set for a retained anonymous volume."""
+    restore_id: str = ""
+    """Identifies the restore that is replacing its files. No task gets the volume until then."""
 
     @property
     def is_bind(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, cast
 
 import pytest
@@ -403,6 +403,35 @@ def test_work_on_a_volume_goes_to_a_node_that_has_its_files(address: str) -> Non
             VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
             VolumeJob(action=VolumeAction.RESTORE, name="data"),
         ]
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
+    async def body(stage: Stage) -> None:
+        def is_locked() -> bool:
+            return any(row.restore_id for row in stage.execs[0].store.tables.all(Volume))
+
+        async def archive() -> AsyncIterator[bytes]:
+            yield b"a"
+            await uploaded.wait()
+
+        uploaded = asyncio.Event()
+        async with connect([M1], env=stage.env) as cluster:
+            restore = stage.env.spawn("restore", cluster.volumes.restore("media", archive()))
+            await asyncio.sleep(1.0)
+            assert is_locked()
+            with pytest.raises(Refused, match="volume media is being restored"):
+                await cluster.volumes.restore("media", [b"b"])
+            assert is_locked()
+            if is_cancelled:
+                restore.cancel()
+                await asyncio.sleep(1.0)
+            else:
+                uploaded.set()
+                await restore
+            assert not is_locked()
 
     on_stage(body)
 

@@ -109,6 +109,17 @@ def test_a_volume_stays_on_the_first_node_of_its_slot() -> None:
     assert seen.volumes == {"data": [("web", 1, home)]}
 
 
+@pytest.mark.parametrize("mode", [ServiceMode.REPLICATED, ServiceMode.GLOBAL])
+@pytest.mark.parametrize(
+    "mount", [mounting(), mounting(is_movable=True), mounting(driver="shared")]
+)
+def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: ServiceMode) -> None:
+    locked = replace(placed_at("data", ("web", 1, "n1")), restore_id="r1")
+    pending = replace(waiting("a"), pinned_node_id=None if mode.is_counted else NodeId("n1"))
+    seen = Pass(storing("n1", "ready"), web(mount, mode=mode), locked, pending)
+    assert "volume data is being restored" in seen.decided["a"]
+
+
 def test_shared_volumes_are_listed_by_the_names_that_their_slots_give_them() -> None:
     mounts = [
         mounting(source, driver="shared")
