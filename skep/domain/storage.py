@@ -12,11 +12,11 @@ import posixpath
 import re
 from collections.abc import Iterable
 
-from skep.domain.base import Struct
+from skep.domain.base import Struct, lookup, replace
 from skep.domain.options.templates import may_become
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import DOCKER, ServiceMode, ServiceSpec, UpdateOrder
-from skep.domain.spec.storage import Mount, MountKind
+from skep.domain.spec.storage import LOCAL, Mount, MountKind
 from skep.domain.volumes import is_node_local
 
 SYSTEM_PATHS = (
@@ -54,6 +54,9 @@ class Storage(Struct, frozen=True):
     """Volume name or normalized host path; may contain templates. Empty for an anonymous volume,
     which is named when its first task is prepared."""
     mount: Mount
+    is_behind_volume: bool = False
+    """Whether this is the host path that a volume binds with `driver_opts`. The volume is listed
+    as well."""
 
     @property
     def is_writable(self) -> bool:
@@ -77,14 +80,19 @@ class Storage(Struct, frozen=True):
         return self.may_be(name) or (is_bind and are_nested(self.name, name))
 
     def overlaps(self, other: Storage) -> bool:
-        """Whether two mounts on one node reach the same files: they name the same volume, or one
-        host path contains the other. A mount of the root directory overlaps only with another."""
+        """Whether two mounts on one node reach the same files: they name the same volume or
+        network export, or one host path contains the other. A mount of the root directory overlaps
+        only with another."""
         if not self.name or not other.name:
             return False
         if StorageKind.BIND in (self.kind, other.kind):
             return self.kind is other.kind and are_nested(self.name, other.name)
+        export = _export_of(self.mount)
+        is_same = self.name == other.name or (
+            export is not None and export == _export_of(other.mount)
+        )
         subpaths = (self.mount.subpath, other.mount.subpath)
-        return self.name == other.name and (not all(subpaths) or are_nested(*subpaths))
+        return is_same and (not all(subpaths) or are_nested(*subpaths))
 
 
 def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
@@ -95,7 +103,10 @@ def storage_of(spec: ServiceSpec) -> tuple[Storage, ...]:
     mounts = spec.task.run.mounts
     if not mounts:
         return ()
-    classified = (_classify(spec, mount) for mount in mounts)
+    classified = (
+        *(_classify(spec, mount) for mount in mounts),
+        *(_classify_device(spec, mount) for mount in mounts if mount.driver_options),
+    )
     return tuple(storage for storage in classified if storage is not None)
 
 
@@ -153,10 +164,17 @@ def may_retain_anonymous_volumes(spec: ServiceSpec) -> bool:
     )
 
 
+def is_named_after_node(spec: ServiceSpec, storage: Storage) -> bool:
+    """Whether local storage that pins its slot has a template such as `{{.Node.Hostname}}` in its
+    name. That name is known only once the slot has a node."""
+    is_local = storage.kind in (StorageKind.LOCAL, StorageKind.BIND)
+    return is_local and spec.mode.is_counted and ".Node." in storage.name
+
+
 def is_anonymous(mount: Mount) -> bool:
     """Whether a mount is an anonymous volume on the node's own disk."""
     is_unnamed = mount.kind is MountKind.VOLUME and not mount.source
-    return is_unnamed and mount.driver in ("", "local") and not mount.driver_options
+    return is_unnamed and mount.driver in ("", LOCAL) and not mount.driver_options
 
 
 def named_targets(spec: ServiceSpec) -> set[str]:
@@ -207,6 +225,31 @@ def _classify(spec: ServiceSpec, mount: Mount) -> Storage | None:
     if is_anonymous(mount) and is_single_replica(spec) and may_retain_anonymous_volumes(spec):
         return Storage(StorageKind.ANONYMOUS, "", mount)
     return None
+
+
+def _classify_device(spec: ServiceSpec, mount: Mount) -> Storage | None:
+    """The host path behind a local volume with the options `o: bind` and `device`."""
+    device = lookup(mount.driver_options, "device") or ""
+    is_bind = not {"bind", "rbind"}.isdisjoint(_mount_options(mount))
+    if not (is_node_local(mount) and is_bind and device.startswith("/")):
+        return None
+    source = posixpath.join(device, mount.subpath)
+    bind = replace(mount, kind=MountKind.BIND, source=source, subpath="", driver_options=())
+    storage = _classify(spec, bind)
+    return None if storage is None else replace(storage, is_behind_volume=True)
+
+
+def _export_of(mount: Mount) -> tuple[str, str] | None:
+    """The server and path of a volume on a network file system, whatever the volume's name."""
+    device = lookup(mount.driver_options, "device")
+    if not device or mount.driver not in ("", LOCAL) or is_node_local(mount):
+        return None
+    servers = (option for option in _mount_options(mount) if option.startswith("addr="))
+    return next(servers, ""), device.rstrip("/")
+
+
+def _mount_options(mount: Mount) -> list[str]:
+    return [option.strip() for option in (lookup(mount.driver_options, "o") or "").split(",")]
 
 
 def _is_system_path(path: str) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 
 from skep.domain.base import Pairs, lookup, replace
 from skep.domain.options.templates import TemplateValues, expand
+from skep.domain.rows.nodes import Node, NodeDescription
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import RunSpec, ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
@@ -21,6 +22,7 @@ NOT_READY = "none"
 # Drivers that keep data on the node that created the volume. We can't tell for other drivers; most
 # exist to share data between nodes.
 _NODE_DRIVERS = ("", LOCAL)
+_ANOTHER_NODE = NodeDescription(hostname="another", address="another", os="another", arch="another")
 
 NETWORK_FILESYSTEMS = frozenset(
     (
@@ -87,22 +89,21 @@ def slot_volumes(
             yield name, mount
 
 
-def slot_name_of(mount: Mount, spec: ServiceSpec, task: Task, stack: str) -> str:
-    """The source of a mount in a task's slot; "" if it depends on the task or the node."""
+def slot_name_of(
+    mount: Mount, spec: ServiceSpec, task: Task, stack: str, node: Node | None = None
+) -> str:
+    """Return the source of a mount in a task's slot, or "" if it depends on the task. Without a
+    `node`, it is also "" if it depends on the node."""
     source = mount.source
     if "{{" not in source:
         return source
     values = _values(spec, task, stack)
-    elsewhere = replace(
-        values,
-        task_id="another",
-        task_name="another",
-        task_address="another",
-        node_id="another",
-        node_hostname="another",
-        node_address="another",
-        node_os="another",
-        node_arch="another",
+    elsewhere = replace(values, task_id="another", task_name="another", task_address="another")
+    values = values if node is None else _on_node(values, node.id, node.description)
+    elsewhere = (
+        _on_node(elsewhere, "another", _ANOTHER_NODE)
+        if node is None
+        else _on_node(elsewhere, node.id, node.description)
     )
     try:
         name = expand(source, values, "source")
@@ -110,6 +111,17 @@ def slot_name_of(mount: Mount, spec: ServiceSpec, task: Task, stack: str) -> str
     except Rejected:
         # The node that runs the task reports the error.
         return ""
+
+
+def _on_node(values: TemplateValues, node_id: str, node: NodeDescription) -> TemplateValues:
+    return replace(
+        values,
+        node_id=node_id,
+        node_hostname=node.hostname,
+        node_address=node.address,
+        node_os=node.os,
+        node_arch=node.arch,
+    )
 
 
 def _values(spec: ServiceSpec, task: Task, stack: str) -> TemplateValues:

@@ -141,6 +141,26 @@ def test_a_writable_bind_mount_pins_its_task(site: Site, tmp_path: Path) -> None
     assert (tmp_path / "file").read_text() == "kept"
 
 
+def test_storage_is_found_under_a_template_and_behind_a_volume(site: Site, tmp_path: Path) -> None:
+    file = """
+        services:
+          cache: {COMMON, volumes: ["own:/data"], deploy: {QUICK}}
+          NAME: {COMMON, volumes: ["NAME:/data"], deploy: {QUICK}}
+        volumes:
+          own: {name: "erp_{{.Node.Hostname}}"}
+          NAME: {driver_opts: {type: none, o: bind, device: DEVICE}}
+    """.replace("DEVICE", str(tmp_path))
+    site.deployed("erp", file.replace("NAME", "db"))
+    homes = site.node_of("erp_cache"), site.node_of("erp_db")
+    assert site.skep("volume", "ls", "-q").split() == ["erp_db", f"erp_{homes[0]}"]
+    rejected = site.deploy("erp", file.replace("NAME", "pg"))
+    assert (rejected.returncode, f"takes over {tmp_path}" in rejected.stderr) == (5, True)
+    site.deployed("erp", file.replace("NAME", "pg"), "--prune")
+    site.skep("service", "update", "--force", "erp_cache")
+    assert (site.node_of("erp_cache"), site.node_of("erp_pg")) == homes
+    site.remove("erp")
+
+
 def test_all_replicas_see_the_files_that_a_job_has_written(site: Site) -> None:
     file = f"""
         services:

@@ -169,15 +169,16 @@ def _other_network_node(view: View, volume: Volume, place: VolumePlace) -> NodeI
 
 def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
     """Whether a slot would miss its data, now or when its service is scaled up or deployed again.
-    Global services have a volume on each node, and movable ones may start empty."""
+    Global services have a volume on each node, and movable ones may start empty. For the host path
+    behind a volume, the decision about that volume is enough."""
     service = view.named(Service, place.service_name)
     if service is None:
         return True
-    is_movable = any(
-        storage.mount.is_movable and storage.may_be(volume.name)
+    is_exempt = any(
+        (storage.mount.is_movable or storage.is_behind_volume) and storage.may_be(volume.name)
         for storage in storage_of(service.spec)
     )
-    return service.spec.mode.is_counted and not is_movable
+    return service.spec.mode.is_counted and not is_exempt
 
 
 def _was_used(view: View, volume: Volume, place: VolumePlace) -> bool:

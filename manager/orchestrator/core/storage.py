@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.storage import (
     StorageKind,
+    is_named_after_node,
     is_single_replica,
     may_retain_anonymous_volumes,
     storage_of,
@@ -96,8 +97,13 @@ def _is_unrecorded(service: Service, task: Task) -> bool:
 
 
 def _has_bind_mounts(service: Service) -> bool:
-    kinds = (storage.kind for storage in storage_of(service.spec))
-    return service.spec.mode.is_counted and StorageKind.BIND in kinds
+    """Whether it has bind mounts, or volumes named after their node. Release 0.2.0 recorded
+    neither."""
+    spec = service.spec
+    return spec.mode.is_counted and any(
+        storage.kind is StorageKind.BIND or is_named_after_node(spec, storage)
+        for storage in storage_of(spec)
+    )
 
 
 def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable[[], str]) -> None:
@@ -108,7 +114,10 @@ def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable
         demand, node = demands.of(task), tx.get(Node, task.node_id or "")
         if demand is None or node is None or task.lost_ns is not None:
             continue
-        for path in (use.name for use in demand.volumes if use.kind is StorageKind.BIND):
+        for use in demand.volumes:
+            if use.kind is not StorageKind.BIND and use.name_on is None:
+                continue
+            path = use.name
             if path not in known:
                 row = tx.named(Volume, path)
                 places = () if row is None else row.places
@@ -119,6 +128,7 @@ def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable
                 node_id=node.id,
                 engine=demand.spec.engine,
                 is_network=filesystem_of(node, path) is Filesystem.NETWORK,
+                is_read_only=use.is_read_only,
             )
             before = known[path].get((task.service_name, task.slot))
             if before is None or (here.is_network and before == replace(here, is_network=False)):

@@ -42,6 +42,10 @@ class VolumeUse(Struct, frozen=True):
     kind: StorageKind = StorageKind.LOCAL
     is_common: bool = False
     """Whether other services use it too, so that all replicas must go where they have it."""
+    is_read_only: bool = False
+    name_on: Callable[[Node], str] | None = None
+    """For a source that depends on the node: returns its name on a node. `name` is then the one
+    that the slot has used, or else the template."""
 
 
 class StorageGroup(Struct, frozen=True):

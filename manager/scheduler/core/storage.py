@@ -9,13 +9,14 @@ from dataclasses import dataclass
 from skep.domain.base import VolumeId, pairs, replace
 from skep.domain.colocation import colocated_with, local_storage_of, must_spread, shares_files
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
+from skep.domain.rows.objects import LostPlace, Service, Task, Volume, VolumePlace
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import BIND
 from skep.domain.storage import (
     Storage,
     StorageKind,
+    is_named_after_node,
     is_single_replica,
     may_retain_anonymous_volumes,
     normalize_path,
@@ -40,6 +41,7 @@ class ServiceStorage:
     """The storage that decides placement, each with `VolumeUse.is_common`."""
     anonymous: tuple[Volume, ...]
     group: StorageGroup | None
+    view: View
 
     def add_to(self, demand: Demand) -> Demand:
         """Return the demand with the storage of its task's slot."""
@@ -59,10 +61,53 @@ class ServiceStorage:
 
     def _uses(self, task: Task) -> Iterator[VolumeUse]:
         for storage, is_common in self.mounts:
-            name = slot_name_of(storage.mount, self.spec, task, self.stack)
+            name, name_on = self._name(storage, task), None
+            if is_named_after_node(self.spec, storage):
+                name = self._find_used_name(storage, task)
+                name_on = functools.partial(self._name, storage, task)
             if name:
-                name = normalize_path(name) if storage.kind is StorageKind.BIND else name
-                yield VolumeUse(name, storage.mount.is_movable, storage.kind, is_common)
+                yield VolumeUse(
+                    name,
+                    is_movable=storage.mount.is_movable,
+                    kind=storage.kind,
+                    is_common=is_common,
+                    is_read_only=not storage.is_writable,
+                    name_on=name_on,
+                )
+
+    def _name(self, storage: Storage, task: Task, node: Node | None = None) -> str:
+        name = slot_name_of(storage.mount, self.spec, task, self.stack, node)
+        return normalize_path(name) if name and storage.kind is StorageKind.BIND else name
+
+    def _find_used_name(self, storage: Storage, task: Task) -> str:
+        """The name under which a slot has or had its data, for a source that depends on the node.
+        Before its first task is placed, that is the template."""
+        if (node := self.view.get(Node, task.node_id or "")) is not None:
+            return self._name(storage, task, node)
+        other_names = {self._name(other, task) for other, _ in self.mounts}
+        for name, place in self._places_by_slot.get(self._slot_key(task.slot), ()):
+            if isinstance(place, LostPlace):
+                is_used = storage.may_be(name) and name not in other_names
+            else:
+                node = self.view.get(Node, place.node_id)
+                is_used = node is not None and self._name(storage, task, node) == name
+            if is_used:
+                return name
+        return storage.name
+
+    @functools.cached_property
+    def _places_by_slot(self) -> Mapping[int, Sequence[tuple[str, VolumePlace | LostPlace]]]:
+        by_slot: dict[int, list[tuple[str, VolumePlace | LostPlace]]] = {}
+        for volume in self.view.all(Volume):
+            places: tuple[VolumePlace | LostPlace, ...] = (*volume.places, *volume.lost)
+            for place in places:
+                if place.service_name == self.service.name:
+                    by_slot.setdefault(self._slot_key(place.slot), []).append((volume.name, place))
+        return by_slot
+
+    def _slot_key(self, slot: int) -> int:
+        """A single replica continues with its data whatever its slot number is."""
+        return 1 if is_single_replica(self.service.spec) else slot
 
 
 class StorageReader:
@@ -95,7 +140,7 @@ class StorageReader:
             names = tuple(sorted({storage.name for storage in (*own, *shared)}))
             group = StorageGroup((scaled, *peers), names)
         stack = stack_name(self._view, service)
-        return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group)
+        return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group, self._view)
 
     def _is_common(self, storage: Storage, service: Service) -> bool:
         """Whether another service has filled a named volume or uses it now."""

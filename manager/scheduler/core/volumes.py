@@ -71,11 +71,16 @@ class VolumePlaces:
         task, node = demand.task, self._loads[node_id].node
         changed = {}
         for use in demand.volumes:
-            if use.kind is StorageKind.SHARED:
+            name = use.name if use.name_on is None else use.name_on(node)
+            if use.kind is StorageKind.SHARED or not name:
                 continue
-            before = self._places.get(use.name, ())
+            before = self._places.get(name, ())
+            has_written = any(
+                is_of_slot(at, task) and at.node_id == node_id and not at.is_read_only
+                for at in before
+            )
             is_network = use.kind is StorageKind.BIND and (
-                filesystem_of(node, use.name) is Filesystem.NETWORK
+                filesystem_of(node, name) is Filesystem.NETWORK
                 # An automount point shows its kind only once a task has used it.
                 or (not use.is_movable and any(p.is_network for p in self._own_places(use, demand)))
             )
@@ -85,6 +90,7 @@ class VolumePlaces:
                 node_id=node_id,
                 engine=demand.spec.engine,
                 is_network=is_network,
+                is_read_only=use.is_read_only and not has_written,
             )
             if here in before:
                 continue
@@ -92,7 +98,7 @@ class VolumePlaces:
             if use.kind is StorageKind.ANONYMOUS:
                 # It belongs to one slot at a time.
                 others = tuple(at for at in others if at.service_name != task.service_name)
-            changed[use.name] = self._places[use.name] = (*others, here)
+            changed[name] = self._places[name] = (*others, here)
         return changed
 
     def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
@@ -133,7 +139,8 @@ class VolumePlaces:
             if place.slot == task.slot or (_inherits(use, demand) and not has_place):
                 return place
         follows_others = not own or use.is_common
-        return lost[0] if follows_others and not self._places.get(use.name) else None
+        has_copy = any(not place.is_read_only for place in self._places.get(use.name, ()))
+        return lost[0] if follows_others and not has_copy else None
 
     def _live_places(self, name: str) -> list[VolumePlace]:
         return [place for place in self._places.get(name, ()) if place.node_id in self._loads]
@@ -156,7 +163,10 @@ class VolumePlaces:
         """The places that a slot goes to when it first uses the storage."""
         places, name = self._live_places(use.name), demand.task.service_name
         others = [place for place in places if place.service_name != name]
-        if len(others) < len(places):
+        has_own = len(others) < len(places)
+        # A reader may have an empty copy on another node than the writer.
+        others = [place for place in others if not place.is_read_only] or others
+        if has_own:
             # The service's first slot is placed. Replicas that share with no one else spread.
             network = [place for place in places if place.is_network]
             return network or (others if use.is_common else [])

@@ -383,6 +383,8 @@ class VolumePlace(Struct, frozen=True, kw_only=True):
     is_network: bool = False
     """For a bind mount: the path is on a network file system, so the slot may move to any node
     that mounts one there."""
+    is_read_only: bool = False
+    """The slot has only read the volume on this node, so this copy may be empty."""
 
 
 class LostPlace(Struct, frozen=True, kw_only=True):

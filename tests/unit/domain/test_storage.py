@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import ServiceId, TaskId, replace
+from skep.domain.base import ServiceId, TaskId, pairs, replace
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import (
     DOCKER,
@@ -18,7 +18,13 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import SHARED, Mount, MountKind
-from skep.domain.storage import StorageKind, forbids_overlap, has_writable_storage, storage_of
+from skep.domain.storage import (
+    StorageKind,
+    forbids_overlap,
+    has_writable_storage,
+    storage_of,
+    write_same_storage,
+)
 
 
 def volume(source: str = "", **fields: Any) -> Mount:
@@ -109,3 +115,18 @@ def test_an_explicit_order_decides_about_overlap() -> None:
 def test_overlap_of_two_mounts(first: Mount, second: Mount, overlaps: bool) -> None:
     one, other = storage_of(service(first, second))
     assert one.overlaps(other) is other.overlaps(one) is overlaps
+
+
+def test_volumes_with_other_names_can_be_the_same_storage() -> None:
+    def mounting(name: str, **options: str) -> ServiceSpec:
+        return service(volume(name, driver_options=pairs(options)))
+
+    bound = mounting("a", type="none", o="bind", device="/srv/pg")
+    assert write_same_storage(bound, mounting("b", type="none", o="rw,bind", device="/srv/pg/"))
+    assert write_same_storage(bound, service(bind("/srv")))
+    assert not write_same_storage(bound, mounting("b", type="none", o="bind", device="/srv/db"))
+    nfs = mounting("a", type="nfs", o="addr=nas,rw", device=":/pg")
+    assert write_same_storage(nfs, mounting("b", type="nfs", o="addr=nas", device=":/pg"))
+    assert not write_same_storage(nfs, mounting("b", type="nfs", o="addr=other", device=":/pg"))
+    memory = {"type": "tmpfs", "device": "tmpfs"}
+    assert not write_same_storage(mounting("a", **memory), mounting("b", **memory))

@@ -120,6 +120,41 @@ def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: Servic
     assert "volume data is being restored" in seen.decided["a"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "prefix"), [(MountKind.VOLUME, "data-"), (MountKind.BIND, "/srv/")]
+)
+def test_storage_that_is_named_after_its_node_pins_its_slot(kind: MountKind, prefix: str) -> None:
+    db = web(Mount(kind=kind, source=prefix + "{{.Node.ID}}", target="/data"), mounting("logs"))
+    first = Pass(*NODES, db, waiting("a"))
+    home = first.decided["a"]
+    assert first.volumes == {f"{prefix}{home}": [("web", 1, home)], "logs": [("web", 1, home)]}
+
+    used = placed_at(f"{prefix}n3", ("web", 1, "n3"))
+    assert Pass(*NODES, db, used, waiting("a")).decided == {"a": "n3"}
+    lost = replace(used, places=(), lost=(LostPlace(service_name="web", slot=1, node_name="n3"),))
+    assert (
+        f"skep volume restore {prefix}n3" in Pass(*NODES[:2], db, lost, waiting("a")).decided["a"]
+    )
+
+
+def test_a_volume_that_binds_a_host_path_goes_where_that_path_has_data() -> None:
+    options = pairs({"type": "none", "o": "bind", "device": "/srv/pg"})
+    db, used = web(mounting(driver_options=options)), placed_at("/srv/pg", ("web", 1, "n3"))
+    assert Pass(*NODES, db, used, waiting("a")).decided == {"a": "n3"}
+
+
+def test_a_new_service_goes_to_the_writer_s_copy_and_not_to_a_reader_s() -> None:
+    def place_reader(volume: Volume, node_id: str) -> Volume:
+        place = VolumePlace(service_name="all", slot=0, node_id=NodeId(node_id), is_read_only=True)
+        return replace(volume, places=(*volume.places, place))
+
+    data = place_reader(placed_at("data", ("old", 1, "n3")), "n1")
+    assert Pass(*NODES, web(mounting()), data, waiting("a")).decided == {"a": "n3"}
+    lost = (LostPlace(service_name="old", slot=1, node_name="n3"),)
+    data = place_reader(replace(placed_at("data"), lost=lost), "n1")
+    assert "was lost" in Pass(*NODES[:2], web(mounting()), data, waiting("a")).decided["a"]
+
+
 def test_shared_volumes_are_listed_by_the_names_that_their_slots_give_them() -> None:
     mounts = [
         mounting(source, driver="shared")
