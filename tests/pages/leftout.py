@@ -6,6 +6,7 @@ PODMAN = "needs Podman in place of Docker: `make podman-test` runs both"
 SOURCE = "needs the source code: `.ci/run` does the same for every change"
 GLUSTER = "needs GlusterFS on three machines: tests/e2e/test_storage.py stores there"
 INSTALLS = "`make package-test` and `make release-test` install, upgrade and remove packages"
+DUPLICATES = "needs a copy of a node: tests/e2e/test_duplicate_node.py makes one"
 JOINS = "the tutorial's test does the same on three machines"
 KERNEL = "N and T stand for what `skep node inspect` prints, and bpftool and wg may be missing"
 SWARM = "needs a live Swarm: tests/unit/cli/test_swarm.py has what one answers"
@@ -43,6 +44,8 @@ LEFT_OUT = {
     ("cli-cluster.md", "skep join-token *"): JOINS,
     ("cli-cluster.md", "skep leave"): JOINS,
     ("cli-cluster.md", "skep node promote *"): JOINS,
+    ("cli-cluster.md", "skep node accept-duplicate *"): DUPLICATES,
+    ("cli-cluster.md", "skep node dismiss-duplicate *"): DUPLICATES,
     ("cli-cluster.md", "skep unlock"): "asks for a key: tests/e2e/test_autolock.py types it",
     ("machines.md", "*"): INSTALLS,
     ("data-plane.md", "*"): KERNEL,
