@@ -157,9 +157,9 @@ async def report_and_wait(
         for each in services
         if each.name in (*answer.created, *answer.updated) and each.name not in later
     ]
-    await waiting.warn_of_interruptions(cluster, changed, answer.created)
     written = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
     await storage_notes.print_placement(cluster, written, services)
+    await waiting.warn_of_interruptions(cluster, changed, answer.created)
     for name in answer.kept:
         output.note(f"kept {name}, which the stack no longer names; --prune removes it")
     for name in answer.jobs_kept:
