@@ -15,6 +15,7 @@ from tests.support.identities import Identities
 from tests.support.loopback import own_host
 
 STOP_S = 20.0
+LOG_LINES = 40
 
 
 class Managers:
@@ -59,11 +60,18 @@ class Managers:
             self.start(name)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
+        if error_type is not None:
+            self._print_logs()
         for process in self._processes.values():
             process.send_signal(signal.SIGCONT)
             process.kill()
             process.wait(STOP_S)
+
+    def _print_logs(self) -> None:
+        for name, process in self._processes.items():
+            lines = (self._folder / f"{name}.log").read_text(errors="replace").splitlines()
+            print(f"{name} (exit code {process.poll()}):", *lines[-LOG_LINES:], sep="\n")
 
     def pid(self, name: str) -> int:
         """The process of a running manager."""
