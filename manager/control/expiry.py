@@ -14,6 +14,7 @@ from skep.errors import CallError
 from skep.manager.control.core import previews
 from skep.manager.control.core.volumes import remove_volume
 from skep.manager.reconciler.loop import Reconciler
+from skep.manager.services.authors import act_for, audit_deferred
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
@@ -83,7 +84,10 @@ class Expiry(Reconciler):
         def write(tx: Transaction) -> None:
             row = tx.get(Stack, stack.id)
             if row is not None:
+                act_for(tx, "" if row.update is None else row.update.author)
                 previews.expire(tx, row)
+                if not tx.is_empty:
+                    audit_deferred(tx, "ExpirePreview", row.name)
 
         try:
             await self.update_if_due(write)

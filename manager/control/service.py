@@ -22,6 +22,7 @@ from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code, Retryable
 from skep.manager.control.core import (
     audit,
+    authorization,
     autolock,
     cluster,
     duplicates,
@@ -31,7 +32,6 @@ from skep.manager.control.core import (
     nodes,
     ownimages,
     people,
-    previews,
     quotas,
     rights,
     services,
@@ -163,11 +163,8 @@ class Control:
                     had = None if user is None else self._owners.at(tx).of(user.id)
                     answer = change(tx, images.pinned(tx, request, pins), **given)
                     answer = with_disk_alerts(tx, images.noted(tx, answer, pins))
-                    rights.check_processes(tx)
-                    if user is not None and had is not None and change is not people.renew_user:
-                        rights.check_writes(tx, user)
-                        quotas.check_quota(tx, user, had)
-                    previews.check_writes(tx)
+                    if change is not people.renew_user:
+                        authorization.check_writes(tx, user, had)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     if isinstance(answer, DeployStackResponse) and not request.is_rollback:
                         stack = tx.get(Stack, answer.stack.id)
@@ -209,11 +206,7 @@ class Control:
             user = rights.limited_user(tx, caller)
             had = None if user is None else self._owners.at(tx).of(user.id)
             answer = plan_stack(tx, replace(request, deploy=deploy), self._env.ids.new_id)
-            rights.check_processes(tx)
-            if user is not None and had is not None:
-                rights.check_writes(tx, user)
-                quotas.check_quota(tx, user, had)
-            previews.check_writes(tx)
+            authorization.check_writes(tx, user, had)
         return codec.encode(answer)
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:

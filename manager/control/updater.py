@@ -9,8 +9,7 @@ from typing import ClassVar
 from skep.domain.rows.objects import Object, Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.manager.control.core import quotas
-from skep.manager.control.core.removal import go_on
-from skep.manager.control.core.stackupdates import advance
+from skep.manager.control.core.authorization import continue_stack
 from skep.manager.reconciler.loop import Reconciler
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
@@ -46,9 +45,7 @@ class StackUpdater(Reconciler):
 
         def write(tx: Transaction) -> None:
             stack = tx.get(Stack, stack_id)
-            if stack is not None and stack.is_removing:
-                go_on(tx, stack)
-            again_ns[:] = [advance(tx, stack_id, self.env.ids.new_id)]
+            again_ns[:] = [continue_stack(tx, stack_id, self.env.ids.new_id)]
             if not tx.is_empty and stack is not None:
                 quotas.set_owner(tx, stack.owner)
 

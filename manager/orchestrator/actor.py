@@ -15,7 +15,7 @@ from contextlib import nullcontext
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Cluster, Revision, Service, Task
+from skep.domain.rows.objects import Cluster, Revision, Service, Task, revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec
 from skep.manager.orchestrator.core import downgrades
@@ -27,6 +27,7 @@ from skep.manager.orchestrator.core.slots import is_on_its_way
 from skep.manager.orchestrator.core.snapshot import Snapshot, base_task_revision, read_snapshot
 from skep.manager.orchestrator.core.storage import may_have_unrecorded_storage, record_storage
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
+from skep.manager.services.authors import act_for, audit_deferred
 from skep.manager.services.revisions import (
     base_of,
     missing_file,
@@ -288,6 +289,9 @@ def _roll_back(tx: Transaction, service: Service, why: str) -> None:
     else:
         problem = _obstacle(tx, base.spec)
     if base is not None and not problem:
+        failed = tx.get(Revision, revision_id(service.id, service.revision))
+        act_for(tx, "" if failed is None else failed.author)
+        audit_deferred(tx, "AutomaticRollback", service.name)
         downgrades.cancel_unstarted(tx, service)
         roll_back(tx, service, base, why, is_automatic=True)
         return

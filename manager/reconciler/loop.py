@@ -17,6 +17,7 @@ from skep.domain.rows.objects import Object
 from skep.errors import Fatal, Retryable
 from skep.manager.reconciler.index import Followed
 from skep.manager.store.core.command import COMMAND_CHANGES_LIMIT, Change
+from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.actor import Actor, Mailbox, Overflow, all_done
@@ -175,6 +176,7 @@ class Reconciler(Actor[Hashable]):
     def _trigger(self, tx: Transaction) -> None:
         if all(index.is_built for index in self.indexes):
             self.trigger(tx)
+            check_system_writes(tx)
 
     def _committed(self, changes: list[Change]) -> None:
         for index in self.indexes:

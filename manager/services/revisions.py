@@ -27,6 +27,7 @@ from skep.domain.spec.stacklabel import labelled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference
 from skep.domain.updates import decided, obstacle
+from skep.manager.services.authors import author_of
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
 from skep.manager.store.core.tables import KINDS, View
@@ -183,6 +184,17 @@ def _with_changes(began: Revision | None, service: Service, spec: ServiceSpec) -
     if _stopped_as(began.spec, service.spec) != began.spec:
         spec = _stopped_as(spec, service.spec)
     return spec
+
+
+def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
+    """Whether a retained revision of a service has this spec, apart from what a rollback carries
+    over: the number of replicas, forced restarts and the stop policy."""
+
+    def matches(old: ServiceSpec) -> bool:
+        task = replace(old.task, force_update=spec.task.force_update)
+        return _stopped_as(replace(old, replicas=spec.replicas, task=task), spec) == spec
+
+    return matches(service.spec) or any(matches(row.spec) for row in view.revisions_of(service.id))
 
 
 def base_of(tx: Transaction, service: Service) -> Revision | None:
@@ -370,5 +382,6 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
             spec=service.spec,
             task_revision=service.task_revision,
             note=note,
+            author=author_of(tx),
         )
     )

@@ -34,6 +34,7 @@ from skep.manager.store.core.command import (
     wire_size,
 )
 from skep.manager.store.core.snapshot import Loader, pieces
+from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.tables import KINDS, Tables
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.core.window import ChangeWindow
@@ -327,6 +328,8 @@ class Store:
             inner = Transaction(outer, now_ns)
             try:
                 write.result = write.fn(inner)
+                if write.term is not None:
+                    check_system_writes(inner)
                 added = inner.changes()
                 added_size = sum(map(wire_size, added))
                 if is_too_big(len(added), added_size):

@@ -126,6 +126,16 @@ class Owners:
         assert self._totals == other._totals, f"{self._totals} is {other._totals}"
 
 
+def count_usage(view: View, user: User) -> Count:
+    """Count what a user has, without an index. This reads every row that can have an owner."""
+    total = _NOTHING
+    for kind in OWNED:
+        for row in view.all(kind):
+            if getattr(row, "owner", "") == user.id:
+                total = total.plus(count_of(view, row))
+    return total
+
+
 def count_of(view: View, row: Object | None) -> Count:
     """The share of a quota that an object uses."""
     match row:

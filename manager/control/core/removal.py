@@ -10,6 +10,7 @@ from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import remove_stack_files
 from skep.manager.control.core.networks import remove_stack_networks
 from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.services.authors import author_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -47,7 +48,7 @@ def _hold_back(tx: Transaction, stack: Stack) -> None:
     for old, _ in tuple(tx.rows()):
         if isinstance(old, Stack | StackRevision | Network | Config | Secret):
             tx.take_back(type(old), old.id)
-    tx.update(replace(stack, is_removing=True))
+    tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
 
 
 def go_on(tx: Transaction, stack: Stack) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from typing import Any
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, StackId, replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.identity import Caller
 from skep.domain.ingress import INGRESS_LABELS
@@ -33,7 +33,7 @@ from skep.domain.rows.objects import (
     Task,
     Volume,
 )
-from skep.domain.rows.people import AuditEntry, Rights, User
+from skep.domain.rows.people import AuditEntry, Rights, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.stacklabel import labelled_stack
@@ -43,6 +43,7 @@ from skep.manager.control.core.volumes import only_loses_volumes
 from skep.manager.identity import permissions
 from skep.manager.images.core.copies import stack_of
 from skep.manager.services import revisions
+from skep.manager.services.authors import UNKNOWN_USER
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
 
@@ -70,15 +71,49 @@ def check_writes(tx: Transaction, user: User) -> None:
         for row in (before, after):
             if row is not None and not isinstance(row, _ATTENDANT):
                 _check_row(user, row, owners)
-        if before is None and isinstance(after, Service | Network | Config | Secret):
+        if before is None and isinstance(after, Network | Config | Secret):
             _check_name(user, after, owners)
         if isinstance(after, Service):
-            _check_spec(tx, user, before, after, owners)
-            _check_hosts(tx, user, before, after, owners)
+            check_service(tx, user, before, after, owners)
         if isinstance(after, Secret):
             _check_certificate(user, after)
         if isinstance(after, Volume):
             _check_options(user, after)
+    for existing, service in _find_stored_specs(tx):
+        check_service(tx, user, existing, service, owners)
+
+
+def check_service(
+    view: View, user: User, before: Object | None, after: Service, owners: _Owners | None = None
+) -> None:
+    """Reject a spec that the user may not give a service. `before` is the service's previous row,
+    or None for a new service. Raises CallError."""
+    owners = owners or _Owners(view)
+    if before is None:
+        _check_name(user, after, owners)
+    _check_spec(view, user, before, after, owners)
+    _check_hosts(view, user, before, after, owners)
+
+
+def stack_deployer(stack: str) -> User:
+    """Return a deployer of this stack only, who stands in for the unknown author of a spec."""
+    return User(id=UNKNOWN_USER, role=UserRole.DEPLOYER, stacks=(stack,))
+
+
+def _find_stored_specs(tx: Transaction) -> Iterator[tuple[Service | None, Service]]:
+    """Yield the specs that a transaction stores in stacks without giving them to a service, each as
+    the existing service and the service that it would become."""
+    stored: dict[ServiceSpec, StackId] = {}
+    for before, after in tx.rows():
+        if isinstance(after, Stack):
+            old = set(before.spec.services) if isinstance(before, Stack) else set()
+            stored.update((spec, after.id) for spec in after.spec.services if spec not in old)
+        if before is None and isinstance(after, StackRevision) and after.is_checked:
+            stored.update((spec, after.stack_id) for spec in after.spec.services)
+    for spec, stack_id in stored.items():
+        existing = tx.named(Service, spec.name)
+        if existing is None or existing.spec != spec:
+            yield existing, Service(id=ServiceId(""), name=spec.name, spec=spec, stack_id=stack_id)
 
 
 def check_processes(tx: Transaction) -> None:

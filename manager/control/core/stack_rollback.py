@@ -89,7 +89,9 @@ def _start_rollback(
         # A deploy that interrupts this rollback must not fall back to the previous base either.
         stack = replace(stack, complete_revision=stack.revision)
     tx.update(stack)
-    add_revision(tx, stack, f"{AUTOMATIC_ROLLBACK} to {base.number}", partial)
+    add_revision(
+        tx, stack, f"{AUTOMATIC_ROLLBACK} to {base.number}", partial, is_checked=base.is_checked
+    )
 
 
 def _restores_nothing(

@@ -13,7 +13,12 @@ AUTOMATIC_ROLLBACK = "automatic rollback"
 
 
 def add_revision(
-    tx: Transaction, stack: Stack, note: str = "", partial: PartialRollback | None = None
+    tx: Transaction,
+    stack: Stack,
+    note: str = "",
+    partial: PartialRollback | None = None,
+    *,
+    is_checked: bool = False,
 ) -> None:
     """Keep the present spec of a stack, and as many before it as `REVISIONS_KEPT` says."""
     row_id = stack_revision_id(stack.id, stack.revision)
@@ -25,6 +30,7 @@ def add_revision(
             spec=stack.spec,
             note=note,
             partial=partial,
+            is_checked=is_checked,
         )
     )
     for row in revisions_of(tx, stack)[REVISIONS_KEPT:]:

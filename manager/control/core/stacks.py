@@ -24,6 +24,7 @@ from skep.manager.control.core import (
     previews,
     removal,
     renames,
+    rights,
     stack_changes,
     stackupdates,
 )
@@ -43,6 +44,7 @@ from skep.manager.control.core.services import (
 from skep.manager.control.core.stackrevisions import add_revision, revisions_of
 from skep.manager.control.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
+from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retried
 from skep.manager.store.core.transaction import Transaction
 
@@ -62,6 +64,9 @@ def deploy_stack(
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
+    is_checked = not _restores_unchecked(tx, old, request)
+    if not is_checked:
+        _check_unchecked_jobs(tx, request.spec)
     request = replace(request, spec=_completed(tx, request))
     specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
     gone = _no_longer_named(tx, request.spec)
@@ -76,7 +81,7 @@ def deploy_stack(
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, gone)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
-    stack = _write_stack(tx, old, request, new_id)
+    stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
     is_changed = stack is not old
     stack = previews.prolonged(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
@@ -103,6 +108,22 @@ def deploy_stack(
         preview_notes=preview_notes,
         renamed=pairs((rename.new.name, rename.old.name) for rename in renamed),
     )
+
+
+def _restores_unchecked(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> bool:
+    """Whether a rollback restores a revision with specs that may never have been authorized."""
+    kept = revisions_of(tx, old) if old is not None and request.is_rollback else ()
+    return any(row.spec == request.spec and not row.is_checked for row in kept)
+
+
+def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
+    """Reject a job's spec that has never run and needs more than a deployer's permissions. An admin
+    who rolls back to it has not written it. Raises CallError."""
+    deployer = rights.stack_deployer(stack.name)
+    for spec in stack.services:
+        job = tx.named(Service, spec.name)
+        if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
+            rights.check_service(tx, deployer, job, replace(job, spec=spec))
 
 
 def _is_unfinished(stack: Stack) -> bool:
@@ -219,12 +240,17 @@ def _no_longer_named(tx: Transaction, spec: StackSpec) -> list[Service]:
 
 
 def _write_stack(
-    tx: Transaction, old: Stack | None, request: DeployStackRequest, new_id: NewId
+    tx: Transaction,
+    old: Stack | None,
+    request: DeployStackRequest,
+    new_id: NewId,
+    *,
+    is_checked: bool,
 ) -> Stack:
     if old is None:
         stack = Stack(id=StackId(new_id()), name=request.spec.name, spec=request.spec)
         tx.create(stack)
-        add_revision(tx, stack)
+        add_revision(tx, stack, is_checked=is_checked)
         return stack
     if old.spec == request.spec:
         return old
@@ -237,5 +263,7 @@ def _write_stack(
     tx.update(stack)
     numbers = (row.number for row in kept if row.spec == stack.spec)
     number = next(numbers, None) if request.is_rollback else None
-    add_revision(tx, stack, "" if number is None else f"rollback to {number}")
+    add_revision(
+        tx, stack, "" if number is None else f"rollback to {number}", is_checked=is_checked
+    )
     return stack

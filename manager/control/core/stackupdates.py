@@ -14,8 +14,9 @@ from collections.abc import Iterable, Mapping
 from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Revision, Service, revision_id
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.service import ServiceSpec
 from skep.manager.control.core import partial_rollback
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.control.core.files import collect_files
@@ -25,6 +26,8 @@ from skep.manager.control.core.renames import hand_over, has_never_started, sett
 from skep.manager.control.core.stack_changes import NewId, apply_change, pass_ports_on
 from skep.manager.control.core.stack_rollback import continue_rollback, fail_update
 from skep.manager.services import revisions
+from skep.manager.services.authors import author_of
+from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -60,17 +63,34 @@ def begun(
         if name not in before and (is_same or tx.named(Service, name) is not None)
     ]
     changes += _restarts(tx, stack, before)
+    writers = partial_rollback.started_writers(tx, stack, removed)
     return StackUpdate(
         state=UpdateState.UPDATING,
         revision=stack.revision,
         base_revision=stack.complete_revision or None,
         services=tuple(changes),
         removed=removed,
-        removed_writers=partial_rollback.started_writers(tx, stack, removed),
+        removed_writers=writers,
         started_ns=tx.now_ns,
         is_kept=request.is_kept,
         is_prune=request.is_prune,
         message="update in progress",
+        author=author_of(tx),
+        restorable=_find_restorable(tx, stack, removed, writers),
+    )
+
+
+def _find_restorable(
+    view: View, stack: Stack, removed: Iterable[str], writers: Iterable[ServiceSpec]
+) -> tuple[str, ...]:
+    """The revisions that show what a service has run are deleted with it, so decide this now."""
+    base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
+    specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
+    services = (view.named(Service, name) for name in removed if name in specs)
+    return tuple(
+        service.name
+        for service in services
+        if service is not None and revisions.has_run(view, service, specs[service.name])
     )
 
 
@@ -111,6 +131,7 @@ def restart_dependents(tx: Transaction, old: Service) -> None:
             started_ns=tx.now_ns,
             is_kept=True,
             message="update in progress",
+            author=author_of(tx),
         )
     first = ServiceChange(name=old.name, before=old.revision, is_waiting=False, since_ns=tx.now_ns)
     names = {change.name for change in (first, *restarts)}

@@ -204,6 +204,8 @@ class Revision(Object, frozen=True, kw_only=True):
     task_revision: int = 0
     note: str = ""
     owner: str = ""
+    author: str = ""
+    """The user who caused it, such as "deployer anna"."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):

@@ -26,6 +26,8 @@ class Stack(Object, frozen=True, kw_only=True):
     is_removing: bool = False
     expires_ns: int | None = None
     preview: PreviewSpec | None = None
+    removed_by: str = ""
+    """The user on whose behalf its removal continues, such as "deployer anna"."""
 
     def find_preview_conflict(self, preview: PreviewSpec | None) -> str:
         """Return why `preview` may not be deployed over this stack, or "" if it may."""
@@ -47,6 +49,9 @@ class StackRevision(Object, frozen=True, kw_only=True):
     note: str = ""
     partial: PartialRollback | None = None
     """Set if an automatic rollback left services of this revision on their new version."""
+    is_checked: bool = False
+    """Whether all of its specs were authorized when they were stored. Skep 0.2.0 did not check jobs
+    that a rollback did not create."""
 
 
 def default_rollback_target(current: StackRevision) -> int:

@@ -133,3 +133,7 @@ class StackUpdate(Struct, frozen=True, kw_only=True):
     removed_writers: tuple[ServiceSpec, ...] = ()
     """The versions of `removed` services that last had write access to their storage, if these are
     not the versions of the base revision. A rollback recreates the services with them."""
+    author: str = ""
+    """The user whose permissions apply to its remaining steps, such as "deployer anna"."""
+    restorable: tuple[str, ...] = ()
+    """The `removed` services that a rollback would recreate with a spec that they have run."""

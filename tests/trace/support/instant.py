@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from skep.domain.base import SECOND_NS
 from skep.manager.store.core.command import Change, Database, encode_command
+from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.core.window import ChangeWindow
 from skep.runtime.env import Monotonic, Timer, WallNs
@@ -101,7 +102,13 @@ class InstantStore:
         return lambda: None
 
     async def update(self, fn: Callable[[Transaction], T], *, term: int | None = None) -> T:
-        return self.commit(fn)
+        def write(tx: Transaction) -> T:
+            result = fn(tx)
+            if term is not None:
+                check_system_writes(tx)
+            return result
+
+        return self.commit(write)
 
     def commit(self, fn: Callable[[Transaction], T]) -> T:
         now_ns = max(self.wall_ns, self.database.wall_ns + 1)

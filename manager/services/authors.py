@@ -1,0 +1,53 @@
+"""Records which user caused a change, so that the leader can continue it on that user's behalf.
+
+An author is a role and a name, as in the audit log: "deployer anna". Rows that Skep 0.2.0 wrote
+have none. The store rejects a spec from a reconciler that has not called `act_for`.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import ClusterId
+from skep.domain.identity import Caller, Identity, Role
+from skep.domain.rows.people import AuditEntry
+from skep.manager.store.core.transaction import Transaction
+
+LOCAL = "manager local"
+"""The author of calls that arrive without a certificate, from inside a manager's process."""
+
+UNKNOWN_USER = "(unknown)"
+"""The name that stands in for a missing author. No user can have it."""
+
+
+def author_of(tx: Transaction) -> str:
+    """Return the author of a transaction's writes."""
+    identity = None if tx.caller is None else tx.caller.identity
+    return LOCAL if identity is None else f"{identity.role.value} {identity.name}"
+
+
+def act_for(tx: Transaction, author: str) -> Caller:
+    """Make `author` the caller of a reconciler's transaction. A missing author is a deployer."""
+    role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")
+    identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)
+    tx.caller = Caller(identity=identity, serial="", expires_ns=0)
+    return tx.caller
+
+
+def audit_deferred(tx: Transaction, action: str, subject: str, refusal: str = "") -> None:
+    """Add a write that the leader makes for the transaction's caller to the audit log.
+
+    Args:
+        tx: A transaction for which `act_for` was called.
+        action: What is done, such as "AutomaticRollback".
+        subject: The name of the stack, service or volume.
+        refusal: Why the write was rejected, if it was.
+    """
+    assert tx.caller is not None, action
+    entry = AuditEntry(
+        id=f"{tx.now_ns}.{action}.{subject}",
+        caller=author_of(tx),
+        call=f"deferred/{action}",
+        subject=subject,
+        refusal=refusal,
+    )
+    if tx.get(AuditEntry, entry.id) is None:
+        tx.create(entry)

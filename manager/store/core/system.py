@@ -1,0 +1,24 @@
+"""Limits what the leader's components may write on their own authority.
+
+They write tasks, allocations and status. A spec decides what runs with which privileges, so writing
+one requires a caller; see `skep.manager.services.authors`.
+"""
+
+from __future__ import annotations
+
+from skep.domain.rows.objects import Revision, Service
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.manager.store.core.transaction import Transaction
+
+_WITH_SPECS = (Service, Revision, Stack, StackRevision)
+
+
+def check_system_writes(tx: Transaction) -> None:
+    """Raise AssertionError if a component's transaction writes a spec on no one's behalf."""
+    if tx.caller is not None or not any(kind in tx.kinds for kind in _WITH_SPECS):
+        return
+    for before, after in tx.rows():
+        if isinstance(after, _WITH_SPECS):
+            old = getattr(before, "spec", None)
+            if old is not after.spec and old != after.spec:
+                raise AssertionError(f"{type(after).__name__} {after.id}: a spec needs an author")

@@ -1,0 +1,171 @@
+"""What the leader writes later for a user gets that user's permissions, as they are by then."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.objects import Service
+from skep.domain.rows.people import AuditEntry, Quota, User, UserRole
+from skep.domain.rows.stacks import StackRevision, stack_revision_id
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.order import Condition
+from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
+from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import CallError
+from skep.manager.control.core import authorization, quotas, rights, stacks, stackupdates
+from skep.manager.services.authors import act_for
+from skep.manager.store.core.transaction import Transaction
+from tests.trace.support.events import stage
+from tests.trace.support.stage import Stage, at_once
+from tests.trace.test_partial_rollback import CRASHING, run, shop
+from tests.trace.test_stack_order import after, exists, service, update
+
+__all__ = ["stage"]
+
+ANNA = User(id="anna", role=UserRole.DEPLOYER, stacks=("shop*",))
+ROOT = User(id="root", role=UserRole.ADMIN)
+# A new service may crash until its deadline for becoming healthy.
+FAILED_S = 400
+PORTS = (Port(target=80, published=8080),)
+HOST = Mount(kind=MountKind.BIND, source="/srv/canary", target="/host", is_read_only=True)
+
+
+def app(name: str, version: int = 1, **changes: Any) -> ServiceSpec:
+    return service(name, version, **{"engine": DOCKER, "image": "app", **changes})
+
+
+def deploy(stage: Stage, user: User, spec: StackSpec, **how: Any) -> None:
+    """Deploy as `Control` does."""
+
+    def write(tx: Transaction) -> None:
+        if tx.get(User, user.id) is None:
+            tx.create(user)
+        step = Transaction(tx, tx.now_ns)
+        limited = rights.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
+        request = DeployStackRequest(request_id="r", spec=spec, **how)
+        stack = stacks.deploy_stack(step, request, stage.env.ids.new_id).stack
+        authorization.check_writes(step, limited, quotas.count_usage(tx, user))
+        quotas.set_owner(step, "" if limited is None else user.id)
+        if not request.is_rollback:
+            stackupdates.hold_back(step, step.get(type(stack), stack.id) or stack)
+        tx.merge(step)
+
+    stage.store.commit(write)
+
+
+def audited(stage: Stage) -> list[tuple[str, str, bool]]:
+    entries = stage.store.tables.all(AuditEntry)
+    return [(row.caller, row.call.removeprefix("deferred/"), bool(row.refusal)) for row in entries]
+
+
+def gated(**changes: Any) -> StackSpec:
+    return shop(
+        app("db"), app("web", **changes), dependencies=(after("web", "db", Condition.HEALTHY),)
+    )
+
+
+def plant(stage: Stage, spec: ServiceSpec) -> StackSpec:
+    """Put a spec into the current revision without any check, as Skep 0.2.0 could."""
+    stack = stage.stack()
+    others = (old for old in stack.spec.services if old.name != spec.name)
+    planted = replace(stack.spec, services=(*others, spec))
+
+    def write(tx: Transaction) -> None:
+        row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+        assert row is not None
+        tx.update(replace(row, spec=planted, is_checked=False))
+
+    stage.store.commit(write)
+    return planted
+
+
+def test_a_job_that_a_rollback_only_stores_is_authorized(stage: Stage) -> None:
+    job = app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,))
+    with pytest.raises(CallError, match="only admins"):
+        deploy(stage, ANNA, shop(app("web"), job), is_rollback=True)
+    deploy(stage, ROOT, shop(app("web"), job), is_rollback=True)
+
+
+@pytest.mark.parametrize("user", [ANNA, ROOT])
+def test_a_gate_opens_for_its_author_and_is_audited(stage: Stage, user: User) -> None:
+    deploy(stage, user, gated(mounts=(HOST,) if user is ROOT else ()))
+    assert not exists(stage, "web")
+    run(stage)
+    assert update(stage).state is UpdateState.COMPLETED
+    assert audited(stage) == [(f"{user.role.value} {user.id}", "ContinueDeploy", False)]
+
+
+@pytest.mark.parametrize(
+    ("user", "change", "why"),
+    [
+        (ANNA, None, "deployer anna has been removed"),
+        (ROOT, None, "admin root has been removed"),
+        (ANNA, replace(ANNA, quota=Quota(tasks=1)), "and the limit is 1"),
+        (ANNA, replace(ANNA, stacks=("bank",)), "is limited to the stacks bank"),
+    ],
+)
+def test_a_rejected_step_pauses_the_release(
+    stage: Stage, user: User, change: User | None, why: str
+) -> None:
+    deploy(stage, user, gated())
+    stage.store.commit(lambda tx: tx.update(change) if change else tx.remove(User, user.id))
+    run(stage)
+    assert (update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
+    assert why in update(stage).message
+    assert audited(stage) == [(f"{user.role.value} {user.id}", "ContinueDeploy", True)]
+
+
+def test_an_update_without_an_author_gets_a_deployer_s_permissions(stage: Stage) -> None:
+    deploy(stage, ROOT, gated(mounts=(HOST,)))
+    stack = stage.stack()
+    stage.store.commit(
+        lambda tx: tx.update(replace(stack, update=replace(update(stage), author="")))
+    )
+    run(stage)
+    assert (update(stage).state, exists(stage, "web")) == (UpdateState.PAUSED, False)
+
+
+def _replace_with_bad_release(stage: Stage, user: User) -> None:
+    """Prune `old` at once, by giving its port to a service that fails."""
+    deploy(stage, user, shop(app("new", CRASHING, ports=PORTS)), is_prune=True)
+
+
+def test_a_rollback_restores_what_has_run_after_its_author_is_removed(stage: Stage) -> None:
+    deploy(stage, ROOT, shop(app("old", mounts=(HOST,), ports=PORTS)))
+    run(stage)
+    _replace_with_bad_release(stage, ANNA)
+    stage.store.commit(lambda tx: tx.remove(User, ANNA.id))
+    run(stage, FAILED_S)
+    assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
+    assert stage.store.tables.named(Service, "old").spec.task.run.mounts == (HOST,)
+    assert set(audited(stage)) == {("deployer anna", "AutomaticRollback", False)}
+
+
+@pytest.mark.parametrize("user", [ANNA, ROOT])
+def test_a_rollback_gives_a_spec_that_never_ran_no_privileges(stage: Stage, user: User) -> None:
+    deploy(stage, ANNA, shop(app("old", ports=PORTS)))
+    run(stage)
+    plant(stage, app("old", mounts=(HOST,), ports=PORTS))
+    _replace_with_bad_release(stage, user)
+    run(stage, FAILED_S)
+    assert (update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_PAUSED, False)
+    assert "only admins" in update(stage).message
+
+
+def test_an_admin_s_rollback_gives_an_unchecked_job_no_privileges(stage: Stage) -> None:
+    deploy(stage, ANNA, shop(app("job", mode=ServiceMode.REPLICATED_JOB)))
+    planted = plant(stage, app("job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,)))
+    with pytest.raises(CallError, match="only admins"):
+        deploy(stage, ROOT, planted, is_rollback=True)
+
+
+def test_a_reconciler_cannot_write_a_spec_on_no_one_s_behalf(stage: Stage) -> None:
+    deploy(stage, ANNA, shop(app("web")))
+    web = stage.store.tables.named(Service, "web")
+    changed = replace(web, spec=app("web", mounts=(HOST,)))
+    with pytest.raises(AssertionError, match="a spec needs an author"):
+        at_once(stage.store.update(lambda tx: tx.update(changed), term=1))
