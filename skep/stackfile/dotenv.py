@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.stackfile import keys
 from skep.stackfile.errors import Mark, StackFileError, at, error_at
-from skep.stackfile.interpolate import BadVariable, interpolate
+from skep.stackfile.interpolate import BadVariable, Budget, interpolate
 from skep.stackfile.paths import path_of
 from skep.stackfile.reader import Place
 
@@ -66,6 +66,7 @@ class _Run:
         self.text = text
         self.found: dict[str, str] = {}
         self._file = file
+        self._budget = Budget()
         self._environ = environ
         self._known = ChainMap(dict(environ), self.found)
         self._breaks = [found.start() for found in re.finditer("\n", self.text)]
@@ -126,7 +127,7 @@ class _Run:
         if "$" not in raw:
             return raw
         try:
-            value, unset = interpolate(raw, self._known)
+            value, unset = interpolate(raw, self._known, self._budget)
         except BadVariable as error:
             raise self.error(position, str(error)) from None
         for name in unset:

@@ -9,10 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 # Deep enough for every real default inside a default; recursion stays small.
 DEPTH_LIMIT = 16
+# Variables may refer to each other, so a short file could expand to gigabytes. This is four times
+# the size limit of a stack file.
+EXPANSION_LIMIT = 4 << 20
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _BRACE = re.compile(r"[{}]")
@@ -35,9 +39,18 @@ class Interpolated(NamedTuple):
     unset: Mapping[str, int]
 
 
-def interpolate(text: str, environ: Mapping[str, str]) -> Interpolated:
-    """Put variables into a text. Raises BadVariable."""
-    run = _Run(text, environ)
+@dataclass
+class Budget:
+    """The number of characters that the variables of a file may still expand to."""
+
+    remaining: int = EXPANSION_LIMIT
+
+
+def interpolate(
+    text: str, environ: Mapping[str, str], budget: Budget | None = None
+) -> Interpolated:
+    """Put variables into a text. Raises BadVariable, also if their values exceed the `budget`."""
+    run = _Run(text, environ, budget or Budget())
     result, _ = run.expand(0, depth=0, is_taken=True)
     return Interpolated(result, run.unset)
 
@@ -55,8 +68,9 @@ def _closing_braces(text: str) -> dict[int, int]:
 
 
 class _Run:
-    def __init__(self, text: str, environ: Mapping[str, str]) -> None:
+    def __init__(self, text: str, environ: Mapping[str, str], budget: Budget) -> None:
         self.text = text
+        self.budget = budget
         self.environ = environ
         self.unset: dict[str, int] = {}
         self.dollar = 0
@@ -64,6 +78,15 @@ class _Run:
 
     def _bad(self, message: str, dollar: int | None = None) -> BadVariable:
         return BadVariable(message, self.dollar if dollar is None else dollar)
+
+    def _spend(self, value: str) -> str:
+        self.budget.remaining -= len(value)
+        if self.budget.remaining < 0:
+            raise self._bad(
+                f"variables expand to more than {EXPANSION_LIMIT >> 20} MiB; put large values into "
+                "configs or secrets"
+            )
+        return value
 
     def expand(
         self, position: int, *, depth: int, is_taken: bool, end: int | None = None
@@ -88,9 +111,11 @@ class _Run:
             elif text.startswith("${", position):
                 self.dollar = position
                 value, position = self._braced(position + 2, depth, is_taken)
-                out.append(value)
+                out.append(self._spend(value))
             elif found := _NAME.match(text, position + 1):
-                out.append(self._value(found.group(), is_taken, position))
+                self.dollar = position
+                value = self._value(found.group(), is_taken, position)
+                out.append(self._spend(value))
                 position = found.end()
             else:
                 out.append(char)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from skep.stackfile import keys, nodes
 from skep.stackfile.errors import Mark, at, error_at
-from skep.stackfile.interpolate import BadVariable, interpolate
+from skep.stackfile.interpolate import BadVariable, Budget, interpolate
 
 # As in Compose, the stack's name; it overrides the environment's variable.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
@@ -49,6 +49,7 @@ class Variables:
         self._is_raw = is_raw
         self.environ = environ
         self._warn = warn
+        self._budget = Budget()
         self._told: set[str] = set()
         # Nodes that aliases repeat are replaced once. Keeping them here prevents reuse of their
         # ids.
@@ -56,7 +57,9 @@ class Variables:
 
     def beside(self, others: Mapping[str, str]) -> Variables:
         """These variables, and others that they don't have."""
-        return Variables({**others, **self.environ}, self._warn, is_raw=self._is_raw)
+        merged = Variables({**others, **self.environ}, self._warn, is_raw=self._is_raw)
+        merged._budget = self._budget
+        return merged
 
     def put_in(self, node: nodes.Node, *, is_named: bool = False) -> nodes.Node:
         """The tree with variables replaced. Scalars where this fails hold the error."""
@@ -82,7 +85,7 @@ class Variables:
 
     def _scalar(self, node: nodes.Scalar) -> nodes.Scalar:
         try:
-            found = interpolate(node.text, self.environ)
+            found = interpolate(node.text, self.environ, self._budget)
         except BadVariable as error:
             return replace(node, error=error_at(_dollar(node, error.position), str(error)))
         for name, position in found.unset.items():

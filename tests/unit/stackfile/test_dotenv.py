@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.stackfile import StackFileError, read_dotenv
+from skep.stackfile.interpolate import EXPANSION_LIMIT
 
 
 def variables(text: str, **environ: str) -> dict[str, str]:
@@ -93,3 +94,10 @@ def test_any_text(text: str) -> None:
         caught = error
     if caught:
         assert f".env:{caught.line}:{caught.column}" in str(caught)
+
+
+def test_the_variables_of_a_file_have_one_budget() -> None:
+    value = "x" * (EXPANSION_LIMIT // 4)
+    assert len(variables("A=$BIG${BIG}\nB=$BIG", BIG=value)) == 2
+    with pytest.raises(StackFileError, match=r"\.env:3:3: variables expand to more than 4 MiB"):
+        variables("A=$BIG${BIG}\nB=$BIG\nC=$A", BIG=value)
