@@ -43,7 +43,8 @@ from skep.manager.control.core import (
 from skep.manager.control.core.diskalerts import with_disk_alerts
 from skep.manager.control.core.find import find
 from skep.manager.control.core.planning import plan_stack
-from skep.manager.control.core.requests import once
+from skep.manager.control.core.requests import is_own_retry, once
+from skep.manager.control.core.targets import check_targets
 from skep.manager.control.images import Images
 from skep.manager.control.reads import Read, Reads
 from skep.manager.identity.shares import LONGEST_WAIT_S, Pace
@@ -55,6 +56,7 @@ from skep.runtime.env import CallHandler, Env
 
 # Reads that are logged like changes, since a secret goes out with them.
 REVEALING = frozenset(("skep.v1.Control/GetUnlockKey",))
+PLAN = "skep.v1.Control/PlanStack"
 
 MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
     "skep.v1.Control": (
@@ -129,13 +131,25 @@ class Control:
         for service, changes in MUTATIONS.items():
             for change in changes:
                 method = f"{service}/{_method_name(change)}"
-                found.update(self._leader.calls(method, self._mutation(method, change)))
-        method = "skep.v1.Control/PlanStack"
-        found.update(self._leader.calls(method, self._plan))
+                found.update(self._audit_denials(method, self._mutation(method, change)))
+        found.update(self._audit_denials(PLAN, self._plan))
         for service, reads in self._reads.by_service().items():
             for read in reads:
                 found.update(self._read(f"{service}/{_method_name(read)}", read))
         return found
+
+    def _audit_denials(self, method: str, handler: CallHandler) -> dict[str, CallHandler]:
+        """Return the handlers of a call at the leader, which write denials to the audit log."""
+
+        async def handle(data: bytes) -> bytes:
+            try:
+                return await handler(data)
+            except CallError as error:
+                if error.code is Code.PERMISSION_DENIED:
+                    self._note(method, audit.subject_in(method, data), error.message)
+                raise
+
+        return self._leader.calls(method, handle)
 
     def _mutation(self, method: str, change: Callable[..., Any]) -> CallHandler:
         hints = _hints(change)
@@ -152,8 +166,12 @@ class Control:
                 size = len(data) + self._size_of(getattr(request, "ref", ""))
                 if wait_s := pace.wait_s(caller, now(), size):
                     await self._env.clock.sleep(wait_s)
+
+            def authorize() -> None:
+                check_targets(self._store.tables, caller, method, request)
+
             # It may take seconds, for which no transaction could wait.
-            pins = await self._images.pins(request) if has_images else {}
+            pins = await self._images.pins(request, authorize) if has_images else {}
 
             def run(tx: Transaction) -> Any:
                 tx.caller = caller
@@ -175,6 +193,8 @@ class Control:
                 # Those that came at the same time may have taken too much meanwhile.
                 pace.delay_s(caller, now(), 2 * LONGEST_WAIT_S)
                 with pace.working(caller, now):
+                    if not is_own_retry(tx, request):
+                        check_targets(tx, caller, method, request)
                     return once(tx, method, request, hints["return"], write)
 
             try:
@@ -185,10 +205,6 @@ class Control:
             except Retryable as error:
                 details = {"retry-after-ms": "200"}
                 raise CallError(Code.RESOURCE_EXHAUSTED, str(error), details) from None
-            except CallError as error:
-                if error.code is Code.PERMISSION_DENIED:
-                    self._note(method, audit.subject_of(request), error.message)
-                raise
             return codec.encode(self._fresh(answer))
 
         return handle
@@ -198,7 +214,8 @@ class Control:
         request = codec.decode(PlanStackRequest, data)
         await catch_up(self._store)
         deploy, caller = request.deploy, current_caller.get()
-        pins = await self._images.pins(deploy)
+        check_targets(self._store.tables, caller, PLAN, request)
+        pins = await self._images.pins(deploy, authorize=lambda: None)
         tx = Transaction(self._store.tables, self._store.wall_ns)
         deploy = images.pinned(tx, deploy, pins)
         tx.caller = caller

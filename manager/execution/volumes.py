@@ -31,7 +31,7 @@ from skep.domain.spec.storage import SHARED
 from skep.domain.storage import writes_to_any
 from skep.domain.volumes import can_use
 from skep.errors import CallError, Code, Retryable
-from skep.manager.control.core.audit import Note
+from skep.manager.control.core.audit import Note, note_denials
 from skep.manager.control.core.checks import why_needed
 from skep.manager.control.core.find import find
 from skep.manager.control.core.losses import is_lost_as_a_whole, resolve_loss
@@ -76,7 +76,8 @@ class VolumeJobs:
         volume = find(view, Volume, request.volume)
         user = limited_user(view, current_caller.get())
         if user is not None:
-            check_volume(view, user, volume)
+            with note_denials(self.note, METHOD, volume.name):
+                check_volume(view, user, volume)
         if volume.is_bind:
             raise failed_precondition(
                 f"{volume.name} is a bind mount, not a volume; work on its files on the node"

@@ -10,9 +10,13 @@ import platform
 from dataclasses import dataclass
 
 from skep.api import codec
+from skep.domain.identity import current_caller
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
+from skep.domain.rows.objects import Config, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
+from skep.manager.control.core.audit import Note, discard, note_denials
+from skep.manager.control.core.rights import check_rows, limited_user
 from skep.manager.gateway.channel import OwnChannel
 from skep.manager.gateway.core.facts import Facts
 from skep.manager.leader.client import LeaderClient, catch_up
@@ -35,6 +39,7 @@ class Context:
     channel: OwnChannel
     freshness: Freshness
     reachability: Reachability
+    note: Note = discard
 
     @property
     def tables(self) -> Tables:
@@ -59,6 +64,13 @@ class Context:
         current. Raises CallError."""
         self.channel.allow(f"{CONTROL}{method}")
         await self.freshness.wait()
+
+    def check_owner(self, method: str, target: Config | Secret) -> None:
+        """Authorize a request that the gateway answers without calling `method` of Skep's API.
+        Raises CallError, and logs the denial, if the target is not of the caller's stacks."""
+        with note_denials(self.note, f"{CONTROL}{method}", target.name):
+            if (user := limited_user(self.tables, current_caller.get())) is not None:
+                check_rows(self.tables, user, (target,))
 
 
 def context_of(

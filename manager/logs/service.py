@@ -25,6 +25,7 @@ from skep.domain.messages.session import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
+from skep.manager.control.core.audit import Note, discard, note_denials
 from skep.manager.control.core.rights import check_output, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.identity.shares import Shares
@@ -84,8 +85,16 @@ def pause_after(look_s: float) -> float:
 class LogReaders:
     """Serves Control/Logs and Workers/PublishLogs."""
 
-    def __init__(self, env: Env, store: Store, leader: LeaderClient, cluster_id: ClusterId) -> None:
+    def __init__(
+        self,
+        env: Env,
+        store: Store,
+        leader: LeaderClient,
+        cluster_id: ClusterId,
+        note: Note = discard,
+    ) -> None:
         self._env = env
+        self._note = note
         self._store = store
         self._leader = leader
         self._cluster_id = cluster_id
@@ -110,7 +119,9 @@ class LogReaders:
         if user is not None:
             rows = selection.rows(self._store.tables)
             tasks = tasks_of(self._store.tables, selection)
-            check_output(self._store.tables, user, [*rows, *tasks])
+            subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
+            with note_denials(self._note, METHOD, subject):
+                check_output(self._store.tables, user, [*rows, *tasks])
         reading = _Reading(LogSubscription(request, selection, self._env.ids))
 
         def changed(changes: list[Change]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -141,7 +142,7 @@ class ManagerNode:
         self._served = service
         self._listener = await self._env.transport.listen(address, service)
         context = context_of(self._env, self.store, self.leader, self.config, service)
-        self._gateway = Gateway(context)
+        self._gateway = Gateway(dataclasses.replace(context, note=self._audit.note))
         self._env.spawn("history", self._history.run())
 
     async def stop(self) -> None:
@@ -225,7 +226,7 @@ class ManagerNode:
             SESSION: self.components.serve_session,
             endpoints.METHOD: self.endpoints.serve,
             watch.METHOD: Watches(env, store).serve,
-            **LogReaders(env, store, leader, config.cluster_id).streams(),
+            **LogReaders(env, store, leader, config.cluster_id, note).streams(),
             **Backups(env, store, note, config.cluster_id, config.release).streams(leader),
             **execs.streams(),
             **Upgrades(env, store, execs, note).streams(leader),

@@ -4,7 +4,7 @@ secrets."""
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from skep.api import codec
 from skep.api.methods import METHODS
@@ -12,7 +12,7 @@ from skep.domain.address import peer_host
 from skep.domain.base import replace
 from skep.domain.identity import FORWARDED, Caller
 from skep.domain.rows.people import AuditEntry, ListAuditRequest, ListAuditResponse
-from skep.errors import Rejected
+from skep.errors import CallError, Code, Rejected
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -30,6 +30,17 @@ def discard(method: str, subject: str, refusal: str) -> None:
     """Logs nothing."""
 
 
+@contextlib.contextmanager
+def note_denials(note: Note, method: str, subject: str) -> Iterator[None]:
+    """Log a PERMISSION_DENIED error that leaves the block. The error is raised again."""
+    try:
+        yield
+    except CallError as error:
+        if error.code is Code.PERMISSION_DENIED:
+            note(method, subject, error.message)
+        raise
+
+
 def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> AuditEntry:
     """A call that was made or refused. The entry gets its id when it is written."""
     identity = caller.identity
@@ -45,7 +56,7 @@ def entry(caller: Caller, method: str, subject: str = "", refusal: str = "") -> 
 
 def subject_of(request: object) -> str:
     """The name of what a request is about."""
-    spec = getattr(request, "spec", None)
+    spec = getattr(getattr(request, "deploy", request), "spec", None)
     names = (getattr(spec, "name", ""), getattr(request, "ref", ""), getattr(request, "name", ""))
     return str(next(filter(None, names), ""))
 

@@ -24,7 +24,7 @@ def once(
     done = tx.get(Request, request.request_id)
     digest = hashlib.sha256(encode(request)).hexdigest()
     if done is not None:
-        if (done.method, done.digest) != (method, digest):
+        if _is_of_other_user(tx, done) or (done.method, done.digest) != (method, digest):
             raise Rejected(
                 f"request_id: {request.request_id!r} was used for another request, a {done.method}",
                 field="request_id",
@@ -45,3 +45,20 @@ def once(
     )
     tx.create(row)
     return answer
+
+
+def is_own_retry(tx: Transaction, request: Any) -> bool:
+    """Whether the caller has already changed something under this request's id. `once` does not run
+    such a request again, and its target may be gone by now."""
+    done = tx.get(Request, request.request_id)
+    if done is None or tx.caller is None:
+        return False
+    return done.caller == audit.entry(tx.caller, done.method).caller
+
+
+def _is_of_other_user(tx: Transaction, done: Request) -> bool:
+    """Whether a limited user presents someone else's request id. Requests that changed nothing do
+    not record their caller; only the owners of their targets get this far."""
+    if tx.caller is None or not tx.caller.identity.role.is_limited:
+        return False
+    return done.caller not in ("", audit.entry(tx.caller, done.method).caller)

@@ -145,6 +145,11 @@ def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 def check_output(view: View, user: User, rows: Iterable[Stack | Service | Task]) -> None:
     """Refuse the output of tasks, and of present and future tasks of services and stacks, that
     aren't the user's. Raises CallError."""
+    check_rows(view, user, rows)
+
+
+def check_rows(view: View, user: User, rows: Iterable[Object]) -> None:
+    """Raise CallError (PERMISSION_DENIED) for the first row that is not of the user's stacks."""
     owners = _Owners(view)
     for row in rows:
         _check_row(user, row, owners)
