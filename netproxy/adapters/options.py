@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from skep.domain.address import is_loopback, parse_address, parse_host
+from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT, is_loopback, parse_address, parse_host
 from skep.errors import Rejected
 
 if TYPE_CHECKING:
@@ -39,8 +39,8 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
     plane: str = "relay"
     vip: str = "auto"
     ports: str = "auto"
-    vxlan_port: int = 4789
-    wireguard_port: int = 51820
+    vxlan_port: int = VXLAN_PORT
+    wireguard_port: int = WIREGUARD_PORT
     egress_subnet: str = "172.29.0.0/16"
     identity: str = ""
     loop: str = "uvloop"

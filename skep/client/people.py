@@ -34,9 +34,18 @@ class People(Part):
         request = ListUsersRequest(is_stale=is_stale)
         return await self._caller.call("ListUsers", request, ListUsersResponse, service=SERVICE)
 
-    async def set_quota(self, name: str, quota: Quota) -> User:
-        """Replace a user's quota. Raises NotFound, and InvalidArgument for an admin."""
-        request = SetQuotaRequest(request_id=self._caller.ids.new_id(), ref=name, quota=quota)
+    async def set_quota(
+        self, name: str, quota: Quota, *, ports_added: str = "", ports_removed: str = ""
+    ) -> User:
+        """Replace a user's quota, and change the ports that a deployer may publish by lists such as
+        "80,443,8000-8099". Raises NotFound, and InvalidArgument for an admin or invalid ports."""
+        request = SetQuotaRequest(
+            request_id=self._caller.ids.new_id(),
+            ref=name,
+            quota=quota,
+            ports_added=ports_added,
+            ports_removed=ports_removed,
+        )
         return await self._caller.call("SetQuota", request, User, service=SERVICE)
 
     async def create(

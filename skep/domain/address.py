@@ -24,6 +24,12 @@ IMAGES_PORT = 7418
 
 VXLAN_PORT = 4789
 """The UDP port at which nodes take packets of networks; IANA's for VXLAN."""
+WIREGUARD_PORT = 51820
+"""The UDP port of encrypted networks. It is the usual one; IANA has assigned none."""
+GLUSTER_PORT = 24007
+"""The TCP port of GlusterFS's management daemon."""
+GLUSTER_BRICK_PORTS = range(49152, 61000)
+"""The TCP ports from which GlusterFS picks one for each brick."""
 OWN_PORTS = range(7410, 7420)
 """The ports of Skep's programs. Any node may become a manager, or get an ingress router."""
 

@@ -22,6 +22,7 @@ from skep.domain.rows.people import (
 from skep.errors import CallError, Code, Rejected
 from skep.identity import authority
 from skep.identity.certificates import key_digest, read_caller
+from skep.manager.control.core.allowed_ports import change_allowed_ports
 from skep.manager.identity.core.joining import record_certificate
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.store.core.tables import View
@@ -67,13 +68,14 @@ def rotate_user(tx: Transaction, request: RotateUserRequest) -> UserCertificate:
 
 
 def set_quota(tx: Transaction, request: SetQuotaRequest) -> User:
-    """Replace a user's quota. Raises Rejected, CallError."""
+    """Replace a user's quota, and change the allowed ports. Raises Rejected, CallError."""
     user = find_user(tx, request.ref)
     if user.role is UserRole.ADMIN:
         raise Rejected(f"ref: {user.id!r} is an admin, and has no quota", field="ref")
     for name in request.quota.__struct_fields__:
         if getattr(request.quota, name) < 0:
             raise Rejected(f"quota.{name}: can't be negative", field=f"quota.{name}")
+    user = change_allowed_ports(user, request.ports_added, request.ports_removed)
     user = replace(user, quota=request.quota)
     tx.update(user)
     return user

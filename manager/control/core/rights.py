@@ -39,6 +39,7 @@ from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.stacklabel import labelled_stack
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Code
+from skep.manager.control.core.allowed_ports import check_ports
 from skep.manager.control.core.volumes import only_loses_volumes
 from skep.manager.identity import permissions
 from skep.manager.images.core.copies import stack_of
@@ -93,6 +94,7 @@ def check_service(
         _check_name(user, after, owners)
     _check_spec(view, user, before, after, owners)
     _check_hosts(view, user, before, after, owners)
+    check_ports(view, user, before, after)
 
 
 def stack_deployer(stack: str) -> User:

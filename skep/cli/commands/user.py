@@ -22,6 +22,7 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.identity import IssuedIdentity
 from skep.domain.options.values import size_text
+from skep.domain.ports import parse_numbers
 from skep.domain.rows.people import AuditEntry, ListUsersResponse, Quota, Usage, User, UserRole
 from skep.explain.text import age, ago, clock, printable, seconds
 from skep.identity import certificates
@@ -130,6 +131,13 @@ def _size(size: int) -> str:
     return size_text(size if size < 1024 else size // 1024 * 1024)
 
 
+def _list_ports(user: User) -> list[str]:
+    """The ranges of ports that a user may publish unless they are reserved."""
+    if user.role is UserRole.ADMIN:
+        return ["1-65535"]
+    return user.ports.split(",") if user.role is UserRole.DEPLOYER and user.ports else []
+
+
 # `expires` is null where the end isn't known.
 _FIELDS: Fields[User] = (
     Field("name", "NAME", lambda user: user.id),
@@ -138,6 +146,7 @@ _FIELDS: Fields[User] = (
     Field("created", "CREATED", lambda user: seconds(user.created_ns), ago),
     Field("expires", "EXPIRES", lambda user: seconds(user.expires_ns or None), _expiry),
 )
+_PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".join(x) or "-")
 
 
 @session.on_cluster
@@ -146,21 +155,33 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
     found = await cluster.people.list(is_stale=options.stale)
     usages = _by_user(found)
     quota: Field[User] = Field("quota", "QUOTA", lambda user: _quota(user, usages), _quota_text)
-    show(found.users, (*_FIELDS, quota), options, key="name")
+    show(found.users, (*_FIELDS, _PORTS_FIELD, quota), options, key="name")
 
 
 @session.on_cluster
 async def limit(cluster: Cluster, options: argparse.Namespace) -> None:
-    """Change a user's quota."""
+    """Change a user's quota and allowed ports."""
     found = await cluster.people.list()
     # Managers refuse a name that doesn't exist.
     quota = next((each.quota for each in found.users if each.id == options.name), Quota())
     given = {name: getattr(options, name) for name in Quota.__struct_fields__}
     changes = {name: value for name, value in given.items() if value is not None}
-    if not changes:
+    added, removed = options.ports_add or "", options.ports_rm or ""
+    if not (changes or added or removed):
         raise Failure("nothing to change; add an option such as --tasks 100", Exit.USAGE)
-    changed = await cluster.people.set_quota(options.name, replace(quota, **changes))
+    changed = await cluster.people.set_quota(
+        options.name, replace(quota, **changes), ports_added=added, ports_removed=removed
+    )
+    allowed = parse_numbers(changed.ports)
+    if parse_numbers(added) - allowed or parse_numbers(removed) & allowed:
+        raise Failure(
+            "the ports were not changed, because the leader runs an older release; "
+            "finish the upgrade first",
+            Exit.ERROR,
+        )
     print(f"{changed.id}: {_quota_text(_quota(changed, _by_user(found)))}")
+    if added or removed:
+        print(f"{changed.id}: may publish ports {changed.ports or 'none'}")
 
 
 @session.on_cluster

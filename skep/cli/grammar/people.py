@@ -43,6 +43,8 @@ def user(user: Subparsers) -> None:
     limit.value("--streams", "N", "logs, watches and programs in tasks, per manager", type=count)
     text = "the log of each task on its node"
     limit.value("--log", "SIZE", text, type=size, dest="log_bytes")
+    limit.value("--ports-add", "PORTS", "allow publishing these ports, such as 80,443 or 600-699")
+    limit.value("--ports-rm", "PORTS", "stop allowing these ports; services keep theirs")
     text = "renew your own certificate before it expires"
     command(user, "renew", "user.renew", text, target)
 

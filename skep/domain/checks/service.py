@@ -8,7 +8,6 @@ from __future__ import annotations
 import ipaddress
 import re
 
-from skep.domain.address import OWN_PORTS, VXLAN_PORT
 from skep.domain.base import Pairs, Struct, encode, replace
 from skep.domain.checks.container import check_container, check_files, check_network_mode
 from skep.domain.checks.hooks import check_hooks
@@ -19,6 +18,7 @@ from skep.domain.options.option import check, said
 from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE
 from skep.domain.options.templates import check_templates
 from skep.domain.options.values import name_problem
+from skep.domain.ports import find_reservation
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS
 from skep.domain.spec.modes import check_mode
 from skep.domain.spec.preview import ALLOWANCES_LIMIT, allowance_problem
@@ -335,13 +335,9 @@ def check_ports(spec: ServiceSpec, field: str) -> None:
 
 def _check_own(port: Port, field: str) -> None:
     """Refuse a port that Skep's own programs need, also where they don't run yet."""
-    if port.published in OWN_PORTS:
-        own = f"{OWN_PORTS[0]} to {OWN_PORTS[-1]}"
-        raise refuse(field, f"Skep itself needs ports {own} of all nodes; publish another port")
-    if (port.published, port.protocol) == (VXLAN_PORT, Protocol.UDP):
-        raise refuse(
-            field, f"Skep itself needs port {VXLAN_PORT}/udp for networks; publish another port"
-        )
+    reservation = find_reservation(port.published or 0, port.protocol)
+    if reservation is not None and not reservation.is_optional:
+        raise refuse(field, f"Skep itself needs {reservation.description}; publish another port")
 
 
 def overlap(port: Port, other: Port) -> bool:

@@ -60,7 +60,8 @@ class User(Object, frozen=True, kw_only=True):
     output; none: no limits. `serials` are the numbers of the accepted certificates; none: any with
     that name. `expires_ns` is the wall time at which the newest one ends. The `quota` doesn't apply
     to admins. `images` are patterns of names such as "shop/*": of the images of these stacks, the
-    user pushes those alone; none: all of them."""
+    user pushes those alone; none: all of them. `ports` are the TCP and UDP ports that a deployer
+    may publish unless they are reserved, such as "80,443,1024-65535"; "": none."""
 
     role: UserRole
     stacks: tuple[str, ...] = ()
@@ -68,6 +69,7 @@ class User(Object, frozen=True, kw_only=True):
     expires_ns: int = 0
     quota: Quota = Quota()
     images: tuple[str, ...] = ()
+    ports: str = "1024-65535"
 
     def pushes(self, image: str) -> bool:
         """Whether the user may push an image of this name, if its stack is the user's."""
@@ -118,11 +120,14 @@ class RotateUserRequest(Struct, frozen=True, kw_only=True):
 
 
 class SetQuotaRequest(Struct, frozen=True, kw_only=True):
-    """Replaces a user's quota."""
+    """Replaces a user's quota. `ports_added` and `ports_removed` change the ports that a deployer
+    may publish; they are lists such as "80,443,8000-8099"."""
 
     request_id: str
     ref: str
     quota: Quota
+    ports_added: str = ""
+    ports_removed: str = ""
 
 
 class RenewUserRequest(Struct, frozen=True, kw_only=True):

@@ -80,6 +80,17 @@ def test_an_admin_changes_a_quota(desk: Shell) -> None:
     assert "there is no user 'bob'" in desk.err
 
 
+def test_an_admin_changes_the_allowed_ports(desk: Shell) -> None:
+    assert desk.skep("user create anna --role deployer") == 0, desk.err
+    assert desk.skep("user limit anna --ports-add 80,443 --ports-rm 9000") == 0, desk.err
+    assert desk.out.endswith("anna: may publish ports 80,443,1024-8999,9001-65535\n")
+    assert desk.skep("user limit anna --tasks 7") == 0, desk.err
+    assert desk.skep("user limit anna --tasks 9 --ports-add 7410") == 2
+    assert desk.skep("user ls") == 0
+    assert "80,443,1024-8999,9001-65535" in desk.out
+    assert "0/7 tasks" in desk.out
+
+
 def test_a_rotation_replaces_the_user_s_file_and_no_other(desk: Shell) -> None:
     assert desk.skep("user create anna --role viewer") == 0, desk.err
     assert desk.skep("user create bob --role viewer") == 0, desk.err

@@ -21,6 +21,7 @@ from uuid import UUID
 
 import msgspec
 
+from skep.domain.address import GLUSTER_PORT
 from skep.domain.base import NodeId
 from skep.domain.rows.pool import COPIES, StorageDirective, StorageReport
 from skep.errors import Retryable
@@ -41,7 +42,6 @@ SYSTEMD = Path("/run/systemd/system")
 # A change waits for all storing nodes, one of which may be away.
 COMMAND_DEADLINE_S = 150.0
 # Others answer there at once, unless they are away.
-MANAGEMENT_PORT = 24007
 ANSWER_S = 2.0
 MOUNT_DEADLINE_S = 10.0
 NOT_MOUNTED = "GlusterFS can't be mounted; see /var/log/glusterfs"
@@ -164,7 +164,7 @@ class Gluster:
         """Have Gluster run here, for this cluster's nodes alone."""
         _check_unused()
         # Others than those of a copy may be any program's.
-        ports = {MANAGEMENT_PORT, *_copy_ports()}
+        ports = {GLUSTER_PORT, *_copy_ports()}
         rules = gluster.gateway_rules([each.address for each in wanted.members], ports)
         if rules != self._rules:
             _run("nft", "-f", "-", given=rules)
@@ -401,7 +401,7 @@ def _check_peers(peers: str) -> None:
     others for that change."""
     for address in gluster.connected(peers):
         try:
-            socket.create_connection((address, MANAGEMENT_PORT), ANSWER_S).close()
+            socket.create_connection((address, GLUSTER_PORT), ANSWER_S).close()
         except OSError:
             raise Retryable(f"Gluster has yet to notice that {address} is away") from None
 

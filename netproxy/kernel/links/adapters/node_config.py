@@ -7,13 +7,11 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from skep.domain.address import VXLAN_PORT
+from skep.domain.address import VXLAN_PORT, WIREGUARD_PORT
 from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.gateway import DEFAULT_SUBNET
 from skep.netproxy.kernel.links.core.names import check_id
 from skep.netproxy.linux import netns
-
-WIREGUARD_PORT = 51820  # the usual one; IANA has assigned none
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,92 @@
+"""Which ports of nodes may be published: the table of reserved ports, and sets of port numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from itertools import groupby
+
+from skep.domain.address import (
+    GLUSTER_BRICK_PORTS,
+    GLUSTER_PORT,
+    OWN_PORTS,
+    VXLAN_PORT,
+    WIREGUARD_PORT,
+)
+from skep.domain.options.values import BadValue, port_range
+from skep.domain.spec.service import Protocol
+
+RANGES_LIMIT = 64
+"""The most ranges in a list of ports. It bounds the work of parsing one, and a user's row."""
+
+
+@dataclass(frozen=True)
+class Reservation:
+    """Ports that Skep or one of its components uses. `description` completes "Skep itself needs".
+    Deployers never publish them. Admins may if the feature `is_optional`."""
+
+    numbers: range
+    protocols: tuple[Protocol, ...]
+    description: str
+    is_optional: bool = False
+
+
+RESERVATIONS = (
+    Reservation(
+        OWN_PORTS, tuple(Protocol), f"ports {OWN_PORTS[0]} to {OWN_PORTS[-1]} of all nodes"
+    ),
+    Reservation(
+        range(VXLAN_PORT, VXLAN_PORT + 1), (Protocol.UDP,), f"port {VXLAN_PORT}/udp for networks"
+    ),
+    Reservation(
+        range(WIREGUARD_PORT, WIREGUARD_PORT + 1),
+        (Protocol.UDP,),
+        f"port {WIREGUARD_PORT}/udp for encrypted networks",
+        is_optional=True,
+    ),
+    Reservation(
+        range(GLUSTER_PORT, GLUSTER_PORT + 1),
+        (Protocol.TCP,),
+        f"port {GLUSTER_PORT}/tcp for shared storage",
+        is_optional=True,
+    ),
+    Reservation(
+        GLUSTER_BRICK_PORTS,
+        (Protocol.TCP,),
+        f"TCP ports {GLUSTER_BRICK_PORTS[0]} to {GLUSTER_BRICK_PORTS[-1]} for shared storage",
+        is_optional=True,
+    ),
+)
+"""All reserved ports. They are reserved on every node, also before their feature is first used."""
+
+
+def find_reservation(number: int, protocol: Protocol) -> Reservation | None:
+    """Return the reservation that includes a port, or None if the port is not reserved."""
+    for reservation in RESERVATIONS:
+        if number in reservation.numbers and protocol in reservation.protocols:
+            return reservation
+    return None
+
+
+def parse_ranges(text: str) -> list[range]:
+    """Parse a list such as "80,443,8000-8099"; "" is the empty list.
+
+    Raises BadValue for an invalid port or range, and for more than `RANGES_LIMIT` of them.
+    """
+    if text.count(",") >= RANGES_LIMIT:
+        raise BadValue(f"more than {RANGES_LIMIT} ports or ranges; use fewer, wider ranges")
+    return [port_range(part.strip()) for part in text.split(",")] if text else []
+
+
+def parse_numbers(text: str) -> set[int]:
+    """Return every port in a list such as "80,8000-8099". Raises BadValue like `parse_ranges`."""
+    return set[int]().union(*parse_ranges(text))
+
+
+def format_ranges(numbers: Iterable[int]) -> str:
+    """Return the shortest text that `parse_numbers` reads as these ports."""
+    parts = []
+    for _, run in groupby(enumerate(sorted(set(numbers))), lambda pair: pair[1] - pair[0]):
+        first, *rest = (number for _, number in run)
+        parts.append(f"{first}-{rest[-1]}" if rest else str(first))
+    return ",".join(parts)
