@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from pathlib import Path
 
 import pytest
 
 from skep.domain.base import TaskId
 from skep.domain.spec.hooks import Hook
+from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Retryable
-from skep.worker.engine.protocol import HookRun, LogQuery
+from skep.worker.engine.protocol import HookRun, LogQuery, LogReader
 from tests.e2e.dockerbench import ADDRESS, NODE, Bench, assignment, eventually, on_bench
 from tests.e2e.test_docker_engine import docker as docker
 from tests.support.dockerd import Dockerd
@@ -27,6 +29,81 @@ def run(line: str, name: str = "post_start.0", *, user: str = "", working_dir: s
     return HookRun(name=name, hook=hook)
 
 
+async def read_output(bench: Bench, query: LogQuery | None = None) -> str:
+    text = b""
+    with contextlib.closing(await bench.engine.logs(T1, query or LogQuery())) as reader:
+        while not (chunk := await reader.read()).is_end:
+            text += b"".join(line.text + b"\n" for line in chunk.lines)
+    return text.decode()
+
+
+async def follow_until(reader: LogReader, wanted: str) -> str:
+    text = ""
+    while wanted not in text:
+        await reader.more()
+        chunk = await reader.read()
+        assert not chunk.is_end, text
+        text += "".join(f"{line.text.decode()}\n" for line in chunk.lines)
+    return text
+
+
+async def wait_for_output(bench: Bench, wanted: str) -> str:
+    with contextlib.closing(await bench.engine.logs(T1, LogQuery(is_follow=True))) as reader:
+        await follow_until(reader, wanted)
+    return await read_output(bench)
+
+
+def test_hook_output_is_merged_by_time(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        await bench.run("t1", "sh", "-c", "seq 450; exec sleep 1000")
+        await bench.output_has("t1", "450")
+        follower = await bench.engine.logs(T1, LogQuery(tail=0, is_follow=True))
+        following = asyncio.ensure_future(follow_until(follower, "b"))
+        await bench.engine.run_hook(T1, run("echo a; printf b"))
+        assert await following == "a\nb\n"
+        position = follower.position
+        await bench.engine.run_hook(T1, run("echo main >/proc/1/fd/1", "post_start.1"))
+        assert await follow_until(follower, "main") == "main\n"
+        follower.close()
+        await bench.engine.run_hook(T1, run("echo c", "pre_stop.0"))
+        await bench.restart()
+
+        lines = [f"{text}\n" for text in (*range(1, 451), "a", "b", "main", "c")]
+        assert await read_output(bench) == "".join(lines)
+        for tail in (0, 1, 2, 3, 5, 300, 453, 1000):
+            expected = lines[max(0, len(lines) - tail) :]
+            assert await read_output(bench, LogQuery(tail=tail)) == "".join(expected)
+        assert await read_output(bench, LogQuery(position=position, tail=0)) == "main\nc\n"
+        with contextlib.closing(await bench.engine.logs(T1, LogQuery(tail=3))) as reader:
+            start = reader.position
+            since_ns = (await reader.read()).lines[0].time_ns
+        for query in (LogQuery(since_ns=since_ns), LogQuery(position=start)):
+            assert await read_output(bench, query) == "b\nmain\nc\n"
+
+        stored = bench.places.folder / "t1" / "hooks.log"
+        await bench.engine.stop(T1, StopPolicy(signal="SIGKILL", grace_ns=0))
+        assert stored.exists()
+        assert await bench.engine.leftovers.reclaim(T1)
+        assert not stored.exists()
+
+    on_bench(tmp_path, docker, body)
+
+
+def test_hook_output_never_goes_where_the_task_points(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        os.mkfifo(tmp_path / "pipe")
+        with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", 0) as pipe:
+            mount = Mount(kind=MountKind.BIND, source=str(tmp_path), target="/test")
+            line = "exec >/test/pipe; echo ready >&2; exec sleep 1000"
+            await bench.run("t1", "sh", "-c", line, mounts=(mount,))
+            await bench.output_has("t1", "ready")
+            assert await bench.engine.run_hook(T1, run("echo canary")) == ""
+            assert not pipe.read()
+        assert await read_output(bench) == "ready\ncanary\n"
+
+    on_bench(tmp_path, docker, body)
+
+
 def test_hooks_beside_the_program(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sh", "-c", "echo begin; exec sleep 1000", env=(("A", "1"),))
@@ -35,7 +112,7 @@ def test_hooks_beside_the_program(tmp_path: Path, docker: Dockerd) -> None:
             assert await bench.engine.run_hook(T1, hook) == ""
         failing = run("echo lost; echo gone; exit 5", "post_start.1")
         assert await bench.engine.run_hook(T1, failing) == "exit code 5: gone"
-        assert await bench.output_has("t1", "gone") == "begin\n12 1000 /tmp\nlost\ngone\n"
+        assert await wait_for_output(bench, "gone") == "begin\n12 1000 /tmp\nlost\ngone\n"
         missing = await bench.engine.run_hook(T1, run("", "post_start.2", working_dir="/none"))
         assert missing != ""
 
@@ -48,7 +125,7 @@ def test_a_hook_outlives_the_agent_and_runs_once(tmp_path: Path, docker: Dockerd
         await bench.run("t1", "sleep", "1000", mounts=(mount,))
         hook = run("echo ran; while [ ! -e /test/go ]; do sleep 0.1; done; exit 4")
         waiting = asyncio.ensure_future(bench.engine.run_hook(T1, hook))
-        await bench.output_has("t1", "ran")
+        await wait_for_output(bench, "ran")
         waiting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
@@ -58,7 +135,7 @@ def test_a_hook_outlives_the_agent_and_runs_once(tmp_path: Path, docker: Dockerd
         assert await waiting == "exit code 4"
         await bench.restart()
         assert await bench.engine.run_hook(T1, hook) == "exit code 4"
-        assert bench.output("t1") == "ran\n"
+        assert await read_output(bench) == "ran\n"
 
     on_bench(tmp_path, docker, body)
 
@@ -71,7 +148,7 @@ def test_an_agent_may_end_before_a_hook_starts(tmp_path: Path, docker: Dockerd) 
         await bench.engine._hooks._create(task, hook)
         await bench.restart()
         assert await bench.engine.run_hook(T1, hook) == ""
-        assert await bench.output_has("t1", "ran") == "ran\n"
+        assert await wait_for_output(bench, "ran") == "ran\n"
 
     on_bench(tmp_path, docker, body)
 
@@ -80,7 +157,7 @@ def test_the_next_hook_ends_the_one_before(tmp_path: Path, docker: Dockerd) -> N
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1000")
         waiting = asyncio.ensure_future(bench.engine.run_hook(T1, run("echo on; exec sleep 1000")))
-        await bench.output_has("t1", "on")
+        await wait_for_output(bench, "on")
         assert await bench.engine.run_hook(T1, run("exit 0", "pre_stop.0")) == ""
         assert await waiting == "killed by signal 9 (SIGKILL): on"
 
@@ -121,8 +198,8 @@ def test_steps_before_the_program(tmp_path: Path, docker: Dockerd) -> None:
         log.close()
         # An engine starts what it is asked to. The output of steps is then the program's.
         await bench.engine.start(T1)
-        output = await bench.output_has("t1", ADDRESS)
-        assert output.startswith("first\n")
+        output = await wait_for_output(bench, "first\nfirst\n")
+        assert ADDRESS in output.partition("first\n")[0]
         await eventually(lambda: bench.ours() == [bench.name("t1")])
 
     on_bench(tmp_path, docker, body)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from skep.domain.base import SECOND_NS, Pairs, TaskId, replace
@@ -27,6 +28,7 @@ from skep.worker.engine.docker.adapters import cgroups, execution, jobs, probe
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, OwnLabel
 from skep.worker.engine.docker.adapters.files import Files, let_go_of_memory
+from skep.worker.engine.docker.adapters.hooklog import open_merged_log
 from skep.worker.engine.docker.adapters.hooks import Hooks
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.leftovers import ContainerLeftovers
@@ -257,10 +259,11 @@ class DockerEngine:
         task = self._get(task_id)
         if task.record.is_reclaimed:
             raise LogsReclaimed
+        if task.record.started is None and (step := await self._hooks.failed_step(task)):
+            return await open_log(self._api, self._env, step, query)
         name = task.record.container_id or task.record.name
-        if task.record.started is None:
-            name = await self._hooks.failed_step(task) or name
-        return await open_log(self._api, self._env, name, query)
+        open_container = partial(open_log, self._api, self._env, name)
+        return await open_merged_log(open_container, self._hooks.get_log(task_id), query)
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> execution.ContainerExecution:
         task = self._get(task_id)
@@ -330,6 +333,7 @@ class DockerEngine:
             record = task.record
             if record.started is not None:
                 return
+            await self._hooks.save_step_output(task)
             task.may_run = True
             try:
                 await self._work.in_thread(self._files.link, record)
@@ -350,7 +354,7 @@ class DockerEngine:
             task.record = replace(record, started=started)
             await self._work.in_thread(self._files.write, task.record)
             if record.steps:
-                self._work.keep(f"docker-steps-{record.task_id}", self._hooks.take_output(task))
+                self._work.keep(f"docker-steps-{record.task_id}", self._hooks.remove_steps(task))
             if task.has_died or not is_live(state):
                 self._work.keep(f"docker-end-{record.task_id}", self._tasks.settle(task, ""))
 

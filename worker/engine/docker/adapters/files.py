@@ -105,6 +105,15 @@ class Files:
         except OSError as error:
             raise Retryable(f"its configs or secrets can't be written: {error}") from error
 
+    def locate_hook_log(self, task_id: str) -> Path:
+        """Return the path of the file with a task's hook output, which may not exist."""
+        return self._places.folder / task_id / "hooks.log"
+
+    def forget_hook_log(self, task_id: str) -> None:
+        """Remove a task's hook output, if possible."""
+        with contextlib.suppress(OSError):
+            self.locate_hook_log(task_id).unlink()
+
     def forget_secrets(self, task_id: str) -> None:
         """Remove a task's secrets."""
         shutil.rmtree(self._places.secrets / task_id, ignore_errors=True)

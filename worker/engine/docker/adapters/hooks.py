@@ -1,19 +1,19 @@
 """Runs the hooks of containers, each once: inside a task's container, or in one before it.
 
-The engine runs them, so they outlive the agent. Their output is written to the standard output of
-the task's container, from which the engine takes its log."""
+The engine runs them, so they outlive the agent. Their output is stored by the agent: see
+`hooklog`."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-import os
-import stat
+import weakref
 from collections.abc import Mapping
 from typing import Any
 
-from skep.domain.base import replace
+from skep.domain.base import TaskId, replace
+from skep.domain.messages.logs import LogLine
 from skep.domain.options.templates import expand_run
 from skep.domain.spec.service import RunSpec
 from skep.errors import Rejected, Retryable
@@ -23,9 +23,11 @@ from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.adapters import execution, probe
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
-from skep.worker.engine.docker.adapters.logs import last_lines
+from skep.worker.engine.docker.adapters.hooklog import HookLog
+from skep.worker.engine.docker.adapters.logs import read_tail
 from skep.worker.engine.docker.adapters.tasks import KnownTask
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.hooklines import BoundedOutput
 from skep.worker.engine.docker.core.records import HookRecord, step_name
 from skep.worker.engine.docker.core.state import is_live
 from skep.worker.engine.protocol import HookRun
@@ -51,6 +53,12 @@ class Hooks:
         self._api = api
         self._files = files
         self._work = work
+        self._logs: weakref.WeakValueDictionary[TaskId, HookLog] = weakref.WeakValueDictionary()
+
+    def get_log(self, task_id: TaskId) -> HookLog:
+        """Return the stored output of a task's hooks and steps."""
+        hook_log = HookLog(self._env, self._work, self._files.locate_hook_log(task_id))
+        return self._logs.setdefault(task_id, hook_log)
 
     async def run(self, task: KnownTask, hook: HookRun) -> str:
         """See `Engine.run_hook`."""
@@ -145,31 +153,18 @@ class Hooks:
             await self._work.in_thread(self._files.write, task.record)
 
     async def _read(self, stream: Any, task: KnownTask, output: bytearray) -> None:
-        log_fd = _open_output(task)
+        hook_log, bounded = self.get_log(task.record.task_id), BoundedOutput()
         try:
-            with contextlib.suppress(*execution.STREAM_ERRORS):
-                while (part := await stream.read_out()) is not None:
-                    output.extend(part.data)
-                    del output[:-OUTPUT_BYTES]
-                    await self._write(log_fd, part.data)
+            with hook_log.writing():
+                with contextlib.suppress(*execution.STREAM_ERRORS):
+                    while (part := await stream.read_out()) is not None:
+                        output.extend(part.data)
+                        del output[:-OUTPUT_BYTES]
+                        await hook_log.append(bounded.take(part.data))
+                await hook_log.append(bounded.finish())
         finally:
-            if log_fd is not None:
-                os.close(log_fd)
             with contextlib.suppress(*execution.STREAM_ERRORS):
                 await stream.close()
-
-    async def _write(self, fd: int | None, data: bytes) -> None:
-        """Write to a task's log. An engine that doesn't take it in time loses the rest."""
-        until = self._env.now() + LAST_OUTPUT_S
-        while fd is not None and data:
-            try:
-                data = data[os.write(fd, data) :]
-            except BlockingIOError:
-                if self._env.now() > until:
-                    return
-                await self._env.clock.sleep(FIRST_LOOK_S)
-            except OSError:
-                return
 
     async def _ended(
         self, exec_id: str, reading: asyncio.Task[None] | None
@@ -202,7 +197,8 @@ class Hooks:
             found = await self._inspect(name)
         await self._work.in_thread(self._files.unlink, found["Id"])
         code = int(found["State"].get("ExitCode") or 0)
-        return _explained(code, "\n".join(await self._output(name, 10)) if code else "")
+        lines = await self._output(name, 10) if code else []
+        return _explained(code, b"\n".join(line.text for line in lines).decode(errors="replace"))
 
     async def _begin_step(self, task: KnownTask, name: str) -> dict[str, Any]:
         async with task.change:
@@ -220,10 +216,10 @@ class Hooks:
             raise Rejected("its container is gone")
         return found
 
-    async def _output(self, name: str, count: int) -> list[str]:
+    async def _output(self, name: str, count: int) -> list[LogLine]:
         # The log driver may keep no output here.
         with contextlib.suppress(Retryable, Rejected):
-            return await last_lines(self._api, self._env, name, count)
+            return await read_tail(self._api, self._env, name, count)
         return []
 
     async def failed_step(self, task: KnownTask) -> str:
@@ -251,21 +247,21 @@ class Hooks:
                 await self._env.clock.sleep(delay_s)
                 delay_s = min(2 * delay_s, LONGEST_LOOK_S)
 
-    async def take_output(self, task: KnownTask) -> None:
-        """Move the output of a started task's steps to its log, and remove their containers."""
-        fd = _open_output(task)
+    async def save_step_output(self, task: KnownTask) -> None:
+        """Copy the output of a task's steps to its hook log. Idempotent until the task starts."""
+        lines: list[LogLine] = []
+        for number in range(task.record.steps):
+            lines += await self._output(step_name(task.record.name, number), STEP_LINES)
+        await self.get_log(task.record.task_id).replace_all(lines)
+
+    async def remove_steps(self, task: KnownTask) -> None:
+        """Remove the containers of a started task's steps."""
         try:
             for number in range(task.record.steps):
-                name = step_name(task.record.name, number)
-                lines = await self._output(name, STEP_LINES)
-                await self._write(fd, "".join(f"{line}\n" for line in lines).encode())
-                if (found := await self._find(name)) is not None:
-                    await self._api.remove(found["Id"])
+                if (step := await self._find(step_name(task.record.name, number))) is not None:
+                    await self._api.remove(step["Id"])
         except (ApiError, Retryable) as error:
             log.warning("task=%s steps=left why=%s", task.record.task_id, error)
-        finally:
-            if fd is not None:
-                os.close(fd)
 
 
 def _explained(code: int, output: str) -> str:
@@ -273,22 +269,3 @@ def _explained(code: int, output: str) -> str:
     last = next((line.strip() for line in reversed(output.splitlines()) if line.strip()), "")
     why = describe_exit(code)
     return f"{why}: {last}" if why and last else why
-
-
-def _open_output(task: KnownTask) -> int | None:
-    """The standard output of a container's first process, if that is on this machine and still
-    leads to its engine."""
-    started, container_id = task.record.started, task.record.container_id
-    if started is None or started.pid <= 1:
-        return None
-    try:
-        if not probe.is_in(container_id, started.pid):
-            return None
-        path = f"/proc/{started.pid}/fd/1"
-        # A program may have led its output to a file.
-        mode = os.stat(path).st_mode
-        if not (stat.S_ISFIFO(mode) or stat.S_ISCHR(mode)):
-            return None
-        return os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC)
-    except OSError:
-        return None

@@ -68,6 +68,7 @@ class ContainerLeftovers:
                 await remove_scratch_volumes(self.api, task.record, retained)
             except ApiError as error:
                 raise refusal(error, f"the container of task {task_id} can't be removed") from error
+            await self.work.in_thread(self.files.forget_hook_log, task_id)
             task.record = replace(task.record, is_reclaimed=True)
             # This also saves an exit that didn't fit on the disk before.
             with contextlib.suppress(Retryable):
@@ -97,6 +98,8 @@ class ContainerLeftovers:
 
     async def _total_bytes(self, record: ContainerRecord, mount_points: dict[str, str]) -> int:
         total = await self._size_bytes(record.container_id)
+        with contextlib.suppress(OSError):
+            total += self.files.locate_hook_log(record.task_id).stat().st_size
         for path in filter(None, mount_points.values()):
             total += await self.work.in_thread(directory_bytes, Path(path))
         return total

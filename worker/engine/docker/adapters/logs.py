@@ -136,7 +136,31 @@ class ContainerLog:
     def position(self) -> str:
         return write_position((self._lines.mark.time_ns, self._lines.mark.count))
 
-    async def read(self) -> LogChunk:
+    @property
+    def is_over(self) -> bool:
+        """Whether the container had exited when its history was last requested."""
+        return self._is_over
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether all lines have been returned, and no more will come."""
+        return self._phase is _Phase.END and not self._lines.ready
+
+    @property
+    def has_unread_history(self) -> bool:
+        """Whether `fill` may find more lines without waiting for the container."""
+        return self._phase is _Phase.HISTORY
+
+    def peek(self) -> LogLine | None:
+        """Return the next line without consuming it; None if none has been fetched."""
+        return self._lines.ready[0].line if self._lines.ready else None
+
+    def pop(self) -> LogLine:
+        """Consume the line that `peek` returns."""
+        return self._lines.pop()
+
+    async def fill(self) -> None:
+        """Fetch a page of existing lines. Raises Rejected, and Retryable unless following."""
         try:
             if self._phase is _Phase.BEGIN:
                 await self._begin_history()
@@ -145,6 +169,9 @@ class ContainerLog:
             if not self._query.is_follow:
                 raise
             self._pause()
+
+    async def read(self) -> LogChunk:
+        await self.fill()
         lines: list[LogLine] = []
         size = 0
         while self._lines.ready and size < PAGE_BYTES and len(lines) < PAGE_LINES:
@@ -276,13 +303,19 @@ async def open_log(api: Api, env: Env, container: str, query: LogQuery) -> Conta
     return log
 
 
-async def last_lines(api: Api, env: Env, container: str, count: int) -> list[str]:
-    """The last lines of an ended container, oldest first. Raises as `open_log`."""
+async def read_tail(api: Api, env: Env, container: str, count: int) -> list[LogLine]:
+    """Return the last lines of an ended container, oldest first. Raises as `open_log`."""
     log = await open_log(api, env, container, LogQuery(tail=count))
-    found: list[str] = []
+    lines: list[LogLine] = []
     try:
         while not (chunk := await log.read()).is_end:
-            found += [line.text.decode(errors="replace") for line in chunk.lines]
+            lines += chunk.lines
     finally:
         log.close()
-    return found
+    return lines
+
+
+async def last_lines(api: Api, env: Env, container: str, count: int) -> list[str]:
+    """Return the texts of `read_tail`."""
+    lines = await read_tail(api, env, container, count)
+    return [line.text.decode(errors="replace") for line in lines]

@@ -1,0 +1,100 @@
+"""Limits the output of hooks, and defines the format of the file that stores it.
+
+Each line of the file is a wall time in nanoseconds, a space and the text. Times strictly increase,
+so a time is also a reader's position, and stays valid when old lines are dropped."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from skep.domain.messages.logs import LogLine, LogStream
+from skep.worker.engine.core.lines import Splitter
+
+# A task's file. When it is full, its older half is dropped.
+FILE_LIMIT_BYTES = 1024 * 1024
+# The first and the last output of one hook. The rest is discarded without splitting it into lines,
+# so a hook that prints forever costs little CPU.
+HEAD_BYTES, TAIL_BYTES = 256 * 1024, 8 * 1024
+# The size of a stored line besides its text.
+LINE_OVERHEAD_BYTES = 21
+OMISSION = b"skep: the hook's output is too long; only its beginning and its end are kept"
+
+
+class BoundedOutput:
+    """Splits one hook's output into lines, and omits the middle if it is too long."""
+
+    def __init__(self) -> None:
+        self._splitter = Splitter(0)
+        self._remaining_bytes = HEAD_BYTES
+        self._tail = bytearray()
+        self._is_truncated = False
+
+    def take(self, data: bytes) -> list[bytes]:
+        """Add output, and return the lines to store now, without their newlines."""
+        texts = []
+        if self._remaining_bytes > 0:
+            for line in self._splitter.take(self._splitter.at, data):
+                if self._remaining_bytes > 0:
+                    texts.append(line.text)
+                    self._remaining_bytes -= len(line.text) + LINE_OVERHEAD_BYTES
+                else:
+                    self._tail += line.text + b"\n"
+            if self._remaining_bytes <= 0:
+                self._tail += b"".join(line.text for line in self._splitter.rest())
+        else:
+            self._tail += data
+        self._is_truncated |= len(self._tail) > TAIL_BYTES
+        del self._tail[:-TAIL_BYTES]
+        return texts
+
+    def finish(self) -> list[bytes]:
+        """Return the remaining lines, once the output has ended."""
+        texts = [line.text for line in self._splitter.rest()]
+        if self._is_truncated:
+            texts.append(OMISSION)
+        if self._tail:
+            texts += bytes(self._tail).removesuffix(b"\n").split(b"\n")
+        return texts
+
+
+def encode_lines(lines: Iterable[tuple[int, bytes]], after_ns: int) -> bytes:
+    """Encode (time in nanoseconds, text) pairs, advancing times so that they strictly increase
+    from `after_ns`."""
+    encoded = []
+    for time_ns, text in lines:
+        after_ns = max(time_ns, after_ns + 1)
+        encoded.append(b"%d %b\n" % (after_ns, text))
+    return b"".join(encoded)
+
+
+def decode_lines(content: bytes, after_ns: int) -> list[LogLine]:
+    """Return a file's lines that are newer than `after_ns`, oldest first, except damaged ones."""
+    lines = []
+    for row in reversed(content.split(b"\n")[:-1]):
+        if (time_ns := _parse_time(row)) is None:
+            continue
+        if time_ns <= after_ns:
+            break
+        text = row.partition(b" ")[2]
+        lines.append(LogLine(time_ns=time_ns, stream=LogStream.STDOUT, text=text))
+    return lines[::-1]
+
+
+def find_last_time(content: bytes) -> int:
+    """Return the time of a file's newest line in nanoseconds; 0 if it has none."""
+    return next(filter(None, map(_parse_time, reversed(content.split(b"\n")[:-1]))), 0)
+
+
+def extend(content: bytes, lines: Iterable[tuple[int, bytes]]) -> bytes:
+    """Return a file's content with these (time, text) pairs added, within FILE_LIMIT_BYTES. An
+    incomplete last line, which a full disk may leave, is dropped."""
+    content = content[: content.rfind(b"\n") + 1]
+    content += encode_lines(lines, find_last_time(content))
+    if len(content) > FILE_LIMIT_BYTES:
+        return content[-FILE_LIMIT_BYTES // 2 :].partition(b"\n")[2]
+    return content
+
+
+def _parse_time(row: bytes) -> int | None:
+    digits, space, _ = row[:LINE_OVERHEAD_BYTES].partition(b" ")
+    return int(digits) if space and digits.isdigit() else None
