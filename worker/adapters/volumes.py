@@ -72,13 +72,26 @@ rmdir "$new"
 _MOUNTING = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _ENTERING = 'set -e\ncd -- "$3"\n'
 # Tasks, or a file server, may also put links in place of folders while tar works in them. So it
-# sees nothing but the volume and the node's programs, and can't write to these.
+# sees nothing but the volume, the node's programs, and the user names that ACLs need. It can write
+# only to the volume, and can't open devices anywhere.
 _APART = """
-for each in / /usr; do
-  mount --bind "$each" "/mnt$each"
-  mount -o remount,bind,ro "/mnt$each"
+mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
+mkdir /mnt/mnt /mnt/etc
+for path in /usr /bin /sbin /lib /lib64; do
+  if [ -L "$path" ]; then
+    cp -P "$path" /mnt
+  elif [ -d "$path" ]; then
+    mkdir "/mnt$path"
+    mount --bind "$path" "/mnt$path"
+    mount -o remount,bind,ro,nodev "/mnt$path"
+  fi
 done
+for path in /etc/passwd /etc/group /etc/ld.so.cache; do
+  if [ -f "$path" ]; then cp "$path" /mnt/etc; fi
+done
+mount -o remount,bind,ro /mnt
 mount --no-canonicalize --bind . /mnt/mnt
+mount -o remount,bind,nodev,nosuid /mnt/mnt
 exec chroot /mnt sh -c "cd /mnt
 $0"
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import stat
 import subprocess
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,7 +17,7 @@ from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected, Retryable
-from skep.worker.adapters.volumes import VolumeWork
+from skep.worker.adapters.volumes import _SCRIPTS, VolumeWork
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -194,6 +195,28 @@ def test_no_link_inside_leads_out_of_a_volume(tmp_path: Path) -> None:
         await restoring.end_input()
         await finished(restoring)
         assert list(other.iterdir()) == []
+
+    on_volumes(tmp_path, body)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
+def test_volume_programs_reach_no_devices_and_no_files_of_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The probe stands for a tar that a task has tricked into opening these entries."""
+    volume = tmp_path / "volumes/data"
+    probe = 'for name in file device link; do if head -c0 "$name"; then echo "$name"; fi; done'
+
+    async def body(volumes: VolumeWork) -> None:
+        (volume / "file").touch()
+        os.mknod(volume / "device", stat.S_IFCHR | 0o600, os.stat("/dev/null").st_rdev)
+        os.mkfifo(volume / "fifo")
+        (volume / "link").symlink_to("/etc/debian_version")
+        _, end = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        assert end == ExecOutput(exit_code=0)
+        monkeypatch.setitem(_SCRIPTS, VolumeAction.BACKUP, probe)
+        opened, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        assert opened == b"file\n"
 
     on_volumes(tmp_path, body)
 
