@@ -152,6 +152,69 @@ def test_who_may_do_io(path: str, *, allowed: bool) -> None:
     assert may_do_io(Path(path)) is allowed
 
 
+# The entries of /proc/PID that lead wherever that process wants.
+REDIRECTABLE = r"(fd|root|cwd|exe|map_files)(/|$|[\s\"'])"
+OTHER_PROCESS = re.compile(
+    rf"(/proc|PROC\w*\}})/(?!self/|thread-self/|\{{os\.getpid\(\)\}}/)\S+/{REDIRECTABLE}"
+)
+MENTIONS_PROC = re.compile(r"/proc\b|\bPROC(ESSES)?\b")
+# These read a link or a directory of links without following any.
+NOT_FOLLOWING = {"os.readlink", "os.listdir"}
+# `os.fwalk` opens whatever a task has put in a directory's place, and `os.walk` follows it.
+UNSAFE_WALK = re.compile(r"\bos\.f?walk\(")
+
+
+def find_redirectable_paths(node: ast.AST) -> Iterator[int]:
+    """Yield the lines that build a path through another process's fd, root or cwd."""
+    is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    if is_docstring or (isinstance(node, ast.Call) and ast.unparse(node.func) in NOT_FOLLOWING):
+        return
+    if isinstance(node, ast.Constant) and OTHER_PROCESS.search(str(node.value)):
+        yield node.lineno
+    elif isinstance(node, ast.JoinedStr):
+        if OTHER_PROCESS.search(ast.unparse(node)):
+            yield node.lineno
+        return
+    parts: list[ast.expr] = []
+    if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Div | ast.Add):
+        parts = [node.right]
+    elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("Path", "join", "path")):
+        parts = node.args
+    for part in parts:
+        if re.match(rf"f?'/?{REDIRECTABLE}", ast.unparse(part)):
+            yield part.lineno
+    for child in ast.iter_child_nodes(node):
+        yield from find_redirectable_paths(child)
+
+
+def test_no_path_that_a_task_can_redirect_is_followed() -> None:
+    violations = []
+    for path in sources(*OURS):
+        text = (ROOT / path).read_text()
+        if MENTIONS_PROC.search(text):
+            violations += [f"{path}:{line}" for line in find_redirectable_paths(ast.parse(text))]
+        if path.parts[0] == "worker" and UNSAFE_WALK.search(text):
+            violations.append(f"{path}: use skep.runtime.beneath.walk_beneath")
+    assert violations == []
+
+
+@pytest.mark.parametrize(
+    ("code", "is_allowed"),
+    [
+        ('path = f"/proc/{started.pid}/fd/1"', False),
+        ('open(f"{PROC}/{pid}/cwd")', False),
+        ('script = "cat /proc/$pid/root/etc/hosts"', False),
+        ('(PROC / str(pid) / "root").stat()', False),
+        ('Path("/proc", pid, "fd/1")', False),
+        ('os.readlink(PROC / pid / "fd" / "1")', True),
+        ('open(f"/proc/self/fd/{fd}")', True),
+        ('open(f"/proc/{pid}/ns/net")', True),
+    ],
+)
+def test_redirectable_paths_are_recognized(code: str, *, is_allowed: bool) -> None:
+    assert (not list(find_redirectable_paths(ast.parse(code)))) is is_allowed
+
+
 def test_constraints_name_no_index() -> None:
     for path in ("constraints.txt", "deploy/site/constraints.txt"):
         assert "://" not in (ROOT / path).read_text()

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import os
+import stat
 from pathlib import Path
+
+from skep.runtime.beneath import walk_beneath
 
 
 def directory_bytes(directory: Path) -> int:
     """The disk space that the files below a directory use; 0 if it can't be read. Blocks, and
     doesn't follow symbolic links."""
     total = 0
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(OSError):
-                total += os.lstat(os.path.join(parent, name)).st_blocks * 512
+    with contextlib.suppress(OSError):
+        for entry in walk_beneath(directory):
+            if not stat.S_ISDIR(entry.status.st_mode):
+                total += entry.status.st_blocks * 512
     return total

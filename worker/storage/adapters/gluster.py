@@ -11,6 +11,7 @@ import logging
 import os
 import shutil
 import socket
+import stat
 import subprocess
 import tempfile
 import time
@@ -26,6 +27,7 @@ from skep.domain.base import NodeId
 from skep.domain.rows.pool import COPIES, StorageDirective, StorageReport
 from skep.errors import Retryable
 from skep.runtime import unreadable
+from skep.runtime.beneath import walk_beneath
 from skep.worker.storage.adapters.folders import VOLUMES, delete
 from skep.worker.storage.adapters.keys import remove_keys, write_keys
 from skep.worker.storage.core import gluster
@@ -241,15 +243,16 @@ class Gluster:
             raise Retryable("not all nodes write to the new copies yet")
         began, files = growing.stat().st_mtime, self._folder / "brick" / "files"
         lacking = 0
-        for folder, folders, names in os.walk(files):
-            if Path(folder) == files:
-                folders.remove(".glusterfs")
-            for path in (Path(folder), *(Path(folder, name) for name in names)):
+        if files.lstat().st_ctime >= began - CLOCK_STEP_S:
+            _accuse(files, files)
+            lacking += 1
+        for entry in walk_beneath(files, excluded=(".glusterfs",)):
+            if entry.status.st_ctime >= began - CLOCK_STEP_S:
                 # It may have been deleted meanwhile.
                 with contextlib.suppress(FileNotFoundError):
-                    if path.lstat().st_ctime >= began - CLOCK_STEP_S:
-                        _accuse(files, path)
-                        lacking += 1
+                    # Tasks may replace the directories above it with links.
+                    _accuse(files, Path(f"/proc/self/fd/{entry.parent_fd}", entry.name))
+                    lacking += 1
         log.info("storage=grown lacking=%d", lacking)
         growing.unlink()
 
@@ -382,7 +385,7 @@ def _accuse(files: Path, path: Path) -> None:
         name, known = gluster.ACCUSATION.format(place), b""
         with contextlib.suppress(OSError):
             known = os.getxattr(path, name, follow_symlinks=False)
-        counts = gluster.accused(known, is_folder=path.is_dir() and not path.is_symlink())
+        counts = gluster.accused(known, is_folder=stat.S_ISDIR(path.lstat().st_mode))
         os.setxattr(path, name, counts, follow_symlinks=False)
     gfid = UUID(bytes=os.getxattr(path, "trusted.gfid", follow_symlinks=False))
     # Gluster looks only at files that are listed here.

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from skep.runtime.env import Clock
 from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.process.adapters import proc
+from skep.worker.engine.process.adapters import acting, proc
 from skep.worker.engine.process.adapters.task import KnownTask
-from skep.worker.engine.process.core.records import MainProcess, TaskRecord
+from skep.worker.engine.process.core.records import MainProcess, TaskRecord, UserIds
 from skep.worker.engine.protocol import Healthy
 
 # File systems of other machines may hang.
@@ -49,20 +49,20 @@ def written_file(record: TaskRecord, main: MainProcess) -> str:
         is_elsewhere = any(Path(path).is_relative_to(other) for other in others)
         return path.startswith("/") and record.task_id not in path and not is_elsewhere
 
-    for link in itertools.islice(_links(main), FILES_LIMIT):
+    for pid, fd in itertools.islice(_list_open(main), FILES_LIMIT):
         # Processes may end and close files meanwhile.
         with contextlib.suppress(OSError, ValueError, IndexError):
-            if path := _written(link, is_shared):
+            if path := _written(pid, fd, record.user, is_shared):
                 return os.fsencode(path).decode(errors="replace")[:PATH_LIMIT]
     return ""
 
 
-def _links(main: MainProcess) -> Iterator[Path]:
-    """The current folders and open files of a task's processes, as links in /proc."""
+def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
+    """Yield (pid, descriptor) for a task's open files, with None for a working directory."""
     for pid in sorted(_family(main)):
-        yield proc.PROC / str(pid) / "cwd"
+        yield pid, None
         with contextlib.suppress(OSError):
-            yield from (proc.PROC / str(pid) / "fd").iterdir()
+            yield from ((pid, fd) for fd in os.listdir(f"/proc/{pid}/fd"))
 
 
 def _family(main: MainProcess) -> set[int]:
@@ -76,17 +76,26 @@ def _family(main: MainProcess) -> set[int]:
     return found
 
 
-def _written(link: Path, is_shared: Callable[[str], bool]) -> str:
-    """Where a link leads, if the process writes there. Raises OSError, ValueError, IndexError."""
-    path = os.readlink(link)
+def _written(
+    pid: int, fd: str | None, user: UserIds | None, is_shared: Callable[[str], bool]
+) -> str:
+    """Return the path of an open file or working directory if the process writes there, else "".
+    The task controls that path, so it is examined with the permissions of the task's `user`.
+    Raises OSError, also for a deleted file, ValueError and IndexError."""
+    path = os.readlink(f"/proc/{pid}/cwd" if fd is None else f"/proc/{pid}/fd/{fd}")
     if not is_shared(path):
         return ""
-    if link.name == "cwd":
-        is_database = (link.parent / "comm").read_text().strip() in DATABASES
-        return path if is_database and link.stat().st_uid == link.parent.stat().st_uid else ""
-    info = (link.parent.parent / "fdinfo" / link.name).read_text()
-    flags = int(info.partition("flags:")[2].split(maxsplit=1)[0], 8)
-    if not flags & (os.O_WRONLY | os.O_RDWR) or flags & os.O_APPEND:
-        return ""
-    file = link.stat()
-    return path if stat.S_ISREG(file.st_mode) and file.st_nlink else ""
+    process = proc.PROC / str(pid)
+    if fd is None:
+        if (process / "comm").read_text().strip() not in DATABASES:
+            return ""
+    else:
+        info = (process / "fdinfo" / fd).read_text()
+        flags = int(info.partition("flags:")[2].split(maxsplit=1)[0], 8)
+        if not flags & (os.O_WRONLY | os.O_RDWR) or flags & os.O_APPEND:
+            return ""
+    with acting.as_user(user):
+        status = os.lstat(path)
+    if fd is None:
+        return path if status.st_uid == process.stat().st_uid else ""
+    return path if stat.S_ISREG(status.st_mode) else ""

@@ -127,7 +127,7 @@ class Prepare:
 
         try:
             users.hand_over(folder, user, is_former)
-        except (OSError, RecursionError) as error:
+        except OSError as error:
             why = f"its files can't be given to user id {user.uid}: {error}"
             raise Retryable(f"volume {volume}: {why}") from error
 

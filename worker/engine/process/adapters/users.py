@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from skep.domain.options.confinement import COMMON_USERS
+from skep.runtime.beneath import walk_beneath
 from skep.worker.engine.process.adapters import host
 from skep.worker.engine.process.core.records import UserIds
 
@@ -58,11 +59,10 @@ def hand_over(folder: str, user: UserIds, is_former: Callable[[int], bool]) -> N
     place of files meanwhile, so each file is opened first, by no link, and then examined."""
     if not is_former(os.stat(folder).st_uid):
         return
-    for _, folders, names, place in os.fwalk(folder, follow_symlinks=False):
-        for name in (*folders, *names):
-            # It may be gone by now.
-            with contextlib.suppress(FileNotFoundError):
-                _give(name, user, is_former, place)
+    for entry in walk_beneath(folder):
+        # It may be gone by now.
+        with contextlib.suppress(FileNotFoundError):
+            _give(entry.name, user, is_former, entry.parent_fd)
     _give(folder, user, is_former, None)
 
 
