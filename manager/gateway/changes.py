@@ -223,7 +223,7 @@ class Changes:
         async def update(request: Request, ref: str) -> Answer:
             await self._context.allow(method)
             row = resolve(self._context.tables, kind, ref)
-            # The comparison would tell anyone whether a guess is the secret.
+            # The comparison reveals whether a guess is the secret.
             self._context.check_owner(method, row)
             if not requests.is_unchanged(row, spec_of(request.object())):
                 what = kind.__name__.lower()
