@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 from skep.api import codec
 from skep.domain.base import NodeId, SessionId, TaskId
+from skep.domain.digest import is_digest
 from skep.domain.messages.session import (
     AssignmentSet,
     Drained,
@@ -166,7 +167,16 @@ class Session:
             elif message.volume is not None:
                 await self.hooks.volume_deleted(message.volume)
             elif message.image is not None and message.image.request_id in self._questions:
-                self._questions[message.image.request_id].set(message.image)
+                self._questions[message.image.request_id].set(_validated(message.image))
 
     async def _send(self, message: LeaderMessage) -> None:
         await self.stream.send(codec.encode(message))
+
+
+def _validated(response: ImageResponse) -> ImageResponse:
+    """Turn an invalid digest into a failure of this node, so that another node is asked. The digest
+    becomes part of a spec that all nodes use."""
+    if response.digest and not is_digest(response.digest):
+        error = "a node responded with an invalid digest"
+        return ImageResponse(request_id=response.request_id, error=error, is_local=True)
+    return response

@@ -6,7 +6,6 @@ the node that stores the image. What the node has stored becomes an image of the
 
 from __future__ import annotations
 
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -27,15 +26,17 @@ from skep.domain.messages.images import (
     LocatePulledRequest,
     PulledSources,
     PushJob,
+    PushOutput,
 )
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.people import User
-from skep.errors import CallError, Code, Retryable
+from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity.certificates import read_caller
 from skep.manager.control.core import ownimages, sharedimages
 from skep.manager.control.core.audit import Note
 from skep.manager.control.core.imageneeds import image_needs
+from skep.manager.control.core.pushedblobs import PushedManifests, check_output
 from skep.manager.control.core.rights import limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import Execs
@@ -132,13 +133,14 @@ class Pushes:
 @dataclass(eq=False)
 class _Recorded:
     """A client's stream. Images are recorded before the client gets the answer of the node. What
-    they are called is taken from the client's own requests."""
+    they are called and consist of is taken from the client's own requests."""
 
     stream: Stream
     name: str
     node_id: NodeId
     record: Callable[[Image], Awaitable[None]]
     _pushed: dict[int, Image] = field(default_factory=dict)
+    _manifests: PushedManifests = field(default_factory=PushedManifests)
 
     @property
     def peer(self) -> str:
@@ -150,25 +152,47 @@ class _Recorded:
 
     async def send(self, frame: bytes) -> None:
         output = codec.decode(ExecOutput, frame)
-        push = output.push
-        image = None if push is None else self._pushed.pop(push.number, None)
-        if push is not None:
-            if image is not None and not push.problem:
-                await self.record(replace(image, blobs=push.blobs))
-                push = replace(push, image=image.reference)
-            frame = codec.encode(replace(output, push=replace(push, node=self.node_id)))
+        if output.push is not None:
+            image = self._stored_image(output.push)
+            if image is not None:
+                await self.record(image)
+            reference = "" if image is None else image.reference
+            push = replace(output.push, image=reference, node=self.node_id)
+            frame = codec.encode(replace(output, push=push))
         await self.stream.send(frame)
+
+    def _stored_image(self, push: PushOutput) -> Image | None:
+        """The image that a response confirms, if any. Raises CallError for an invalid response."""
+        image = self._pushed.pop(push.number, None)
+        try:
+            check_output(push)
+            if image is None or push.problem:
+                return None
+            return replace(image, blobs=self._manifests.derive_blobs(image.blobs[0], push.blobs))
+        except Rejected as error:
+            log.warning("push=%s node=%s rejected why=%s", self.name, self.node_id, error)
+            raise CallError(
+                Code.FAILED_PRECONDITION,
+                f"node {self.node_id} sent an invalid response to the push: {error}; the node may "
+                "be compromised, so drain it and push again",
+            ) from None
 
     async def receive(self) -> bytes | None:
         frame = await self.stream.receive()
         given = None if frame is None else codec.decode(ExecMessage, frame).input
         push = None if given is None else given.push
-        if push is not None and push.manifest is not None and push.manifest.tag:
+        if push is None or push.manifest is None:
+            return frame
+        manifest = self._manifests.add(push.manifest.data)
+        if push.manifest.tag:
             if len(self._pushed) >= MANIFESTS_LIMIT:
                 raise CallError(Code.RESOURCE_EXHAUSTED, "too many manifests at a time")
-            digest = f"sha256:{hashlib.sha256(push.manifest.data).hexdigest()}"
             self._pushed[push.number] = Image(
-                id="", name=self.name, tag=push.manifest.tag, digest=digest
+                id="",
+                name=self.name,
+                tag=push.manifest.tag,
+                digest=manifest.digest,
+                blobs=(manifest,),
             )
         return frame
 

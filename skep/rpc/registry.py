@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import parse_qs
 
+from skep.domain.digest import is_digest
 from skep.runtime.env import Ids
 
 if TYPE_CHECKING:
@@ -38,7 +39,6 @@ MANIFEST_LIMIT_BYTES = 4 * 1024 * 1024
 # Engines send a few kilobytes at a time.
 PIECE_BYTES = 256 * 1024
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs/uploads|blobs)/(?P<rest>[^/]*)")
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class RegistryError(Exception):
@@ -156,7 +156,7 @@ class RegistryEndpoint:
         if found is None:
             raise RegistryError(404, "MANIFEST_UNKNOWN", f"{name}:{reference} isn't there")
         headers = {"Content-Type": media_type(found)}
-        if _DIGEST.fullmatch(reference):
+        if is_digest(reference):
             headers["Docker-Content-Digest"] = reference
         return web.Response(body=found, headers=headers)
 
@@ -164,7 +164,7 @@ class RegistryEndpoint:
         from aiohttp import web
 
         _only(request, "GET", "HEAD")
-        size = await self._registry.size(name, digest) if _DIGEST.fullmatch(digest) else None
+        size = await self._registry.size(name, digest) if is_digest(digest) else None
         if size is None:
             raise RegistryError(404, "BLOB_UNKNOWN", f"{digest} isn't there")
         headers = {

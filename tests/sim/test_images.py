@@ -22,6 +22,7 @@ pytestmark = pytest.mark.sim
 
 SEEDS = range(3)
 REGISTERED_WITHIN_S = 10.0
+DIGEST = "sha256:" + "a" * 64
 
 
 @dataclass
@@ -29,7 +30,7 @@ class Registry:
     """A registry, and the nodes that have asked it. It answers only while it `speaks`, and only
     nodes that trust it."""
 
-    digests: dict[str, str] = field(default_factory=lambda: {"web:1": "sha256:a"})
+    digests: dict[str, str] = field(default_factory=lambda: {"web:1": DIGEST})
     asked_by: list[str] = field(default_factory=list)
     speaks: asyncio.Event = field(default_factory=asyncio.Event)
     distrusted_by: set[str] = field(default_factory=set)
@@ -104,7 +105,7 @@ def digest(service: Service) -> str:
 def test_an_image_is_pinned_by_a_node_that_can_ask() -> None:
     async def body(stage: Stage) -> None:
         stage.registry.speaks.set()
-        assert digest(await stage.create("web")) == "sha256:a"
+        assert digest(await stage.create("web")) == DIGEST
         service = await stage.create("other", "web:2")
         assert (digest(service), service.image_problem) == ("", "there is no web:2")
 
@@ -116,7 +117,7 @@ def test_another_node_is_asked_when_one_does_not_trust_the_registry() -> None:
         stage.registry.speaks.set()
         stage.registry.distrusted_by = {"w1"}
         for name in ("one", "two"):
-            assert digest(await stage.create(name)) == "sha256:a"
+            assert digest(await stage.create(name)) == DIGEST
         stage.registry.distrusted_by = {"w1", "w2"}
         assert "can't be trusted" in (await stage.create("three")).image_problem
 
@@ -128,7 +129,7 @@ def test_another_node_is_asked_when_the_first_one_dies() -> None:
         creating = stage.create("web")
         stage.world.nodes[await stage.until_asked()].crash()
         stage.registry.speaks.set()
-        assert digest(await creating) == "sha256:a"
+        assert digest(await creating) == DIGEST
         assert sorted(stage.registry.asked_by) == ["w1", "w2"]
 
     on_stage(body)
@@ -153,7 +154,7 @@ def test_a_deployment_outlives_the_leader_that_was_asking() -> None:
         assert leader is not None
         stage.world.nodes[leader.config.node_id].crash()
         stage.registry.speaks.set()
-        assert digest(await creating) == "sha256:a"
+        assert digest(await creating) == DIGEST
         views = await stage.client.services.list()
         assert [view.service.name for view in views] == ["web"]
 

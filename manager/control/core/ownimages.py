@@ -197,6 +197,9 @@ def images_at_risk(view: View, service: Service) -> tuple[Problem, ...]:
         if image is None:
             text = f"image {name.familiar} isn't in the cluster any more: build and push it again"
             found.append(Problem(text=text))
+        elif not all(blob.is_valid for blob in image.blobs):
+            text = f"a node reported invalid blobs for image {name.familiar}: push it again"
+            found.append(Problem(text=text))
         elif (why := _why_at_risk(view, image)) is not None:
             found.append(Problem(text=f"the last copy of image {name.familiar} is on {why}"))
     return tuple(found)
@@ -251,7 +254,7 @@ def sources_of(view: View, digest: str, reader: str) -> ImageSources:
     addresses: dict[str, None] = {}
     for image in view.all(Image):
         if image.digest == digest:
-            blobs = image.blobs
+            blobs = tuple(blob for blob in image.blobs if blob.is_valid) or blobs
             addresses.update(dict.fromkeys(_addresses(view, image, reader)))
     if not blobs:
         raise CallError(Code.NOT_FOUND, f"image {digest} isn't in the cluster")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from skep.domain.base import NodeId, Struct, replace
+from skep.domain.digest import is_digest
 from skep.domain.rows.objects import Object
 from skep.domain.spec.imagename import (
     OWN_SERVER,
@@ -23,12 +24,20 @@ from skep.domain.spec.storage import MountKind
 PORT_NOTE = "images.port"
 """The port at which a node gives images to others. Absent where it keeps none."""
 
+BLOB_LIMIT_BYTES = 1 << 50
+"""Larger than any real blob, and small enough that the sizes of an image add up in 64 bits."""
+
 
 class Blob(Struct, frozen=True, kw_only=True):
     """A part of images: a layer, a configuration or a manifest. The digest is "sha256:..."."""
 
     digest: str
     size_bytes: int
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the digest and size are well-formed. Release 0.2.0 stored them unchecked."""
+        return is_digest(self.digest) and 0 <= self.size_bytes <= BLOB_LIMIT_BYTES
 
 
 class ImageCopy(Struct, frozen=True, kw_only=True):
@@ -56,7 +65,7 @@ class Image(Object, frozen=True, kw_only=True):
     @property
     def size_bytes(self) -> int:
         """The compressed size."""
-        return sum(blob.size_bytes for blob in self.blobs)
+        return sum(blob.size_bytes for blob in self.blobs if blob.is_valid)
 
     @property
     def reference(self) -> str:

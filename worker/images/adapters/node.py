@@ -32,7 +32,7 @@ from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
 from skep.worker.images.adapters.pulled import PulledImages
 from skep.worker.images.adapters.pushes import Answer, Pushes
-from skep.worker.images.adapters.store import UNUSED_S, BlobStore
+from skep.worker.images.adapters.store import UNUSED_S, BlobStore, drop_invalid
 from skep.worker.images.adapters.transfers import Transfers
 from skep.worker.images.managers import ManagerCalls
 
@@ -151,7 +151,7 @@ class NodeImages(ReadOnly):
         known = await self._work.in_thread(self.store.image, digest)
         if known:
             return known
-        blobs = (await self.peers.locate(digest)).blobs
+        blobs = drop_invalid(digest, (await self.peers.locate(digest)).blobs)
         await self._work.in_thread(self.store.add_image, digest, blobs)
         return blobs
 

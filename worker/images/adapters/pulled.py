@@ -21,6 +21,8 @@ from functools import partial
 from typing import Any
 
 from skep.domain.base import replace
+from skep.domain.digest import compute_digest, is_digest
+from skep.domain.manifest import references
 from skep.domain.messages.images import LocatePulledRequest, PulledSources, ReadBlobRequest
 from skep.domain.messages.session import RegistryLogin
 from skep.domain.rows.images import Blob
@@ -35,7 +37,6 @@ from skep.worker.images.adapters.peers import Peers
 from skep.worker.images.adapters.registries import Registries
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
-from skep.worker.images.core.manifest import references
 from skep.worker.images.core.reach import Reach, reach_of
 from skep.worker.images.managers import ManagerCalls
 
@@ -117,6 +118,8 @@ class PulledImages(ReadOnly):
 
     async def offer(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
         """See `share` in `skep.worker.engine.protocol.NodeOffers`."""
+        if not is_digest(name.digest):
+            return None
         image = self.know(name, login)
         try:
             if self.info is None or not (await self._locate(image)).are_others:
@@ -143,7 +146,8 @@ class PulledImages(ReadOnly):
         if not await self.digest(name, None):
             return False
         with contextlib.suppress(Retryable):
-            await self._work.in_thread(self._store.mark_given, "", name.digest)
+            if is_digest(name.digest):
+                await self._work.in_thread(self._store.mark_given, "", name.digest)
             return True
         return False
 
@@ -250,7 +254,7 @@ class PulledImages(ReadOnly):
                     image, digest, await self._work.in_thread(self._store.read, digest)
                 )
         found = b"".join([data async for data in self._read(image, digest, 0)])
-        if f"sha256:{hashlib.sha256(found).hexdigest()}" != digest:
+        if compute_digest(found) != digest:
             raise Rejected(f"a manifest should be {digest}, and is another one")
         self._took(image, digest, found)
         await self._work.in_thread(self._store.add, found)

@@ -8,6 +8,8 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 from skep.domain.base import replace
+from skep.domain.digest import Digest
+from skep.domain.manifest import config_of, layers_of, references
 from skep.domain.messages.images import (
     BlobEnd,
     BlobPart,
@@ -22,7 +24,6 @@ from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.images.adapters.store import BlobStore, NoRoom
-from skep.worker.images.core.manifest import check_digest, config_of, layers_of, references
 
 log = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class _Push:
             self._known = self._layers() if self._known is None else self._known
             known = self._known
             return PushOutput(layers=tuple(known[each] for each in request.layers if each in known))
-        found = ((digest, self._size(check_digest(digest))) for digest in request.find)
+        found = ((digest, self._size(Digest(digest))) for digest in request.find)
         blobs = tuple(
             Blob(digest=each, size_bytes=size) for each, size in found if size is not None
         )
@@ -114,7 +115,7 @@ class _Push:
         part = self._store.part(self._part(end.upload))
         part.touch()  # A blob may be empty.
         del self._uploads[end.upload]
-        size = self._store.complete(part, check_digest(end.digest))
+        size = self._store.complete(part, Digest(end.digest))
         self._store.mark_pushed(self._job.name, end.digest)
         return Blob(digest=end.digest, size_bytes=size)
 

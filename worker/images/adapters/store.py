@@ -8,6 +8,8 @@
     logins/SCOPE/HASH   empty: a registry has given the image to this login
 
 A file's time of modification is when it was last used.
+
+Every HASH comes from a `Digest`: a method that gets an invalid digest raises Rejected.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
+import logging
 import os
 import re
 import threading
@@ -25,8 +28,11 @@ from typing import BinaryIO
 
 import msgspec
 
+from skep.domain.digest import Digest, compute_digest, is_digest
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected, Retryable
+
+log = logging.getLogger(__name__)
 
 # What isn't to be kept is deleted so long after its last use: an engine may pull it again, and a
 # client may push it again.
@@ -36,6 +42,7 @@ RESERVE_BYTES = 1 << 30
 RESERVE_PART = 20
 PIECE_BYTES = 1 << 20
 _HASH = re.compile("[0-9a-f]{64}")
+_PART_NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.-]{0,127}")
 
 
 class NoRoom(Retryable):
@@ -83,7 +90,9 @@ class BlobStore:
         return self.path(digest).open("rb")
 
     def part(self, name: str) -> Path:
-        """Where a blob arrives."""
+        """Where a blob arrives. Raises Rejected unless `name` is a plain file name."""
+        if not _PART_NAME.fullmatch(name):
+            raise Rejected(f"{name[:80]!r} is not a valid name for a partial blob")
         return self._parts / name
 
     def append(self, part: Path, data: bytes) -> None:
@@ -113,7 +122,7 @@ class BlobStore:
 
     def add(self, data: bytes) -> Blob:
         """Store a small blob."""
-        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        digest = compute_digest(data)
         part = self.part(f"{_hash(digest)}.{next(self._numbers)}")
         part.unlink(missing_ok=True)  # An agent that was killed may have left it.
         self.append(part, data)
@@ -157,7 +166,7 @@ class BlobStore:
 
     def all_pulled(self) -> list[str]:
         """The digests of all images of registries of which something may be here."""
-        return [f"sha256:{file.name}" for file in _files(self._pulled)]
+        return list(filter(is_digest, (f"sha256:{file.name}" for file in _files(self._pulled))))
 
     # -------------------------------------------------------------------------------- images
 
@@ -189,6 +198,7 @@ class BlobStore:
         Blobs that this node has fetched go after `fetched_s` if that is shorter, unlike those of a
         push, which may still be under way. Returns the number of bytes deleted."""
         now = time.time()
+        keep = list(filter(is_digest, keep))
         wanted = {_hash(digest) for digest in keep}
         kept = (blob for each in keep for blob in (*self.image(each), *self.pulled(each)))
         wanted |= {_hash(blob.digest) for blob in kept}
@@ -207,21 +217,30 @@ class BlobStore:
         return freed
 
 
+def drop_invalid(image: str, blobs: tuple[Blob, ...]) -> tuple[Blob, ...]:
+    """Return the valid blobs of an image, and log if there are others."""
+    valid = tuple(blob for blob in blobs if blob.is_valid)
+    if len(valid) < len(blobs):
+        log.warning("image=%s ignored=%d why=invalid blobs", image, len(blobs) - len(valid))
+    return valid
+
+
 def _hash(digest: str) -> str:
-    return digest.removeprefix("sha256:")
+    return Digest(digest).file_name
 
 
 def _noted(folder: Path, digest: str) -> tuple[Blob, ...]:
     try:
         data = (folder / _hash(digest)).read_bytes()
-        return msgspec.msgpack.decode(data, type=tuple[Blob, ...])
+        return drop_invalid(digest, msgspec.msgpack.decode(data, type=tuple[Blob, ...]))
     except (OSError, msgspec.DecodeError):
         return ()
 
 
 def _mark(folder: Path, scope: str, digest: str) -> None:
-    (folder / _scope(scope)).mkdir(exist_ok=True)
-    (folder / _scope(scope) / _hash(digest)).touch()
+    marker = folder / _scope(scope) / _hash(digest)
+    marker.parent.mkdir(exist_ok=True)
+    marker.touch()
 
 
 def _is_marked(folder: Path, scope: str, digest: str) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
 
+from skep.domain.digest import Digest
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env
@@ -98,7 +99,7 @@ class Transfers:
 
     async def _begin(self, source: Source, blob: Blob) -> Transfer | None:
         """The blob's transfer; None if it is here."""
-        part = self._store.part(blob.digest.removeprefix("sha256:"))
+        part = self._store.part(Digest(blob.digest).file_name)
         while True:
             if (known := self._open.get(blob.digest)) is not None:
                 return known

@@ -236,3 +236,9 @@ def test_a_deployer_runs_and_mounts_images_of_own_stacks_only() -> None:
         deploy("busybox", mounts=(Mount(kind=MountKind.IMAGE, source=bank, target="/x"),))
     with pytest.raises(CallError, match="uses image 'bank/web' of stack 'bank'"):
         deploy("busybox", pre_start=(Hook(image=bank, is_per_replica=True),))
+
+
+def test_invalid_blobs_of_a_stored_image_are_not_passed_on() -> None:
+    valid = Blob(digest=DIGEST, size_bytes=10)
+    row = image("shop/web", blobs=(valid, Blob(digest="sha256:../marker", size_bytes=1)))
+    assert ownimages.sources_of(MemoryStore(row).tables, DIGEST, "n2").blobs == (valid,)

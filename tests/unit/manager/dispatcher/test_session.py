@@ -33,6 +33,8 @@ from tests.unit.manager.build import task
 from tests.unit.manager.dispatcher.support import DEPENDENCIES
 from tests.unit.manager.streams import FakeStream
 
+DIGEST = "sha256:" + "a" * 64
+
 
 @dataclass
 class Setup:
@@ -181,7 +183,7 @@ def test_a_question_is_answered_by_its_own_answer() -> None:
         await asyncio.sleep(0.1)
         sent = {each.image for each in setup.stream.messages(LeaderMessage)}
         assert sent == {question(1), question(2)}
-        answers = [ImageResponse(request_id=f"q{number}", digest="sha256:a") for number in (3, 2)]
+        answers = [ImageResponse(request_id=f"q{number}", digest=DIGEST) for number in (3, 2)]
         for answer in answers:
             setup.stream.deliver(WorkerMessage(image=answer))
         await asyncio.sleep(0.1)

@@ -15,6 +15,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.domain.identity import Role
+from skep.domain.manifest import references
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
@@ -30,7 +31,6 @@ from skep.worker.images.adapters.peers import Peers, node_links
 from skep.worker.images.adapters.pulled import PulledImages
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
-from skep.worker.images.core.manifest import references
 from tests.support.identities import Identities
 from tests.support.images import Image, make_image
 from tests.support.registry import Registry, serving

@@ -130,7 +130,7 @@ def test_a_full_disk_is_named(store: BlobStore) -> None:
 def test_a_blob_that_was_cut_takes_no_space_after_its_push(store: BlobStore) -> None:
     half, *_ = sent(LAYER)
     push(store, half)
-    assert not list(store.part("").iterdir())
+    assert not list(store.part("x").parent.iterdir())
 
 
 def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
@@ -164,3 +164,27 @@ def test_under_pressure_fetched_blobs_are_deleted_before_those_of_a_push(store: 
     fetched = store.add(b"fetched")
     assert store.clean((), fetched_s=-1.0) == fetched.size_bytes
     assert store.size(digest_of(LAYER)) == len(LAYER)
+
+
+@pytest.mark.parametrize("form", ["sha256:../../marker", "../../marker", "sha256:{root}/marker"])
+def test_no_digest_leads_out_of_the_store(store: BlobStore, tmp_path: Path, form: str) -> None:
+    marker, digest = tmp_path / "marker", form.format(root=tmp_path)
+    marker.write_bytes(b"canary")
+    for method in (store.path, store.size, store.read, store.open, store.image, store.part):
+        with pytest.raises(Rejected):
+            method(digest)
+    with pytest.raises(Rejected):
+        store.add_image(digest, ())
+    with pytest.raises(Rejected):
+        store.mark_given("", digest)
+    assert marker.read_bytes() == b"canary"
+
+
+def test_a_stored_invalid_blob_is_ignored_and_logged(
+    store: BlobStore, caplog: pytest.LogCaptureFixture
+) -> None:
+    valid = store.add(LAYER)
+    store.add_image(valid.digest, (valid, Blob(digest="sha256:../../marker", size_bytes=6)))
+    assert store.image(valid.digest) == (valid,)
+    assert "invalid blobs" in caplog.text
+    assert store.clean((valid.digest, "../marker"), unused_s=-1.0) == 0

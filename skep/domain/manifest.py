@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
+from skep.domain.digest import Digest
 from skep.domain.messages.images import Layer
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
-
-_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
 
 class _Descriptor(msgspec.Struct, frozen=True):
@@ -35,13 +32,13 @@ def references(data: bytes) -> References:
     """Read a manifest or an index. Raises Rejected."""
     try:
         found = msgspec.json.decode(data, type=_Manifest)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(f"this is no manifest of an image: {error}") from None
     blobs = (*((found.config,) if found.config else ()), *found.layers)
     if not blobs and not found.manifests:
         raise Rejected("this manifest refers to nothing; Docker's format of 2015 isn't supported")
     for each in (*blobs, *found.manifests):
-        check_digest(each.digest)
+        Digest(each.digest)
     return References(_unique(blobs), _unique(found.manifests))
 
 
@@ -76,13 +73,6 @@ def layers_of(manifest: bytes, config: bytes) -> tuple[Layer, ...]:
         Layer(diff_id=diff_id, blob=Blob(digest=blob.digest, size_bytes=blob.size))
         for diff_id, blob in zip(diff_ids, blobs, strict=True)
     )
-
-
-def check_digest(digest: str) -> str:
-    """The digest, if it is a SHA-256. Raises Rejected."""
-    if not _DIGEST.fullmatch(digest):
-        raise Rejected(f"{digest!r} is no digest such as sha256:<64 hexadecimal digits>")
-    return digest
 
 
 def _unique(found: tuple[_Descriptor, ...]) -> tuple[Blob, ...]:

@@ -1,0 +1,49 @@
+"""The digest of a blob. File names are built only from this type.
+
+Messages and rows carry digests as text, so that an invalid one that is already stored cannot make
+its row unreadable.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+
+from skep.errors import Rejected
+
+_PREFIX = "sha256:"
+_DIGEST = re.compile(_PREFIX + "[0-9a-f]{64}")
+# Of an invalid digest in a message.
+_SHOWN_LIMIT = 80
+
+
+class Digest(str):
+    """A validated digest: "sha256:" and 64 lowercase hexadecimal digits.
+
+    Raises:
+        Rejected: The text has any other form.
+    """
+
+    __slots__ = ()
+
+    def __new__(cls, text: str) -> Digest:
+        """Validate `text`."""
+        if not is_digest(text):
+            shown = text[:_SHOWN_LIMIT]
+            raise Rejected(f"{shown!r} is not a digest such as sha256:<64 hexadecimal digits>")
+        return super().__new__(cls, text)
+
+    @property
+    def file_name(self) -> str:
+        """The hexadecimal digits, which are safe as one component of a path."""
+        return self.removeprefix(_PREFIX)
+
+
+def is_digest(text: str) -> bool:
+    """Whether `Digest` accepts the text."""
+    return _DIGEST.fullmatch(text) is not None
+
+
+def compute_digest(data: bytes) -> str:
+    """Return the digest of `data`, as text."""
+    return _PREFIX + hashlib.sha256(data).hexdigest()
