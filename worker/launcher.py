@@ -17,6 +17,9 @@ import select
 import signal
 import socket
 
+from skep.errors import Rejected
+from skep.runtime.processlog import write_log
+from skep.runtime.rejections import LINE_LIMIT, create_rejection_log
 from skep.worker.engine.process.adapters import programs
 
 
@@ -27,23 +30,39 @@ def main() -> None:
         os.dup2(nothing.fileno(), 0)
     # The kernel reaps the processes that answer.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    write_log()
+    # Children send their rejections here, since only this process can count them all.
+    log = create_rejection_log("skep.worker.launcher")
+    rejections, reporting = socket.socketpair(type=socket.SOCK_DGRAM)
     gc.freeze()
     while True:
+        if rejections in select.select((rejections, listening), (), ())[0]:
+            reason = rejections.recv(LINE_LIMIT).decode(errors="replace")
+            log.warning("request rejected why=%s", reason)
+            continue
         connection, _ = listening.accept()
         with connection:
             if os.fork() == 0:
                 listening.close()
+                rejections.close()
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 # The agent may end at any moment.
                 with contextlib.suppress(EOFError, ConnectionError):
-                    serve(connection)
+                    serve(connection, reporting)
                 # Python's own end would take twice as long as all before.
                 os._exit(0)
 
 
-def serve(connection: socket.socket) -> None:
-    """Start one program, and say how it ends if the agent wants to know."""
-    program, files = programs.receive(connection)
+def serve(connection: socket.socket, reporting: socket.socket) -> None:
+    """Start one program, and say how it ends if the agent wants to know. A malformed request gets
+    EINVAL, and the reason is sent to `reporting`."""
+    try:
+        program, files = programs.receive(connection)
+    except Rejected as error:
+        with contextlib.suppress(OSError):
+            reporting.send(str(error).encode()[:LINE_LIMIT], socket.MSG_DONTWAIT)
+        programs.send_error(connection, errno.EINVAL)
+        return
     try:
         pid = programs.begin(program, files)
     except OSError as error:

@@ -44,6 +44,7 @@ from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
+from skep.runtime.rejections import create_rejection_log
 
 log = logging.getLogger(__name__)
 
@@ -208,6 +209,7 @@ class ImageCalls:
     store: Store
     leader: LeaderClient
     check_valid: Callable[[Caller], None]
+    _rejections: logging.Logger = field(default_factory=lambda: create_rejection_log(__name__))
 
     def handlers(self) -> dict[str, CallHandler]:
         """Handlers by method name."""
@@ -227,7 +229,12 @@ class ImageCalls:
             if caller is None:
                 raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
             await catch_up(self.store)
-            return codec.encode(await answer(data, caller.identity.name))
+            node_id = caller.identity.name
+            try:
+                return codec.encode(await answer(data, node_id))
+            except Rejected as error:
+                self._rejections.warning("call=%s node=%s rejected why=%s", name, node_id, error)
+                raise
 
         return self.leader.calls(f"{SERVICE}/{name}", handle)
 

@@ -156,6 +156,8 @@ def new_key(login: PageLogin, secret: bytes, now_ns: int) -> str:
 
 def read_key(key: str, secret: bytes, now_ns: int) -> PageLogin | None:
     """Whose key it is; None for one that is wrong or too old."""
+    if not key.isascii():
+        return None
     body, _, signature = key.partition(".")
     if not hmac.compare_digest(signature.encode(), _signature(body, secret).encode()):
         return None

@@ -22,7 +22,7 @@ from skep.errors import Rejected
 S = TypeVar("S", bound=Struct)
 
 _decoders: dict[type, Callable[[bytes], Any]] = {}
-_UNREADABLE = (msgspec.DecodeError, RecursionError)
+_UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 # Protobuf, databases and other languages have signed integers of 64 bits. msgpack's are larger by a
 # bit: this finds one behind a field's name.
 _LIMIT = 1 << 63

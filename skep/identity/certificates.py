@@ -227,22 +227,26 @@ def find(chain: tuple[bytes, ...], *, root: bytes, public: bytes) -> tuple[bytes
 # All workers of a large cluster fit: they come back together when their leader is lost.
 @lru_cache(maxsize=16_384)
 def read_caller(certificate: bytes) -> Caller:
-    """Who a certificate (PEM) is for. Raises Rejected for one that names no identity."""
+    """Who a certificate (PEM) is for. Raises Rejected if it is corrupt or names no identity."""
     from cryptography import x509
 
     parsed = _certificate(certificate)
     try:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        public, expires = _public_pem(parsed.public_key()), parsed.not_valid_after_utc
     except x509.ExtensionNotFound:
         raise Rejected("the certificate names no identity") from None
+    except Exception as error:
+        # The library parses these parts on first use, and its errors have no common base class.
+        raise Rejected(f"the certificate is corrupt: {error}") from None
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     if len(uris) != 1:
         raise Rejected("the certificate names no identity, or several")
     return Caller(
         identity=parse_uri(uris[0]),
         serial=f"{parsed.serial_number:x}",
-        key=key_digest(_public_pem(parsed.public_key())),
-        expires_ns=int(parsed.not_valid_after_utc.timestamp()) * SECOND_NS,
+        key=key_digest(public),
+        expires_ns=int(expires.timestamp()) * SECOND_NS,
     )
 
 
@@ -277,7 +281,7 @@ def _certificate(data: bytes) -> x509.Certificate:
 
     try:
         return x509.load_pem_x509_certificate(data)
-    except ValueError as error:
+    except (ValueError, x509.InvalidVersion) as error:
         raise Rejected(f"this is no certificate: {error}") from None
 
 

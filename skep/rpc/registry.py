@@ -21,6 +21,7 @@ from urllib.parse import parse_qs
 
 from skep.domain.digest import is_digest
 from skep.runtime.env import Ids
+from skep.runtime.rejections import create_rejection_log
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -87,12 +88,15 @@ class RegistryEndpoint:
         self._runner: web.ServerRunner | None = None
         self._server: asyncio.Server | None = None
         self._sizes: dict[str, int] = {}
+        self._rejections = create_rejection_log(__name__)
 
     async def listen(self, sock: socket.socket) -> int:
         """Serve on a bound socket; returns its port."""
         from aiohttp import web
+        from aiohttp.http import HttpProcessingError
 
-        server = web.Server(self._answer, access_log=None, auto_decompress=False)
+        errors = create_rejection_log(__name__, HttpProcessingError, web.RequestPayloadError)
+        server = web.Server(self._answer, access_log=None, auto_decompress=False, logger=errors)
         self._runner = web.ServerRunner(server, shutdown_timeout=0.5)
         await self._runner.setup()
         loop = asyncio.get_running_loop()
@@ -126,7 +130,9 @@ class RegistryEndpoint:
                 return await self._blob(request, name, rest)
             return await self._upload(request, name, rest)
         except RegistryError as error:
-            log.info("%s %s status=%d why=%s", request.method, request.path, error.status, error)
+            # Any local user can connect; only those with the password get past the check.
+            logger = self._rejections if error.status == 401 else log
+            logger.info("%s %s status=%d why=%s", request.method, request.path, error.status, error)
             headers = {"WWW-Authenticate": f'Basic realm="{USER}"'} if error.status == 401 else {}
             body = {"errors": [{"code": error.code, "message": str(error)}]}
             return web.json_response(body, status=error.status, headers=headers)
@@ -137,7 +143,8 @@ class RegistryEndpoint:
 
     def _check(self, request: web.BaseRequest) -> None:
         kind, _, given = request.headers.get("Authorization", "").partition(" ")
-        if kind.lower() != "basic" or not hmac.compare_digest(given.encode(), self._expected):
+        login = given.encode(errors="replace")
+        if kind.lower() != "basic" or not hmac.compare_digest(login, self._expected):
             raise RegistryError(401, "UNAUTHORIZED", "only Skep may use this registry")
 
     async def _manifest(
@@ -172,7 +179,9 @@ class RegistryEndpoint:
             "Docker-Content-Digest": digest,
             "Accept-Ranges": "bytes",
         }
-        wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", request.headers.get("Range", ""))
+        wanted = re.fullmatch(
+            r"bytes=([0-9]{1,19})-([0-9]{0,19})", request.headers.get("Range", "")
+        )
         start = int(wanted[1]) if wanted is not None else 0
         if start > size or (wanted is not None and wanted[2] and int(wanted[2]) != size - 1):
             start, wanted = 0, None

@@ -30,6 +30,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import HANDSHAKE_DEADLINE_S, Contexts
 from skep.identity.certificates import read_caller
 from skep.runtime.env import Listener, Service, Stream
+from skep.runtime.rejections import create_rejection_log
 
 _HEAD = struct.Struct(">IB")
 _DATA, _OPEN, _GOODBYE, _ERROR = 0, 1, 2, 3
@@ -118,7 +119,10 @@ class _TcpStream:
             return data
         self._writer.close()
         if kind == _ERROR:
-            error = msgspec.msgpack.decode(data, type=_Error)
+            try:
+                error = msgspec.msgpack.decode(data, type=_Error)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+                raise StreamBroken("the stream ended with a malformed error") from None
             raise CallError(error.code, error.message, error.details)
         return None
 
@@ -154,6 +158,7 @@ class _TcpListener:
         self._own = own
         self._peers = peers
         self._streams: dict[asyncio.Task[Any], _TcpStream] = {}
+        self._rejections = create_rejection_log(__name__)
         self.server: asyncio.Server | None = None
         self.address = ""
 
@@ -179,6 +184,7 @@ class _TcpListener:
             reason = _Error(error.code, error.message, error.details)
             stream.end(_ERROR, msgspec.msgpack.encode(reason))
         except Rejected as error:
+            self._rejections.warning("stream peer=%s rejected why=%s", stream.peer, error)
             reason = _Error(Code.INVALID_ARGUMENT, str(error))
             stream.end(_ERROR, msgspec.msgpack.encode(reason))
         except (Retryable, TimeoutError) as error:

@@ -14,10 +14,12 @@ from typing import Any
 
 import msgspec
 from aiohttp import web
+from aiohttp.http import HttpProcessingError
 
 from skep import client
 from skep.client.env import ClientEnv
 from skep.errors import CallError
+from skep.runtime.rejections import create_rejection_log
 from skep.ui.adapters import terminals
 from skep.ui.adapters.connections import Connections
 from skep.ui.calls import Wrong
@@ -93,7 +95,8 @@ class Server:
         app.router.add_get("/page/{name}", self._file)
         app.router.add_get("/library/{name}", self._library)
         app.router.add_get("/{path:.*}", self._page)
-        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5)
+        errors = create_rejection_log(__name__, HttpProcessingError, web.RequestPayloadError)
+        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5, logger=errors)
         await self._runner.setup()
         server: Any = self._runner.server
         self._connections = Connections(server, self._env.clock)

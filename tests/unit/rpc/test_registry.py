@@ -7,6 +7,7 @@ import base64
 import hashlib
 import http.client
 import json
+import logging
 import socket
 from collections.abc import AsyncIterator, Callable
 from random import Random
@@ -16,6 +17,7 @@ import pytest
 
 from skep.rpc.registry import USER, RegistryEndpoint, RegistryError, media_type
 from skep.runtime.env import RandomIds
+from skep.runtime.rejections import LINES_LIMIT
 
 PASSWORD = "for one pull"
 LAYER = b"0123456789" * 100_000
@@ -210,3 +212,20 @@ def test_an_engine_that_breaks_off_is_no_error_of_the_endpoint(
 
     serve(break_off)
     assert [row.message for row in caplog.records if row.levelname == "ERROR"] == []
+
+
+@pytest.mark.parametrize(
+    ("header", "status"), [(b"Authorization: Basic \xff\xfe", b" 401 "), (b"no colon", b" 400 ")]
+)
+def test_malformed_requests_are_rejected_and_cannot_fill_the_log(
+    header: bytes, status: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    def ask(port: int) -> None:
+        for _ in range(2 * LINES_LIMIT):
+            with socket.create_connection(("127.0.0.1", port), timeout=10.0) as connection:
+                connection.sendall(b"GET /v2/%0a HTTP/1.1\r\nHost: a\r\n" + header + b"\r\n\r\n")
+                assert status in connection.recv(100)
+
+    caplog.set_level(logging.INFO)
+    serve(ask)
+    assert len(caplog.text.splitlines()) == LINES_LIMIT

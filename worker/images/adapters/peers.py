@@ -12,6 +12,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from skep.api import codec
+from skep.domain.digest import Digest
 from skep.domain.identity import Role
 from skep.domain.messages.images import (
     BlobData,
@@ -21,7 +22,8 @@ from skep.domain.messages.images import (
     LocateImageRequest,
     ReadBlobRequest,
 )
-from skep.errors import CallError, Code, StreamBroken
+from skep.domain.rows.images import BLOB_LIMIT_BYTES
+from skep.errors import CallError, Code, StreamBroken, refuse
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import Env, Listener, Service, Stream, Transport
@@ -77,6 +79,10 @@ class Peers:
             if frame is None:
                 return
             request = codec.decode(ReadBlobRequest, frame)
+            if not 0 <= request.offset <= BLOB_LIMIT_BYTES:
+                raise refuse("offset", f"{request.offset} is outside the blob")
+            Digest(request.image)
+            Digest(request.digest)
             check = CheckReaderRequest(
                 certificate=stream.certificate,
                 digest=request.image,
@@ -92,15 +98,17 @@ class Peers:
                     self.sent_bytes += len(data)
 
     async def stored(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
-        """A blob that is on this node as a whole. Raises CallError."""
+        """A blob that is on this node as a whole. Raises CallError, and Rejected for an offset
+        beyond its end."""
         listed = self._store.pulled if request.repository else self._store.image
         blobs = await self._work.in_thread(listed, request.image)
         size = None
-        # The store would look for a file of any name.
         if any(blob.digest == request.digest for blob in blobs):
             size = await self._work.in_thread(self._store.size, request.digest)
         if size is None:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
+        if request.offset > size:
+            raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
         with await self._work.in_thread(self._store.open, request.digest) as file:
             file.seek(request.offset)
             while data := await self._work.in_thread(file.read, PIECE_BYTES):

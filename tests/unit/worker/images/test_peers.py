@@ -129,3 +129,18 @@ def test_users_managers_and_strangers_get_nothing(tmp_path: Path) -> None:
             assert found == b"", credentials
 
     run(tmp_path, test)
+
+
+def test_invalid_offsets_and_digests_are_rejected(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def test(stage: Stage) -> None:
+        node = stage.peers("w2")
+        for offset in (-1, len(LAYER) + 1, 2**63 - 1):
+            with pytest.raises(CallError, match="outside the blob"):
+                await stage.read(node, stage.layer, offset)
+        with pytest.raises(CallError, match="is not a digest"):
+            await stage.read(node, Blob(digest="sha256:../marker", size_bytes=1))
+
+    run(tmp_path, test)
+    assert [record.exc_info for record in caplog.records] == [None] * 4

@@ -19,7 +19,9 @@ import subprocess
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from skep.domain.base import Struct, decoder, encode
+from skep.api import codec
+from skep.domain.base import Struct, encode
+from skep.errors import Rejected
 
 # The C library doesn't have this call. Its numbers are in the kernel's asm/unistd.h.
 _KEYCTL = {"x86_64": 250, "aarch64": 219}.get(os.uname().machine)
@@ -29,6 +31,8 @@ _CLONE_NEWPID = 0x20000000
 # It answers within milliseconds. After a crash, systemd starts it again within seconds.
 _ANSWER_S = 20.0
 _FILES = 4
+# More than the kernel accepts as a program's arguments.
+_REQUEST_LIMIT_BYTES = 8 << 20
 _LENGTH, _STARTED, _EXIT = struct.Struct("!I"), struct.Struct("!II"), struct.Struct("!i")
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -105,14 +109,22 @@ def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
 
 
 def receive(connection: socket.socket) -> tuple[Program, list[int]]:
-    """A request of `start`. Raises EOFError."""
+    """A request of `start`. Raises EOFError, and Rejected for a malformed one."""
     flags = socket.MSG_CMSG_CLOEXEC
     length, files, _, _ = socket.recv_fds(connection, _LENGTH.size, _FILES, flags)
     if not length:
         raise EOFError
+    if len(length) < _LENGTH.size or (size := _LENGTH.unpack(length)[0]) > _REQUEST_LIMIT_BYTES:
+        raise Rejected("the request has an invalid length")
     with connection.makefile("rb") as stream:
-        message = stream.read(*_LENGTH.unpack(length))
-    return decoder(Program)(message), files
+        program = codec.decode(Program, stream.read(size))
+    if len(files) < _FILES - 1:
+        raise Rejected("stdin, stdout and stderr are required")
+    if not program.argv or any("\0" in argument for argument in program.argv):
+        raise Rejected("argv: a program is required, and no argument may contain a NUL")
+    if not -1 <= program.umask <= 0o7777:
+        raise Rejected(f"umask: {program.umask} is out of range")
+    return program, files
 
 
 def send_started(connection: socket.socket, pid: int, pidfd: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import resource
 import socket
@@ -20,6 +21,7 @@ from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecOutput, ExecSpec, VolumeAction
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck, Resources
+from skep.runtime.rejections import LINES_LIMIT
 from skep.worker.adapters.volumes import VolumeWork
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.adapters.programs import Program, start
@@ -206,7 +208,29 @@ def test_a_launcher_refuses_what_it_does_not_know(launcher: Launcher) -> None:
         message = msgspec.msgpack.encode({"argv": ["true"], "newer": True})
         socket.send_fds(connection, [struct.pack("!I", len(message))], (0, 1, 2))
         connection.sendall(message)
-        assert connection.recv(8) == b""
+        assert connection.recv(8) == struct.pack("!II", errno.EINVAL, 0)
+
+
+def test_malformed_requests_are_rejected_and_logged_at_a_limited_rate(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    with contextlib.closing(Launcher(tmp_path)) as launcher:
+        for data in (b"\0", b"\xff" * 4, b"\0\0\0\1\xc1") * 4:
+            with socket.socket(socket.AF_UNIX) as connection:
+                connection.connect(launcher.path)
+                connection.sendall(data)
+                assert connection.recv(8) == struct.pack("!II", errno.EINVAL, 0)
+        for program, files in (
+            (Program(argv=()), (0, 1, 2)),
+            (Program(argv=("a\0",)), (0, 1, 2)),
+            (Program(argv=("true",), umask=1 << 40), (0, 1, 2)),
+            (Program(argv=("true",)), (0,)),
+        ):
+            with pytest.raises(OSError, match="Invalid argument"):
+                start(launcher.path, program, files)
+        assert start(launcher.path, Program(argv=("/bin/true",)), (0, 1, 2)).reap() == 0
+    lines = capfd.readouterr().err.splitlines()
+    assert ["request rejected" in line for line in lines] == [True] * LINES_LIMIT
 
 
 def test_a_program_that_is_not_there(launcher: Launcher) -> None:

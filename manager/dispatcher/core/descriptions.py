@@ -1,0 +1,51 @@
+"""Validates a worker's description of itself before it is stored.
+
+Other nodes put parts of it into firewall rules, commands and connections. An invalid part is left
+out and named in a note instead of being rejected, so that the node's tasks keep running.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from skep.domain.base import pairs, replace
+from skep.domain.rows.images import PORT_NOTE, image_port
+from skep.domain.rows.nodes import NodeDescription
+
+IGNORED_NOTE = "description.ignored"
+"""The parts of a node's description that the leader left out. Absent if all were valid."""
+
+_WORD = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9_.-]{0,63})?")
+# The resources of 8,000 such nodes still add up in 64 bits.
+_RESOURCE_LIMIT = 1 << 50
+
+
+def sanitize_description(reported: NodeDescription) -> NodeDescription:
+    """Return the description without its invalid parts, which `IGNORED_NOTE` then names."""
+    valid: dict[str, Any] = {
+        "address": reported.ip_address,
+        "os": _word(reported.os),
+        "arch": _word(reported.arch),
+        "plane": _word(reported.plane),
+        "engines": tuple(filter(_word, reported.engines)),
+        "cpu_nano": _resource(reported.cpu_nano),
+        "memory_bytes": _resource(reported.memory_bytes),
+    }
+    ignored = [name for name, value in valid.items() if value != getattr(reported, name)]
+    notes = dict(reported.notes)
+    notes.pop(IGNORED_NOTE, None)
+    if PORT_NOTE in notes and image_port(reported.notes) is None:
+        del notes[PORT_NOTE]
+        ignored.append(PORT_NOTE)
+    if ignored:
+        notes[IGNORED_NOTE] = f"the agent reported invalid values for {', '.join(ignored)}"
+    return replace(reported, notes=pairs(notes), **valid)
+
+
+def _word(text: str) -> str:
+    return text if _WORD.fullmatch(text) else ""
+
+
+def _resource(amount: int) -> int:
+    return amount if 0 <= amount <= _RESOURCE_LIMIT else 0
