@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from skep.api import codec
-from skep.domain.address import parse_address
+from skep.domain.address import is_plain_ip, parse_address
 from skep.domain.base import ClusterId, NodeId, Struct, replace
 from skep.domain.identity import Caller, Identity, IssuedIdentity, Role, current_caller
 from skep.domain.messages.joining import (
@@ -117,7 +117,7 @@ class IdentityService:
     # --------------------------------------------------------------------------------- nodes
 
     async def _join(self, request: JoinRequest, caller: Caller) -> JoinResponse:
-        if len(request.address) > joining.ADDRESS_LIMIT or not request.address.isprintable():
+        if len(request.address) > joining.ADDRESS_LIMIT or not is_plain_ip(request.address):
             raise Rejected("address: this is no node's address", field="address")
         key = certificates.key_digest(request.public_key)
         node_id = joining.node_id_of(key)

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from skep.api import codec
-from skep.domain.base import NodeId, SessionId, TaskId
+from skep.domain.base import NodeId, SessionId, TaskId, replace
 from skep.domain.digest import is_digest
 from skep.domain.messages.session import (
     AssignmentSet,
@@ -29,6 +29,7 @@ from skep.domain.messages.session import (
 )
 from skep.errors import CallError, Code, Retryable
 from skep.manager.dispatcher.core.assignments import SentAssignments
+from skep.manager.dispatcher.core.statuses import TEXT_LIMIT
 from skep.manager.dispatcher.draining import DrainedTasks
 from skep.runtime.actor import Reply
 from skep.runtime.env import Env, Stream
@@ -179,4 +180,4 @@ def _validated(response: ImageResponse) -> ImageResponse:
     if response.digest and not is_digest(response.digest):
         error = "a node responded with an invalid digest"
         return ImageResponse(request_id=response.request_id, error=error, is_local=True)
-    return response
+    return replace(response, error=response.error[:TEXT_LIMIT])

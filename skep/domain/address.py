@@ -57,6 +57,17 @@ def parse_host(text: str) -> str:
         raise Rejected(f"{text!r} is not an IP address") from None
 
 
+@lru_cache(maxsize=16_384)
+def is_plain_ip(text: str) -> bool:
+    """Whether the text is an IP address that is safe in commands, rules and URLs. An IPv6 zone
+    ("%eth0") is not: it may contain any text, and means nothing to another machine."""
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return "%" not in text
+
+
 def show_address(address: Address) -> str:
     """The text that `parse_address` reads."""
     host, port = address

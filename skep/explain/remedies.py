@@ -114,7 +114,7 @@ def other_program(node: Node, cause: Cause) -> str:
 
 
 def _ports(cause: Cause) -> list[int]:
-    return [int(port) for port in (lookup(cause.facts, "ports") or "").split(",") if port]
+    return [int(port) for port in re.findall("[0-9]{1,5}", lookup(cause.facts, "ports") or "")]
 
 
 def republish(service: Service, cause: Cause) -> str:

@@ -5,6 +5,7 @@ Managers work out the phase and the problems (`skep.domain.rows.problems`).
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from skep.domain.messages.control import ServiceView
@@ -69,12 +70,14 @@ def problem_text(problem: Problem) -> str:
     """A problem, with its first slot or its node, and how often tasks were restarted for it."""
     code, facts = problem.cause.code, dict(problem.cause.facts)
     if code is ProblemCode.NO_ADDRESS:
-        return f"no virtual address on network {facts['network']} yet"
-    if code is ProblemCode.PROCESSES_KILLED:
+        return f"no virtual address on network {facts.get('network', '?')} yet"
+    # Release 0.2.0 stored whatever cause a worker reported.
+    has_count = re.fullmatch("[0-9]{1,19}", facts.get("processes", "")) is not None
+    if code is ProblemCode.PROCESSES_KILLED and problem.slots and has_count:
         return f"{problem.slots[0]}: {killed_text(int(facts['processes']))}"
     if problem.nodes:
         return f"not yet on {listed(problem.nodes)}: {problem.text}"
     is_of_node = code in (ProblemCode.PORT, ProblemCode.PORT_HELD) and not problem.slots
-    where = facts["node"] if is_of_node else next(iter(problem.slots), "")
+    where = facts.get("node", "") if is_of_node else next(iter(problem.slots), "")
     often = f", restarted {times(problem.restarts)}" if problem.restarts else ""
     return f"{where}: {problem.text}{often}" if where else f"{problem.text}{often}"

@@ -103,7 +103,7 @@ def routers(view: View) -> tuple[Address, ...]:
         is_router = port and ingress.is_router(service.spec)
         for task in view.tasks_of_service(service.id) if is_router else ():
             node = view.get(Node, task.node_id) if is_serving(task) and task.node_id else None
-            if node is not None:
+            if node is not None and node.description.ip_address:
                 found.append((node.description.address, int(port or 0)))
     return tuple(found)
 

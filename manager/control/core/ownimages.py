@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from skep.domain.address import parse_host, show_address
-from skep.domain.base import NodeId, lookup, replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.images import ImageReport, ImageSources, PushRequest
 from skep.domain.rows.images import (
-    PORT_NOTE,
     Blob,
     Image,
     ImageCopy,
     image_id,
+    image_port,
     own_images,
 )
 from skep.domain.rows.nodes import Node, NodeState
@@ -270,10 +270,10 @@ def _addresses(view: View, image: Image, reader: str) -> Iterator[str]:
 
 def address_of(node: Node) -> str:
     """Where other nodes get images from a node; "" if they can't."""
-    port = lookup(node.description.notes, PORT_NOTE)
-    if node.state is not NodeState.READY or port is None:
+    host, port = node.description.ip_address, image_port(node.description.notes)
+    if node.state is not NodeState.READY or not host or port is None:
         return ""
-    return show_address((parse_host(node.description.address), int(port)))
+    return show_address((parse_host(host), port))
 
 
 def take_report(tx: Transaction, node_id: NodeId, report: ImageReport) -> None:

@@ -24,6 +24,7 @@ from skep.domain.rows.nodes import (
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
 from skep.errors import Rejected
+from skep.manager.dispatcher.core.descriptions import sanitize_description
 from skep.manager.identity.core.joining import check_name, is_revoked, removed
 from skep.manager.rpc.errors import already_exists
 from skep.manager.store.core.command import Change
@@ -128,7 +129,8 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
     storing = [brick.node_id for brick in pool.bricks]
     members: tuple[Brick, ...] = ()
     if node_id in storing:
-        nodes = sorted(view.all(Node), key=lambda node: node.id)
+        reachable = (node for node in view.all(Node) if node.description.ip_address)
+        nodes = sorted(reachable, key=lambda node: node.id)
         members = tuple(Brick(node_id=node.id, address=node.description.address) for node in nodes)
     return StorageDirective(
         bricks=pool.bricks,
@@ -202,7 +204,7 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
     other = tx.named(Node, name)
     if other is not None and other.id != request.node_id:
         raise already_exists(f"another node is named {name!r}; remove it or choose another name")
-    description = replace(request.description, hostname=name)
+    description = replace(sanitize_description(request.description), hostname=name)
     node = known or Node(id=request.node_id, name=name, role=request.role, description=description)
     changed = replace(
         node,

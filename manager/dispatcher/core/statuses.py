@@ -7,12 +7,14 @@ task's node was lost, a repeated status is accepted, since it confirms that the 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from skep.domain.base import NodeId, Pairs, SessionId, replace
 from skep.domain.messages.session import TaskReport
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.objects import Task
+from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import TaskState, Writer, check_move, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.store.core.transaction import Transaction
@@ -21,6 +23,17 @@ from skep.manager.store.core.transaction import Transaction
 TEXT_LIMIT = 1000
 # Of Docker and Podman.
 CONTAINER_ID_BYTES = 32
+# About 36 years. Added to a wall time, it still fits in 64 bits.
+START_BOUND_LIMIT_NS = 1 << 60
+# Only managers can know these, and they come with facts that readers rely on.
+_MANAGER_CODES = (ProblemCode.NO_NODE, ProblemCode.NO_ADDRESS, ProblemCode.PROCESSES_KILLED)
+_TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
+_FACTS = {
+    "image": _TEXT,
+    "program": _TEXT,
+    "limit": re.compile("[0-9]{1,19}"),
+    "ports": re.compile("[0-9]{1,5}(?:,[0-9]{1,5}){0,99}"),
+}
 
 
 def store_reports(
@@ -45,11 +58,25 @@ def store_reports(
             error=report.status.error[:TEXT_LIMIT],
             written_file=report.status.written_file[:TEXT_LIMIT],
             container_id=container_id,
+            start_bound_ns=min(max(report.status.start_bound_ns, 0), START_BOUND_LIMIT_NS),
+            cause=_valid_cause(report.status.cause),
             volumes=_valid_volumes(report.status.volumes),
         )
         tx.update(_stamped(replace(task, status=status), tx.now_ns))
         changed.append(task)
     return changed
+
+
+def _valid_cause(cause: Cause | None) -> Cause | None:
+    """The cause that a worker reports, without unknown or malformed facts."""
+    if cause is None or cause.code in _MANAGER_CODES:
+        return None
+    facts = (
+        (name, value)
+        for name, value in cause.facts
+        if name in _FACTS and _FACTS[name].fullmatch(value)
+    )
+    return replace(cause, facts=tuple(facts))
 
 
 def _valid_volumes(volumes: Pairs) -> Pairs:

@@ -71,6 +71,7 @@ def candidates(pool: StoragePool, nodes: Nodes) -> tuple[Brick, ...]:
         and node.state is NodeState.READY
         and node.availability is Availability.ACTIVE
         and lookup(node.description.notes, PROGRAM_NOTE)
+        and node.description.ip_address
         and (not pool.allowed or node.id in pool.allowed)
     )
     return tuple(Brick(node_id=node.id, address=node.description.address) for node in found)

@@ -35,7 +35,7 @@ ALL_PORTS = "published ports"
 # the program may come back.
 PORT_IN_USE = "Address already in use"
 PORT_KEPT = "kept free for a program of this node that had it before"
-_PORT = re.compile(rf"\bport (\d+)(?:: ({PORT_IN_USE}|{PORT_KEPT}))?")
+_PORT = re.compile(rf"\bport (\d{{1,5}})\b(?:: ({PORT_IN_USE}|{PORT_KEPT}))?")
 # A node's label with the ports that services get there as soon as they are free, such as "80,443".
 SERVICE_PORTS = "skep.service-ports"
 
@@ -346,7 +346,7 @@ def project_node(node: Node) -> NodeEntry | None:
     return NodeEntry(
         node_id=node.id,
         name=node.name,
-        address=description.address,
+        address=description.ip_address,
         ingress_address=node.ingress_address,
         wireguard_key=lookup(description.notes, WIREGUARD_KEY_NOTE) or "",
         service_ports=service_ports(node),

@@ -6,9 +6,10 @@ cluster, and no image of a registry can have such a name, nor the other way roun
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 
-from skep.domain.base import NodeId, Struct, replace
+from skep.domain.base import NodeId, Pairs, Struct, lookup, replace
 from skep.domain.digest import is_digest
 from skep.domain.rows.objects import Object
 from skep.domain.spec.imagename import (
@@ -72,6 +73,12 @@ class Image(Object, frozen=True, kw_only=True):
         """The image's name in services, such as "skep.internal/shop/web:1@sha256:..."."""
         name = ImageName(server=OWN_SERVER, repository=self.name, tag=self.tag, digest=self.digest)
         return name.text
+
+
+def image_port(notes: Pairs) -> int | None:
+    """The port in a node's `PORT_NOTE`; None if it is absent or invalid."""
+    text = lookup(notes, PORT_NOTE) or ""
+    return int(text) if re.fullmatch("[1-9][0-9]{0,4}", text) and int(text) <= 65535 else None
 
 
 def own_images(spec: ServiceSpec) -> Iterator[ImageName]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 
+from skep.domain.address import is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup
 from skep.domain.rows.objects import Object
 from skep.domain.spec.service import PROCESS
@@ -84,6 +85,12 @@ class NodeDescription(Struct, frozen=True, kw_only=True):
     disk_problem: str = ""
     disk_warning: str = ""
     is_engine_disk_full: bool = False
+
+    @property
+    def ip_address(self) -> str:
+        """The `address` for use by other machines; "" if it is invalid. Release 0.2.0 stored
+        addresses unchecked."""
+        return self.address if is_plain_ip(self.address) else ""
 
     @property
     def disk_alert(self) -> str:

@@ -100,7 +100,7 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
     round: int = 0
 
 
-_REPORT = re.compile(r"applied (\d+), checked (\d+)(?:, behind: ([\d ]+))?")
+_REPORT = re.compile(r"applied (\d{1,18}), checked (\d{1,18})(?:, behind: ([\d ]{1,18}))?")
 
 
 def report_text(report: StorageReport) -> str:

@@ -23,7 +23,7 @@ class Scraper:
 
     async def read(self, node: Node) -> tuple[str, ...]:
         """Reads the metrics of the node's agent and netproxy. Raises OSError."""
-        host = node.description.address
+        host = node.description.ip_address
         timeout = aiohttp.ClientTimeout(total=DEADLINE_S)
         connector = aiohttp.TCPConnector(force_close=True)
         try:

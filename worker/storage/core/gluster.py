@@ -12,6 +12,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 from xml.etree import ElementTree
 
+from skep.domain.address import is_plain_ip
 from skep.domain.rows.pool import COPIES, StorageDirective
 
 VOLUME = "skep"
@@ -182,6 +183,8 @@ def gateway_rules(members: Collection[str], ports: Collection[int]) -> str:
     """Rules for nft that leave Gluster's ports to the cluster's nodes. Its certificates would let a
     removed node in, and with it any command. It also keeps connections whose certificate it would
     refuse by now; without their packets, they end."""
+    # Addresses come from other nodes, and anything else would be run by nft as a command.
+    members = list(filter(is_plain_ip, members))
     rules = []
     listed = ", ".join(map(str, sorted(ports)))
     for family, addresses in (

@@ -453,10 +453,10 @@ def test_tasks_have_the_hostname_of_their_revision_and_of_their_node() -> None:
     )
     new = replace(WEB, spec=named("{{.Node.Hostname}}"), revision=2, task_revision=2)
     manager = Manager()
-    manager.commit(old, new, at("n1", "a"), serving("t1"), serving("t2", revision=2))
+    manager.commit(old, new, at("n1", "10.0.0.1"), serving("t1"), serving("t2", revision=2))
     assert hostnames() == ["old-1", "n1"]
     # A manager that starts later would send the same.
-    renamed = at("n1", "b")
+    renamed = at("n1", "10.0.0.2")
     description = replace(renamed.description, hostname="other")
     manager.commit(replace(renamed, description=description))
     assert hostnames() == ["old-1", "other"]

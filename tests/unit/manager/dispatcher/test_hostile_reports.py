@@ -1,0 +1,131 @@
+"""Invalid values from a worker are not stored, and those stored earlier reach no other node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import ClusterId, NodeId, SessionId, lookup, replace
+from skep.domain.messages.endpoints import project_node
+from skep.domain.messages.session import ImageResponse, RegisterRequest, TaskReport
+from skep.domain.rows.images import PORT_NOTE
+from skep.domain.rows.nodes import Node, NodeDescription, NodeRole
+from skep.domain.rows.objects import Task, TaskStatus
+from skep.domain.rows.pool import (
+    POOL_ID,
+    PROGRAM_NOTE,
+    REPORT_NOTE,
+    Brick,
+    StoragePool,
+    StorageReport,
+    report_of,
+)
+from skep.domain.rows.problems import Cause, Problem, ProblemCode
+from skep.domain.rows.states import TaskState
+from skep.explain.state import problem_text
+from skep.manager.control.core.ownimages import address_of
+from skep.manager.dispatcher.core.descriptions import IGNORED_NOTE
+from skep.manager.dispatcher.core.nodes import register, storage_directive
+from skep.manager.dispatcher.core.statuses import START_BOUND_LIMIT_NS, store_reports
+from skep.manager.dispatcher.session import _validated
+from skep.manager.storage.core.pool import candidates
+from skep.worker.storage.core.gluster import gateway_rules
+from tests.unit.manager.build import node, task
+from tests.unit.manager.control.memorystore import MemoryStore
+
+N1 = NodeId("n1")
+ADDRESSES = ("10.0.0.2\ncanary", "fe80::1%canary", "--canary", "unix:/canary")
+VALID = NodeDescription(
+    hostname="n1",
+    address="10.0.0.1",
+    arch="x86_64",
+    plane="kernel",
+    notes=((PORT_NOTE, "7418"), (PROGRAM_NOTE, "gluster")),
+)
+
+
+def registered(description: NodeDescription) -> NodeDescription:
+    store = MemoryStore()
+    request = RegisterRequest(
+        format=2,
+        cluster_id=ClusterId("c1"),
+        node_id=N1,
+        name="n1",
+        role=NodeRole.WORKER,
+        description=description,
+    )
+    store.do(lambda tx: register(tx, request))
+    return next(iter(store.tables.all(Node))).description
+
+
+def test_a_valid_description_is_stored_unchanged() -> None:
+    assert registered(VALID) == VALID
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        *(("address", address) for address in ADDRESSES),
+        *((field, "../canary") for field in ("os", "arch", "plane")),
+        ("engines", ("a canary",)),
+        ("notes", ((PORT_NOTE, "canary"),)),
+        ("cpu_nano", -1),
+        ("memory_bytes", 2**62),
+    ],
+)
+def test_an_invalid_part_is_left_out_and_reported(field: str, value: Any) -> None:
+    stored = registered(replace(VALID, **{field: value}))
+    assert getattr(stored, field) != value
+    assert "canary" not in repr(stored)
+    assert (PORT_NOTE if field == "notes" else field) in (lookup(stored.notes, IGNORED_NOTE) or "")
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+def test_a_stored_invalid_address_reaches_no_other_node(address: str) -> None:
+    hostile = node("n2", description=replace(VALID, address=address))
+    pool = StoragePool(id=POOL_ID, bricks=(Brick(node_id=N1, address=VALID.address),))
+    directive = storage_directive(MemoryStore(node(description=VALID), hostile, pool).tables, N1)
+    assert directive is not None
+    assert directive.members == pool.bricks
+    assert candidates(pool, {hostile.id: hostile}) == ()
+    assert address_of(hostile) == ""
+    assert "canary" not in repr(project_node(hostile))
+    assert gateway_rules([VALID.address, address], {1}) == gateway_rules([VALID.address], {1})
+
+
+@pytest.mark.parametrize("number", ["x", "9" * 5000], ids=["text", "huge"])
+def test_stored_invalid_notes_are_ignored(number: str) -> None:
+    notes = ((PORT_NOTE, number), (REPORT_NOTE, f"applied {number}, checked 1"))
+    assert address_of(node(description=replace(VALID, notes=notes))) == ""
+    assert report_of(notes) == StorageReport()
+
+
+@pytest.mark.parametrize(
+    ("cause", "expected"),
+    [
+        (Cause(code=ProblemCode.NO_ADDRESS), None),
+        (
+            Cause(facts=(("limit", "5"), ("node", "n2"), ("ports", "canary"))),
+            Cause(facts=(("limit", "5"),)),
+        ),
+    ],
+)
+def test_a_status_is_stored_without_invalid_parts(cause: Cause, expected: Cause | None) -> None:
+    row = task(node_id=N1)
+    store = MemoryStore(row)
+    status = TaskStatus(state=TaskState.RUNNING, counter=99, cause=cause, start_bound_ns=2**63 - 1)
+    reports = [TaskReport(task_id=row.id, status=status)]
+    store.do(lambda tx: store_reports(tx, N1, SessionId("s1"), reports))
+    stored = next(iter(store.tables.all(Task))).status
+    assert (stored.cause, stored.start_bound_ns) == (expected, START_BOUND_LIMIT_NS)
+
+
+def test_a_stored_cause_without_its_facts_can_be_displayed() -> None:
+    for code in ProblemCode:
+        assert problem_text(Problem(cause=Cause(code=code), text="failed"))
+
+
+def test_an_invalid_digest_of_a_tag_counts_as_a_failure_of_that_node() -> None:
+    response = _validated(ImageResponse(request_id="q1", digest="sha256:../canary"))
+    assert (response.digest, response.is_local) == ("", True)
