@@ -158,7 +158,9 @@ class Stacks(Part):
         With `preview`, such as "pr-12", it is a copy beside the stack, with names, volumes, ports
         and host names of its own, which is removed `lifetime_s` after its last deploy. `allow`
         lists what the preview may use outside itself, such as "network:proxy"; see
-        docs/previews.md. The production stack's allowances apply only if `name` is given.
+        docs/previews.md. The production stack's allowances apply only if `name` is given. A
+        preview's files can read only the first file's directory, and get `env` instead of the
+        environment.
 
         Raises as `deploy`; errors about the files name the line."""
         # Few programs need what reads them.
@@ -214,7 +216,7 @@ class Stacks(Part):
             with_release(stack.spec, present, spec), resolve_image=resolve_image
         )
 
-    async def plan(
+    async def plan(  # noqa: PLR0913 - the arguments of `deploy`
         self,
         spec: StackSpec,
         *,
@@ -222,6 +224,8 @@ class Stacks(Part):
         secrets: Sequence[SecretSpec] = (),
         is_prune: bool = False,
         resolve_image: ResolveImage = ResolveImage.ALWAYS,
+        lifetime_s: float | None = None,
+        preview: PreviewSpec | None = None,
     ) -> PlanStackResponse:
         """Foresee what `deploy` would do with the same arguments. Raises what it would raise."""
         deploy = DeployStackRequest(
@@ -229,6 +233,8 @@ class Stacks(Part):
             spec=spec,
             is_prune=is_prune,
             resolve_image=resolve_image,
+            lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
+            preview=preview,
         )
         request = PlanStackRequest(deploy=deploy, configs=tuple(configs), secrets=tuple(secrets))
         return await self._caller.call("PlanStack", request, PlanStackResponse)

@@ -41,7 +41,7 @@ class ImageBuild(NamedTuple):
     in the cluster it is `repository` with `tag`. `platform` is the service's own, such as
     "linux/arm64". `secrets` are those of the file that the build may read, and `place` is where the
     file says all this. Unless `tags_image` is set, the build machine does not tag the result as
-    `image`.
+    `image`. With `hides_git`, the builder must not get any `.git` in its contexts.
     """
 
     service: str
@@ -54,6 +54,7 @@ class ImageBuild(NamedTuple):
     platform: str = ""
     secrets: Mapping[str, BuildSecret] = {}
     tags_image: bool = True
+    hides_git: bool = False
 
     @property
     def own_image(self) -> str:

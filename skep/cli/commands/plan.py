@@ -6,6 +6,7 @@ import argparse
 from collections.abc import Awaitable, Callable, Iterator
 
 from skep.cli.cluster import session, storage_notes
+from skep.cli.commands import preview
 from skep.cli.commands.stack import sources_of
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import check_name, stack_reader
@@ -42,13 +43,15 @@ def plan(options: argparse.Namespace) -> None:
 def planner(options: argparse.Namespace) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
     """Read the stack files that the options name. The function that this returns asks a cluster
     what a deploy of them would do. Both raise Failure."""
+    preview.check_options(options)
     sources = sources_of(options)
     read = stack_reader(sources)
 
     async def plan(cluster: Cluster) -> PlanStackResponse:
         engine = (await cluster.info()).cluster.default_engine
         stack = read(engine, engine == DOCKER or DOCKER in await cluster.nodes.engines())
-        check_name(stack, sources.paths)
+        if not sources.preview:
+            check_name(stack, sources.paths)
         if stack.builds:
             from skep.cli.images.releasing import with_built
 
@@ -61,6 +64,8 @@ def planner(options: argparse.Namespace) -> Callable[[Cluster], Awaitable[PlanSt
                 secrets=stack.secrets,
                 is_prune=options.prune,
                 resolve_image=ResolveImage(options.resolve_image),
+                lifetime_s=preview.lifetime_s(options),
+                preview=preview.identify(stack.spec.name, options),
             )
         except ClientError as error:
             failure = as_failure(error)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Iterator
 
 from skep.cli.errors import Exit, Failure
@@ -36,6 +37,19 @@ def check_options(options: argparse.Namespace) -> None:
             raise Failure("--allow is for previews: give --preview NAME as well", Exit.USAGE)
         if problem := allowance_problem(allowance):
             raise Failure(f"--allow: {problem}", Exit.USAGE)
+
+
+def read_variables(options: argparse.Namespace) -> dict[str, str]:
+    """Return the variables that --env passes to a preview's files. Raises Failure."""
+    variables = {}
+    for entry in getattr(options, "preview_env", ()):
+        if not options.preview:
+            raise Failure("--env is for previews: give --preview NAME as well", Exit.USAGE)
+        name, has_value, value = entry.partition("=")
+        if not has_value and name not in os.environ:
+            raise Failure(f"--env: {name!r} is not set; set it, or write NAME=VALUE", Exit.USAGE)
+        variables[name] = value if has_value else os.environ[name]
+    return variables
 
 
 def identify(stack: str, options: argparse.Namespace) -> PreviewSpec | None:

@@ -79,9 +79,10 @@ def config(options: argparse.Namespace) -> None:
 
 def sources_of(options: argparse.Namespace) -> Sources:
     """The stack files that a command is about."""
-    paths = stack_paths(options.files)
-    of = getattr(options, "preview", "")
-    return Sources(paths, options.name, options.env_files, options.profiles, preview=of)
+    name = getattr(options, "preview", "")
+    variables = preview.read_variables(options)
+    paths = stack_paths(options.files, is_preview=bool(name))
+    return Sources(paths, options.name, options.env_files, options.profiles, variables, name)
 
 
 async def deploy_and_wait(

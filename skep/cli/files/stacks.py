@@ -13,6 +13,7 @@ from skep import stackfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.files.warned import warn, warn_of_new
 from skep.cli.terminal.output import note
+from skep.client.adapters.project import GIT, Project
 from skep.client.adapters.stackfiles import (
     NAMES,
     STDIN,
@@ -33,16 +34,18 @@ OVERRIDES = (
 )
 
 
-def stack_paths(given: Sequence[str]) -> Sequence[str]:
+def stack_paths(given: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
     """The given files. Without any, those that Compose takes: the ones in COMPOSE_FILE, or
-    `compose.yaml` and its override in this folder or one above. Raises Failure."""
+    `compose.yaml` and its override in this folder or one above. For a preview, the project's own
+    files cannot lead the search out of the project. Raises Failure."""
     if given:
         return given
     here = Path.cwd()
-    # Its odd lines are reported when it is read for the files' variables.
-    variables = {**beside(here / ".env", os.environ, lambda _: None), **os.environ}
-    if named := variables.get("COMPOSE_FILE"):
-        return named.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep)
+    try:
+        if paths := _read_compose_file_variable(here, is_preview=is_preview):
+            return paths
+    except Rejected as error:
+        raise _failure(error) from None
     for folder in (here, *here.parents):
         found = [
             next((folder / name for name in names if (folder / name).is_file()), None)
@@ -52,10 +55,29 @@ def stack_paths(given: Sequence[str]) -> Sequence[str]:
             paths = [os.path.relpath(path) for path in found if path is not None]
             note(f"reading {' and '.join(paths)}")
             return paths
+        if is_preview and (folder / GIT).exists():
+            break
     raise Failure(
         f"there is no {NAMES[0]} in this folder or one above; name the stack's file by -c FILE",
         Exit.USAGE,
     )
+
+
+def _read_compose_file_variable(directory: Path, *, is_preview: bool) -> list[str]:
+    """Return the paths in COMPOSE_FILE, from the environment or `.env`. Raises Rejected."""
+    project, dotenv = Project(directory), directory / ".env"
+    if is_preview:
+        project.check(dotenv)
+    # Its odd lines are reported when it is read for the files' variables.
+    variables = {**beside(dotenv, {} if is_preview else os.environ, lambda _: None), **os.environ}
+    value = variables.get("COMPOSE_FILE")
+    paths = value.split(variables.get("COMPOSE_PATH_SEPARATOR") or os.pathsep) if value else []
+    if is_preview and "COMPOSE_FILE" not in os.environ:
+        for path in paths:
+            project.check(path)
+            # The first file's directory becomes the project directory.
+            project.check(os.path.dirname(os.path.abspath(path)))
+    return paths
 
 
 def read_stack(sources: Sources, engine: str = PROCESS) -> ReadStack:
@@ -77,7 +99,7 @@ def stack_reader(sources: Sources) -> Callable[[str, bool], ReadStack]:
         try:
             how = replace(reading, default_engine=engine, has_containers=has_containers)
             stack = read_loaded(files, replace(how, can_build=True), sources)
-        except StackFileError as error:
+        except Rejected as error:
             raise _failure(error, odd) from None
         warn_of_new(reading.folder, stack.spec.name, odd)
         return stack

@@ -26,6 +26,7 @@ def stack(stack: Subparsers) -> None:
     command(stack, "deploy", "stack.deploy", text, deploy, aliases=("up",))
     text = "show what a deploy would do; exits with 8 if that is anything"
     plan = command(stack, "plan", "plan.plan", text, listing, target, _reads_files)
+    _add_preview_options(plan)
     _chooses(plan)
     text = "print stack files merged and normalized"
     config = command(stack, "config", "stack.config", text, _reads_files)
@@ -98,20 +99,26 @@ def deploy(deploy: Parser) -> None:
     deploy.switch("-q --quiet", "don't show progress")
     text = "after a failure, leave everything as it is; the default takes the whole deploy back"
     deploy.switch("--keep", text)
+    _add_preview_options(deploy)
+    text = "remove the preview so long after its last deploy, with its volumes (default: 3d)"
+    deploy.value("--expires", "DURATION", text, type=seconds)
+    _builds(deploy)
+    _chooses(deploy)
+
+
+def _add_preview_options(command: Parser) -> None:
     text = (
         "a copy of the stack beside it, such as 'pr-12', with its own names, volumes, ports and "
         "host names"
     )
-    deploy.value("--preview", "NAME", text, default="")
-    text = "remove the preview so long after its last deploy, with its volumes (default: 3d)"
-    deploy.value("--expires", "DURATION", text, type=seconds)
+    command.value("--preview", "NAME", text, default="")
     text = (
         "let the preview use something outside itself, such as network:proxy or bind:/srv/media:ro;"
         " may be repeated"
     )
-    deploy.values("--allow", "KIND:VALUE", text)
-    _builds(deploy)
-    _chooses(deploy)
+    command.values("--allow", "KIND:VALUE", text)
+    text = "pass a variable to the preview's files, which get no others from the environment"
+    command.values("--env", "NAME[=VALUE]", text, dest="preview_env")
 
 
 def _builds(command: Parser) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
+import shutil
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any
 
 from skep.cli.errors import Exit, Failure
 from skep.cli.images.engine import PODMAN, Engine, watched
+from skep.client.adapters.project import BUILDER_FILES, GIT
 from skep.stackfile import ImageBuild, build_values
 from skep.stackfile.build import is_remote
 
@@ -66,6 +69,7 @@ async def build_all(
     """Build these images of a stack. Their `platform` says for what. Raises Failure."""
     with tempfile.TemporaryDirectory(prefix="skep-") as name:
         folder = Path(name)
+        builds = hide_git(builds, folder)
         secrets = _written_secrets(builds, folder)
         if engine.compose:
             file = folder / "compose.json"
@@ -76,6 +80,52 @@ async def build_all(
         for build in builds:
             command = (engine.program, *_own_command(engine, stack, build, secrets, folder))
             await _run(engine, command, (build,), is_quiet=is_quiet)
+
+
+def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
+    """Return the builds with each context that must hide its `.git` replaced by a copy in
+    `directory`. A `.dockerignore` would not do, since a pull request can change it.
+
+    Raises:
+        Failure: A context cannot be copied.
+    """
+    copies: dict[str, str] = {}
+
+    def replace_context(context: str) -> str:
+        if context not in copies:
+            copy = directory / f"context-{len(copies)}"
+            copies[context] = context if is_remote(context) else _copy_without_git(context, copy)
+        return copies[context]
+
+    def replace_contexts(build: ImageBuild) -> ImageBuild:
+        options = {**build.options, "context": replace_context(str(build.options["context"]))}
+        if isinstance(contexts := options.get("additional_contexts"), Mapping):
+            options["additional_contexts"] = {
+                name: replace_context(context) for name, context in contexts.items()
+            }
+        return build._replace(options=options)
+
+    return [replace_contexts(build) if build.hides_git else build for build in builds]
+
+
+def _copy_without_git(context: str, copy: Path) -> str:
+    """Return the path of the copy, or `context` if it has no `.git`."""
+
+    def find_git(_: str, names: list[str]) -> list[str]:
+        return [name for name in names if name.lower() == GIT]
+
+    if not any(find_git(parent, [*dirs, *files]) for parent, dirs, files in os.walk(context)):
+        return context
+    try:
+        shutil.copytree(context, copy, symlinks=True, ignore=find_git)
+        for name in BUILDER_FILES:
+            # A relative link was checked in the project, and may lead elsewhere from the copy.
+            if (copy / name).is_symlink():
+                (copy / name).unlink()
+                shutil.copyfile(Path(context, name), copy / name)
+    except OSError as error:
+        raise Failure(f"cannot copy the build context {context} without {GIT}: {error}") from None
+    return str(copy)
 
 
 async def _run(

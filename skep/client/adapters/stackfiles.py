@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from skep import stackfile
+from skep.client.adapters.project import Project
 from skep.domain.messages.control import STACK_FILE_LIMIT_BYTES
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
 from skep.errors import Rejected
@@ -18,6 +19,8 @@ from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 STDIN = "-"
 # In the order in which Compose prefers them.
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+# These variables are the caller's options for Skep, so a preview gets them without being told.
+_SETTINGS = (stackfile.NAME_VARIABLE, stackfile.PROFILES_VARIABLE)
 
 
 class Sources(NamedTuple):
@@ -25,7 +28,8 @@ class Sources(NamedTuple):
     ones. Without `name` it is the files' own, or that of the first file or its folder. Without
     `env_files`, variables come from `.env`. `profiles` are wanted besides those of
     COMPOSE_PROFILES. `environ` takes precedence over the environment. With `preview`, it is that
-    preview of the stack."""
+    preview of the stack: its files can read only the first file's directory, and get `environ`
+    instead of the environment."""
 
     paths: Sequence[str]
     name: str = ""
@@ -44,12 +48,19 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
         raise Rejected("'-', which is stdin, can be read only once; name a file")
     first = paths[0]
     folder = os.getcwd() if first == STDIN else os.path.dirname(os.path.abspath(first))
+    project = Project(folder) if sources.preview else None
+    if project is not None:
+        _check_links(project, folder, sources)
     files = []
     for path in paths:
         shown = "stdin" if path == STDIN else path
         files.append(StackText(shown, stackfile.decode(content(path), file=shown)))
-    environ = {**os.environ, **sources.environ}
-    variables = _variables(Path(folder), sources.env_files, environ, warn)
+    inherited = {
+        name: value for name, value in os.environ.items() if project is None or name in _SETTINGS
+    }
+    variables = _variables(Path(folder), sources.env_files, {**inherited, **sources.environ}, warn)
+    if project is not None:
+        _warn_of_withheld(files, variables, warn)
     profiles = (variables.get(stackfile.PROFILES_VARIABLE, ""), *sources.profiles)
     reading = Reading(
         environ={**variables, stackfile.PROFILES_VARIABLE: ",".join(filter(None, profiles))},
@@ -57,16 +68,35 @@ def load(sources: Sources, warn: Callable[[str], None]) -> tuple[list[StackText]
         fallback_name=_name_after(first),
         folder=folder,
         warn=warn,
-        open=_named_file,
-        mode=lambda path: os.stat(path).st_mode,
+        open=_named_file if project is None else project.read,
+        mode=(lambda path: os.stat(path).st_mode) if project is None else project.read_mode,
     )
     return files, reading
 
 
+def _check_links(project: Project, directory: str, sources: Sources) -> None:
+    """The caller chose these paths, but a pull request can replace any of them with a link."""
+    implicit = () if sources.env_files else (os.path.join(directory, ".env"),)
+    for path in (*sources.paths, *sources.env_files, *implicit):
+        if path != STDIN:
+            project.check_links(path)
+            Project(os.getcwd()).check_links(path)
+
+
+def _warn_of_withheld(
+    files: Sequence[StackText], variables: Mapping[str, str], warn: Callable[[str], None]
+) -> None:
+    used = {name for file in files for name in re.findall(r"(?<!\$)\$\{?(\w+)", file.text)}
+    for name in sorted((used & os.environ.keys()) - variables.keys() - {"SKEP_PREVIEW"}):
+        warn(f"a preview does not get {name} from the environment; to pass it: --env {name}")
+
+
 def read(files: Sequence[StackText], reading: Reading, sources: Sources) -> ReadStack:
-    """The stack in loaded files. Raises StackFileError."""
+    """The stack in loaded files. Raises Rejected."""
     if sources.preview:
-        return stackfile.read_preview(files, reading, sources.preview)
+        stack = stackfile.read_preview(files, reading, sources.preview)
+        builds = map(Project(reading.folder).confine_build, stack.builds)
+        return stack._replace(builds=tuple(builds))
     return stackfile.read(files, reading)
 
 

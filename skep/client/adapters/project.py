@@ -1,0 +1,168 @@
+"""Confines what a preview's stack files can read on this machine to their project directory.
+
+Those files may come from a pull request, while this process has the permissions of a CI job.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import stat
+from collections.abc import Mapping
+from pathlib import Path
+
+from skep.domain.spec.storage import CONFIG_LIMIT_BYTES
+from skep.errors import Rejected
+from skep.stackfile import ImageBuild
+
+GIT = ".git"
+BUILDER_FILES = (
+    *("Dockerfile", "dockerfile", "Containerfile", ".dockerignore", ".containerignore"),
+    *("Dockerfile.dockerignore", "Containerfile.dockerignore"),
+)
+"""Files of a build context that a builder opens on this machine, following links."""
+
+# Keys of `build` that a preview may use. Any other key is rejected, including future ones.
+_BUILD_KEYS = frozenset(
+    (
+        *("context", "dockerfile", "dockerfile_inline", "additional_contexts", "secrets", "ssh"),
+        *("args", "labels", "target", "platforms", "pull", "no_cache", "cache_from", "network"),
+        *("provenance", "sbom", "shm_size", "extra_hosts", "isolation", "ulimits"),
+    )
+)
+# Builders split their options at "," and "=", so a name with those could add a source.
+_NAME = re.compile(r"[\w./:@-]+")
+_IMAGE_CONTEXT = re.compile(r"(?!.*\.\.)(docker-image://|service:)\w[\w./:@-]*")
+_REGISTRY_CACHE = re.compile(r"(type=registry,ref=)?[\w./:@-]+")
+
+
+class Project:
+    """The files below a directory, except for those in `.git`."""
+
+    def __init__(self, directory: str | Path) -> None:
+        self._directory = Path(os.path.abspath(directory))
+        self._root = Path(os.path.realpath(directory))
+
+    def resolve(self, path: str | Path) -> Path:
+        """Return `path` with all links resolved. It does not have to exist.
+
+        Raises:
+            PermissionError: The result is outside the project, or in `.git`.
+        """
+        resolved = Path(os.path.realpath(path))
+        if not resolved.is_relative_to(self._root):
+            why = f"a preview can read only files below {self._root}; copy it there"
+        elif GIT in (part.lower() for part in resolved.relative_to(self._root).parts):
+            why = f"a preview cannot read {GIT}, which may hold credentials"
+        # At a loop of links, realpath leaves the rest of the path unresolved.
+        elif any(map(os.path.islink, (resolved, *resolved.parents))):
+            why = "a preview cannot follow a loop of links"
+        else:
+            return resolved
+        raise PermissionError(errno.EACCES, why, str(path))
+
+    def check(self, path: str | Path) -> Path:
+        """Like `resolve`, but raises Rejected."""
+        try:
+            return self.resolve(path)
+        except (OSError, ValueError) as error:
+            raise Rejected(f"{path}: {getattr(error, 'strerror', None) or error}") from None
+
+    def check_links(self, path: str) -> None:
+        """Raise Rejected if a path that the caller chose is in the project, but links out of it."""
+        if Path(os.path.abspath(path)).is_relative_to(self._directory):
+            self.check(path)
+
+    def read_mode(self, path: str) -> int:
+        """Return a file's type and permissions, as in stat(2). Raises OSError."""
+        return self.resolve(path).stat().st_mode
+
+    def read(self, path: str) -> bytes:
+        """Return a regular file's content, up to one byte over the limit. Raises OSError."""
+        resolved = self.resolve(path)
+        if not stat.S_ISREG(resolved.stat().st_mode):
+            raise OSError(errno.EINVAL, "not a regular file", path)
+        with resolved.open("rb") as file:
+            return file.read(CONFIG_LIMIT_BYTES + 1)
+
+    def confine_build(self, build: ImageBuild) -> ImageBuild:
+        """Return the build with resolved paths, since a builder opens them by itself.
+
+        Raises:
+            Rejected: The build would get something of this machine from outside the project.
+        """
+        try:
+            _check_options(build.options)
+            return build._replace(options=self._resolve_options(build.options), hides_git=True)
+        except Rejected as error:
+            raise Rejected(f"{build.place}: build of '{build.key}': {error}") from None
+
+    def _resolve_options(self, original: Mapping[str, object]) -> dict[str, object]:
+        options = dict(original)
+        options["context"] = context = self._resolve_context(str(options["context"]))
+        if options.get("dockerfile"):
+            dockerfile = self.check(Path(context, str(options["dockerfile"])))
+            for suffix in (".dockerignore", ".containerignore"):
+                self.check(f"{dockerfile}{suffix}")
+            options["dockerfile"] = str(dockerfile)
+        if isinstance(contexts := options.get("additional_contexts"), Mapping):
+            options["additional_contexts"] = {
+                _check_name(name): (
+                    source if _IMAGE_CONTEXT.fullmatch(source) else self._resolve_context(source)
+                )
+                for name, source in contexts.items()
+            }
+        if "ssh" in options:
+            options["ssh"] = [self._resolve_key(entry) for entry in _list_entries(options["ssh"])]
+        return options
+
+    def _resolve_context(self, context: str) -> str:
+        if not os.path.isabs(context):
+            raise Rejected(
+                f"a preview cannot build from {context[:80]!r}, which would be fetched with this "
+                "machine's credentials; use a directory of the project"
+            )
+        resolved = self.check(context)
+        for name in BUILDER_FILES:
+            self.check(resolved / name)
+        return str(resolved)
+
+    def _resolve_key(self, entry: str) -> str:
+        name, _, path = entry.partition("=")
+        key = self.check(self._root / path)
+        if "," in str(key) or not key.is_file():
+            raise Rejected(
+                "a preview cannot use this machine's SSH agent; in 'ssh', write ID=FILE with a key "
+                "file of the project"
+            )
+        return f"{_check_name(name)}={key}"
+
+
+def _check_options(options: Mapping[str, object]) -> None:
+    """Reject the options without paths that reach into this machine."""
+    if forbidden := options.keys() - _BUILD_KEYS:
+        raise Rejected(f"a preview cannot use '{min(forbidden)}'; remove it")
+    if options.get("network") not in (None, "", "default", "none"):
+        raise Rejected("a preview's 'network' can only be 'default' or 'none'")
+    if not all(map(_REGISTRY_CACHE.fullmatch, _list_entries(options.get("cache_from")))):
+        raise Rejected("a preview's 'cache_from' can only name images")
+    secrets = options.get("secrets")
+    for secret in secrets if isinstance(secrets, list) else ():
+        for name in secret.values() if isinstance(secret, Mapping) else (secret,):
+            _check_name(str(name))
+
+
+def _check_name(name: str) -> str:
+    if not _NAME.fullmatch(name):
+        raise Rejected(f"{name[:80]!r} is not a valid name; use letters, digits, '.', '-' and '_'")
+    return name
+
+
+def _list_entries(value: object) -> list[str]:
+    """Return the entries of an option that is a string, a list or a map."""
+    if isinstance(value, Mapping):
+        return [f"{name}={entry or ''}" for name, entry in value.items()]
+    if isinstance(value, list):
+        return [str(entry) for entry in value]
+    return [] if value is None else [str(value)]
