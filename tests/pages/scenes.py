@@ -109,7 +109,7 @@ ONE_MACHINE = {
     "previews.md": Scene(
         first=CONTAINERS,
         files={"compose.yaml": f"{SHOP}    x-http: shop.example.org\n"},
-        before={'skep deploy --preview "$BRANCH_SLUG"*': "export BRANCH_SLUG=new-cart"},
+        before={'skep deploy --preview "pr-$PR_NUMBER"*': "export PR_NUMBER=13"},
     ),
     "README.md": Scene(
         first="skep up timecheck.yaml",
@@ -199,7 +199,8 @@ ONE_MACHINE = {
                 skep stack rm learn
             """,
             "curl *": """
-                export SKEP_USER="$(cat ci.skep)" CI_COMMIT_REF_SLUG=new-cart
+                export SKEP_USER="$(cat ci.skep)" CI_MERGE_REQUEST_IID=12
+                export SKEP_PREVIEW_USER="$(cat previews.skep)"
                 export SKEP_PACKAGE=file://$(ls $PWD/skep_*.deb)
             """,
         },
