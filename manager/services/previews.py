@@ -14,15 +14,26 @@ def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
 
     `preview` is None for a preview that was deployed by Skep 0.2.0, which has no allowances.
     """
-    if preview is None:
-        return ()
+    return () if preview is None else (*preview.allow, *find_offers(view, preview))
+
+
+def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
+    """Return the allowances that the deployed production stack gives this preview."""
     if preview.is_stack_inferred:
-        return preview.allow
+        return ()
     production = view.named(Stack, preview.stack)
     # One preview must not be able to grant anything to another.
     if production is None or production.expires_ns is not None:
-        return preview.allow
-    return (*preview.allow, *production.spec.preview_allow)
+        return ()
+    return production.spec.preview_allow
+
+
+def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
+    """Whether `service` is in a preview of stack `owner`, which offers the allowance `needed`."""
+    stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
+    if stack is None or stack.preview is None or stack.preview.stack != owner:
+        return False
+    return is_allowed(needed, find_offers(view, stack.preview))
 
 
 def pause_new_schedule(view: View, old: Service | None, service: Service) -> Service:

@@ -42,7 +42,7 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         assert usage is not None, user.id
         rights.check_writes(tx, user)
         quotas.check_quota(tx, user, usage)
-    previews.check_writes(tx)
+    previews.check_writes(tx, user)
 
 
 def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) -> int | None:

@@ -35,6 +35,7 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.people import AuditEntry, Rights, User, UserRole
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.service import PROCESS, ServiceSpec
 from skep.domain.spec.stacklabel import labelled_stack
 from skep.domain.spec.storage import Mount, MountKind
@@ -45,6 +46,7 @@ from skep.manager.identity import permissions
 from skep.manager.images.core.copies import stack_of
 from skep.manager.services import revisions
 from skep.manager.services.authors import UNKNOWN_USER
+from skep.manager.services.previews import is_offered
 from skep.manager.store.core.tables import KINDS, View
 from skep.manager.store.core.transaction import Transaction
 
@@ -321,8 +323,18 @@ def _check_spec(
     for row in _used(view, after, owners):
         stack = owners.of(row)
         is_shared = stack == "" and isinstance(row, Config | Image | Network)
+        if stack and _is_offered(view, after, stack, KINDS[type(row)], getattr(row, "name", "")):
+            continue
         if not is_shared and (stack is None or not user.covers(stack)):
             raise _denied(f"{_limits(user)}; service {after.name!r} uses {_described(row, stack)}")
+
+
+def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
+    """Whether stack `owner` offers an object to the preview that `service` belongs to."""
+    mounts = service.spec.task.run.mounts
+    is_written = any(not mount.is_read_only and may_become(mount.source, name) for mount in mounts)
+    suffix = READ_ONLY if kind == "volume" and not is_written else ""
+    return is_offered(view, service, owner, f"{kind}:{name}{suffix}")
 
 
 def _check_hosts(
@@ -412,6 +424,8 @@ def _check_volume_names(view: View, user: User, of: Service, owners: _Owners) ->
     for source in _volumes(of, own):
         why = ""
         if stack := owners.other_named(source, own, user):
+            if "{{" not in source and _is_offered(view, of, stack, "volume", source):
+                continue
             why = f"volume {source!r} of service {of.name!r} may be of stack {stack!r}"
         elif not source.startswith(f"{own}_") and view.named(Volume, source) is None:
             why = f"nodes may have others' files in volume {source!r} of service {of.name!r}"

@@ -16,7 +16,7 @@ READ_ONLY = ":ro"
 """Suffix of a `bind` or `volume` allowance that covers only read-only mounts."""
 
 KINDS = (
-    *("alias", "bind", "config", "driver", "host", "label"),
+    *("alias", "bind", "config", "driver", "host", "image", "label"),
     *("name", "network", "option", "port", "secret", "volume"),
 )
 SCHEDULES = "option:x-schedule"

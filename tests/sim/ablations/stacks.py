@@ -21,7 +21,7 @@ def _mixed(patch: pytest.MonkeyPatch) -> None:
 
 def _unchecked_previews(patch: pytest.MonkeyPatch) -> None:
     """Writes to a preview are not checked."""
-    patch.setattr(previews, "check_writes", lambda _: None)
+    patch.setattr(previews, "check_writes", lambda *_: None)
 
 
 def _downgrading(patch: pytest.MonkeyPatch) -> None:

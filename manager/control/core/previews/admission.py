@@ -11,19 +11,23 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from skep.domain.claims import ALL_HOSTS, hosts_of
-from skep.domain.options.confinement import mounted_of_node
+from skep.domain.options.confinement import mounted_of_node, run_by_node
 from skep.domain.options.previews import find_restricted_options
+from skep.domain.rows.images import own_images
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service
+from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import PROCESS, Resources, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
-from skep.manager.control.core.previews import labels
+from skep.errors import CallError, Code
+from skep.manager.control.core.previews import labels, offers
 from skep.manager.control.core.previews.boundary import (
     PROCESSES,
     RESERVATIONS,
     Boundary,
     find_network_stack,
 )
+from skep.manager.images.core.copies import stack_of
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import files_of, stack_name
 from skep.manager.store.core.tables import KINDS, View
@@ -40,18 +44,22 @@ class Access(NamedTuple):
     description: str
 
 
-def check_writes(tx: Transaction) -> None:
+def check_writes(tx: Transaction, user: User | None = None) -> None:
     """Reject a transaction that gives a preview outside access without an allowance.
 
     A preview deploy is checked in full. Any other write may keep the access that the object
-    already has, so a running preview can still be scaled, restarted and rolled back.
+    already has, so a running preview can still be scaled, restarted and rolled back. `user` is the
+    transaction's author, if that is a limited user.
 
     Raises:
-        CallError: An allowance is missing. The message names the missing allowances.
+        CallError: An allowance is missing. The message names the missing allowances. Or an
+            allowance is not its author's to give.
     """
     boundaries: dict[str, Boundary] = {}
     denied: dict[str, list[Access]] = {}
     for before, after in tx.rows():
+        if user is not None and isinstance(after, Stack):
+            offers.check_offers(user, before, after)
         stack = _find_preview(tx, after)
         if after is None or stack is None:
             continue
@@ -61,8 +69,22 @@ def check_writes(tx: Transaction) -> None:
         for access in _find_new_access(boundary, before, after):
             if not boundary.allows(access.allowance):
                 denied.setdefault(stack.name, []).append(access)
+            else:
+                _check_owner(boundary, access, user)
     for name, accesses in denied.items():
         raise failed_precondition(_explain(boundaries[name], list(dict.fromkeys(accesses))))
+
+
+def _check_owner(boundary: Boundary, access: Access, user: User | None) -> None:
+    if owner := offers.find_unwilling_owner(boundary, access.allowance, is_admin=user is None):
+        allowance = shlex.quote(access.allowance[:200])
+        raise CallError(
+            Code.PERMISSION_DENIED,
+            f"{access.description[:300]}, which stack {owner!r} has not offered to preview "
+            f"{boundary.name!r}. A stack can offer {allowance} to its own previews in "
+            "'x-previews.allow', if they are deployed with its name on the command line; otherwise "
+            "only an admin can pass --allow for it",
+        )
 
 
 def _find_preview(view: View, row: Object | None) -> Stack | None:
@@ -144,6 +166,9 @@ def _find_in_storage(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
             yield allowance, f"mounts {describe_source(mount, allowance)}"
         if mount.kind is MountKind.TMPFS and (options := mounted_of_node(mount)):
             yield "option:tmpfs", f"uses {options}"
+    for image in own_images(spec):
+        if stack_of(image.repository) not in ("", boundary.name):
+            yield f"image:{image.repository}", f"uses another stack's image {image.repository!r}"
     for kind, use in files_of(spec):
         file: Config | Secret | None = boundary.view.get(kind, use.id)
         if file is not None and file.stack != boundary.name:
@@ -179,6 +204,9 @@ def _find_in_routing(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[st
 def _find_in_options(boundary: Boundary, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if spec.task.engine == PROCESS and not boundary.runs_processes_by_default:
         yield PROCESSES, "runs directly on the node, without a container"
+    # Without a user, a process runs as the user of its stack.
+    if spec.task.run.user and run_by_node(spec.task):
+        yield "option:user", f"runs as the node's user {spec.task.run.user!r}"
     if spec.task.reservations != Resources():
         yield RESERVATIONS, "reserves resources that production may need"
     for key, description in find_restricted_options(spec):

@@ -9,7 +9,7 @@ from skep.domain.base import lookup
 from skep.domain.claims import hosts_of
 from skep.domain.options.confinement import mounted_of_node
 from skep.domain.options.templates import may_become
-from skep.domain.rows.objects import Cluster, Network, Service, Volume
+from skep.domain.rows.objects import Cluster, Network, ProcessUse, Service, Volume
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.preview import READ_ONLY, PreviewSpec, is_allowed
 from skep.domain.spec.service import PROCESS, ServiceSpec
@@ -46,8 +46,11 @@ class Boundary:
 
     @property
     def runs_processes_by_default(self) -> bool:
-        """Whether the cluster was set up without containers. No task is confined there."""
-        return all(cluster.default_engine == PROCESS for cluster in self.view.all(Cluster))
+        """Whether the cluster was set up without containers, and lets deployers run processes."""
+        return all(
+            cluster.default_engine == PROCESS and cluster.processes is ProcessUse.DEPLOYERS
+            for cluster in self.view.all(Cluster)
+        )
 
     def owns_network(self, name: str) -> bool:
         """Whether the network exists and belongs to the preview."""
@@ -60,13 +63,13 @@ class Boundary:
         return not hostname or hostname.startswith(prefixes)
 
     def owns_host(self, host: str) -> bool:
-        """Whether an HTTP host starts with the preview's name, and production does not serve it."""
+        """Whether an HTTP host starts with the preview's name, and no other stack serves it."""
         first = host.partition(".")[0]
         if self.preview is None:
             is_prefixed = self.name.endswith(f"-{first}")
         else:
             is_prefixed = first == self.preview.name
-        return is_prefixed and host not in self._production_hosts
+        return is_prefixed and host not in self._hosts_of_others
 
     def owns_volume(self, service: ServiceSpec, source: str) -> bool:
         """Whether every volume that `source` can expand to belongs to the preview alone."""
@@ -115,14 +118,8 @@ class Boundary:
         }
 
     @cached_property
-    def _production_hosts(self) -> frozenset[str]:
-        previews = {stack.name for stack in self.view.all(Stack) if stack.expires_ns is not None}
-        return frozenset(
-            host
-            for service in self._other_services
-            if stack_name(self.view, service) not in previews
-            for host in hosts_of(service.spec)
-        )
+    def _hosts_of_others(self) -> frozenset[str]:
+        return frozenset(host for other in self._other_services for host in hosts_of(other.spec))
 
 
 def find_network_stack(view: View, network: Network) -> str:
