@@ -14,7 +14,8 @@ from skep.domain.checks.service import check_stack
 from skep.domain.spec.service import DOCKER, PROCESS
 
 ROOT = Path(__file__).parents[2]
-DOCUMENTS = sorted([ROOT / "README.md", ROOT / "CONTRIBUTING.md", *(ROOT / "docs").glob("*.md")])
+TOP_PAGES = ("README.md", "CONTRIBUTING.md", "SECURITY.md")
+DOCUMENTS = sorted([*(ROOT / name for name in TOP_PAGES), *(ROOT / "docs").glob("*.md")])
 TOP = "bench|deploy|docs|examples|findings|manager|netproxy|proto|skep|tests|worker"
 
 
