@@ -33,7 +33,7 @@ class PushedManifests:
         """
         manifest = Blob(digest=compute_digest(data), size_bytes=len(data))
         if manifest not in self._references:
-            # The node tells the client what is wrong with an invalid one.
+            # The node reports an invalid one to the client.
             with contextlib.suppress(Rejected):
                 parts = self._references[manifest] = references(data)
                 self._count += len(parts.blobs) + len(parts.manifests)

@@ -19,7 +19,7 @@ from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 STDIN = "-"
 # In the order in which Compose prefers them.
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-# These variables are the caller's options for Skep, so a preview gets them without being told.
+# These variables are the caller's options for Skep, so a preview gets them without --env.
 _SETTINGS = (stackfile.NAME_VARIABLE, stackfile.PROFILES_VARIABLE)
 
 
