@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, Sta
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.control.core import authorization, quotas, rights, stacks, stackupdates
+from skep.manager.services import revisions
 from skep.manager.services.authors import act_for
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
@@ -169,3 +171,29 @@ def test_a_reconciler_cannot_write_a_spec_on_no_one_s_behalf(stage: Stage) -> No
     changed = replace(web, spec=app("web", mounts=(HOST,)))
     with pytest.raises(AssertionError, match="a spec needs an author"):
         at_once(stage.store.update(lambda tx: tx.update(changed), term=1))
+
+
+def test_an_unchecked_job_is_recognized_after_its_digest_is_replaced(stage: Stage) -> None:
+    deploy(stage, ANNA, shop(app("job", mode=ServiceMode.REPLICATED_JOB)))
+    job = partial(app, "job", mode=ServiceMode.REPLICATED_JOB, mounts=(HOST,), image="other")
+    plant(stage, job(image_digest=f"sha256:{'a' * 64}"))
+    pinned = replace(stage.stack().spec, services=(job(),))
+    with pytest.raises(CallError, match="only admins"):
+        deploy(stage, ROOT, pinned, is_rollback=True)
+
+
+def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(stage: Stage) -> None:
+    old = partial(app, "old", mounts=(HOST,), ports=PORTS)
+    deploy(stage, ROOT, shop(old()))
+    run(stage)
+
+    def change(version: int, tx: Transaction) -> None:
+        act_for(tx, "admin root")
+        revisions.change(tx, tx.named(Service, "old"), old(version))
+
+    for version in range(20, 33):
+        stage.store.commit(partial(change, version))
+        run(stage)
+    _replace_with_bad_release(stage, ROOT)
+    run(stage, FAILED_S)
+    assert (update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_COMPLETED, True)

@@ -12,6 +12,7 @@ from skep.domain.messages.control import (
     RemoveResponse,
     ScaledDown,
 )
+from skep.domain.options.option import with_value
 from skep.domain.releases import step_jobs, with_kept
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
@@ -64,9 +65,9 @@ def deploy_stack(
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
-    is_checked = not _restores_unchecked(tx, old, request)
-    if not is_checked:
-        _check_unchecked_jobs(tx, request.spec)
+    unchecked = _find_unchecked_specs(tx, old, request)
+    for stored in unchecked:
+        _check_unchecked_jobs(tx, stored)
     request = replace(request, spec=_completed(tx, request))
     specs = {f"spec.services[{place}]": spec for place, spec in enumerate(request.spec.services)}
     gone = _no_longer_named(tx, request.spec)
@@ -81,7 +82,7 @@ def deploy_stack(
         renames.reject_circular_handovers(tx, request.spec)
     renamed = renames.find_renames(tx, request.spec, gone)
     renamed = renames.apply_renames(tx, request.spec, renamed, removed)
-    stack = _write_stack(tx, old, request, new_id, is_checked=is_checked)
+    stack = _write_stack(tx, old, request, new_id, is_checked=not unchecked)
     is_changed = stack is not old
     stack = previews.prolonged(tx, stack, request)
     networks_created = deploy_networks(tx, request.spec, stack, new_id)
@@ -110,10 +111,21 @@ def deploy_stack(
     )
 
 
-def _restores_unchecked(tx: Transaction, old: Stack | None, request: DeployStackRequest) -> bool:
-    """Whether a rollback restores a revision with specs that may never have been authorized."""
-    kept = revisions_of(tx, old) if old is not None and request.is_rollback else ()
-    return any(row.spec == request.spec and not row.is_checked for row in kept)
+def _find_unchecked_specs(
+    tx: Transaction, old: Stack | None, request: DeployStackRequest
+) -> list[StackSpec]:
+    """Return the stored specs that a rollback restores and that may never have been authorized."""
+    if old is None or not request.is_rollback:
+        return []
+    wanted = _without_digests(request.spec)
+    unchecked = (row.spec for row in revisions_of(tx, old) if not row.is_checked)
+    return [spec for spec in unchecked if _without_digests(spec) == wanted]
+
+
+def _without_digests(stack: StackSpec) -> StackSpec:
+    """The manager replaces the digests of a request, so they do not identify a revision."""
+    services = (with_value(spec, "task.run.image_digest", "") for spec in stack.services)
+    return replace(stack, services=tuple(services))
 
 
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:

@@ -86,11 +86,14 @@ def _find_restorable(
     """The revisions that show what a service has run are deleted with it, so decide this now."""
     base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
     specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
+    # A service keeps only its latest revisions, which may no longer include the stack's.
+    authorized = base.spec.services if base is not None and base.is_checked else ()
     services = (view.named(Service, name) for name in removed if name in specs)
     return tuple(
         service.name
         for service in services
-        if service is not None and revisions.has_run(view, service, specs[service.name])
+        if service is not None
+        and ((spec := specs[service.name]) in authorized or revisions.has_run(view, service, spec))
     )
 
 
