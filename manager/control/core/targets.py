@@ -35,12 +35,14 @@ from skep.domain.rows.objects import (
     Volume,
 )
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import is_allowed
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import labelled_stack
 from skep.errors import CallError, Code
 from skep.manager.control.core import rights
 from skep.manager.control.core.find import find
 from skep.manager.images.core.copies import stack_of
+from skep.manager.services.previews import find_offers
 from skep.manager.store.core.tables import View
 
 FindTargets = Callable[[View, Any], Iterable[Object]]
@@ -92,7 +94,21 @@ def _stacks(*names: str) -> Iterator[Stack]:
 def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]:
     yield Stack(id=StackId(""), name=request.spec.name, spec=request.spec)
     for spec in request.spec.services:
-        yield from _images_by_digest(view, spec)
+        for image in _images_by_digest(view, spec):
+            if not _is_offered(view, request, image):
+                yield image
+
+
+def _is_offered(view: View, request: DeployStackRequest, image: Image) -> bool:
+    """Whether the request deploys a preview of the image's stack, which offers that image."""
+    stack = view.named(Stack, request.spec.name)
+    preview = request.preview or (None if stack is None else stack.preview)
+    return (
+        preview is not None
+        and request.spec.name == f"{preview.stack}-{preview.name}"
+        and preview.stack == stack_of(image.name)
+        and is_allowed(f"image:{image.name}", find_offers(view, preview))
+    )
 
 
 def _new_service(view: View, request: CreateServiceRequest) -> Iterator[Object]:

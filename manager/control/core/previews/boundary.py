@@ -93,10 +93,30 @@ class Boundary:
         if mount.kind is not MountKind.VOLUME:
             return ""
         if mount.source and not self.owns_volume(service, mount.source):
-            return f"volume:{mount.source}{suffix}"
+            allowance = f"volume:{mount.source}{suffix}"
+            # Permission to use a volume is not permission to choose where its data is.
+            chooses_storage = _has_external_storage(mount) and not self._is_defined_by_others(mount)
+            if not (chooses_storage and self.allows(allowance)):
+                return allowance
         if _has_external_storage(mount):
             return f"driver:{lookup(mount.driver_options, 'device') or mount.driver or LOCAL}"
         return ""
+
+    def _is_defined_by_others(self, mount: Mount) -> bool:
+        """Whether the volume, or another stack's mount of it, has this driver and these options."""
+        definitions: list[Volume | Mount] = [
+            other
+            for service in self._other_services
+            for other in service.spec.task.run.mounts
+            if other.source == mount.source
+        ]
+        if (volume := self.view.named(Volume, mount.source)) is not None:
+            definitions.append(volume)
+        return any(
+            (other.driver or LOCAL, other.driver_options)
+            == (mount.driver or LOCAL, mount.driver_options)
+            for other in definitions
+        )
 
     @cached_property
     def _other_services(self) -> list[Service]:

@@ -14,7 +14,7 @@ from skep.domain.rows.people import User, UserRole
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SecretSpec
 from skep.errors import CallError
-from skep.manager.control.core import authorization, quotas
+from skep.manager.control.core import authorization, quotas, rights, targets
 from skep.manager.control.core.files import create_secret
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.store.core.transaction import Transaction
@@ -110,3 +110,25 @@ def test_an_admins_preview_does_not_get_another_stacks_image(shop: Shop) -> None
     text = f"services: {{web: {{image: 'skep.internal/bank/api@sha256:{'a' * 64}'}}}}"
     with pytest.raises(CallError, match="--allow image:bank/api"):
         deploy(shop, request_for(text))
+
+
+def test_an_offered_volume_cannot_be_given_other_storage(shop: Shop) -> None:
+    deploy(shop, build_production("shop", "volume:*"))
+    text = "services: {web: {image: app, volumes: ['a:/a:ro']}}\nvolumes: {a: {OPTIONS}}"
+    deploy(shop, request_for(text.replace("OPTIONS", "external: true, name: shop-pr-7_a"), "pr-6"))
+    options = "driver_opts: {type: none, o: bind, device: /srv/canary}"
+    with pytest.raises(CallError, match="--allow driver:/srv/canary"):
+        deploy(shop, request_for(text.replace("OPTIONS", options), "pr-7"))
+
+
+def test_a_preview_can_name_an_offered_image_by_digest(shop: Shop) -> None:
+    image = f"skep.internal/shop/web@sha256:{'a' * 64}"
+    request = request_for(f"services: {{web: {{image: '{image}'}}}}")
+
+    def check(tx: Transaction) -> None:
+        rights.check_rows(tx, CI, targets.TARGETS["skep.v1.Control/DeployStack"](tx, request))
+
+    with pytest.raises(CallError, match="is limited to"):
+        shop.do(check)
+    deploy(shop, build_production("shop", "image:shop/web"))
+    shop.do(check)
