@@ -200,7 +200,7 @@ def _own_command(
         words += ["--platform", ",".join(platforms)]
     context = str(options["context"])
     if "dockerfile_inline" in options:
-        file = folder / f"Dockerfile.{build.key}"
+        file = folder / f"{build.key}.Dockerfile"
         file.write_text(str(options["dockerfile_inline"]))
         words += ["--file", str(file)]
     elif "dockerfile" in options:

@@ -103,6 +103,9 @@ class Project:
         options["context"] = context = self._resolve_context(str(options["context"]))
         if options.get("dockerfile"):
             dockerfile = self.check(Path(context, str(options["dockerfile"])))
+            # podman-build(1): such a file is preprocessed on this machine.
+            if dockerfile.name.endswith(".in"):
+                raise Rejected("a preview's 'dockerfile' cannot end in '.in'; rename it")
             for suffix in (".dockerignore", ".containerignore"):
                 self.check(f"{dockerfile}{suffix}")
             options["dockerfile"] = str(dockerfile)

@@ -90,6 +90,7 @@ def test_dotenv_cannot_choose_another_project_directory(project: Path) -> None:
         "network: host",
         "privileged: true",
         "context: 'git@example.org:private.git'",
+        "dockerfile: Dockerfile.in",
         "cache_from: ['type=local,src=/cache']",
         "secrets: [{source: a, target: 'a,b'}]",
     ],
