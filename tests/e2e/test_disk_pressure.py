@@ -225,6 +225,14 @@ def test_a_running_container_keeps_only_its_current_log_file(node: SmallNode) ->
         return not list(log.parent.glob("*.log.*"))
 
     eventually(are_rotated_files_removed, CONVERGED_S, "only the current file is left")
-    lines = node.cluster.skep("logs", "--raw", "chatty").split()
+    lines: list[str] = []
+
+    def is_read_completely() -> bool:
+        # The agent reconnects when the state of its disk changes, which interrupts a read.
+        done = node.cluster.run("logs", "--raw", "chatty")
+        lines[:] = done.stdout.split()
+        return done.returncode == 0
+
+    eventually(is_read_completely, CONVERGED_S, "the log is read without an error")
     assert lines[0] != "1"
     assert lines[-1] == "5000"
