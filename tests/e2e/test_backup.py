@@ -19,6 +19,7 @@ pytestmark = pytest.mark.process
 
 STARTED_S = 120.0
 BEFORE = 50
+REMOVED_AT_ONCE = 100
 PAUSE_S = 0.01
 PASSPHRASE = "correct horse battery staple"
 
@@ -71,7 +72,9 @@ def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_that_begins_wit
     finally:
         copy.down()
         cluster.skep("node", "update", "--label-rm", "disk", "w2")
-        cluster.skep("config", "rm", *sorted(acknowledged))
+        # The slower the backup, the more there are, so no single deadline fits them all.
+        for start in range(0, len(acknowledged), REMOVED_AT_ONCE):
+            cluster.skep("config", "rm", *acknowledged[start : start + REMOVED_AT_ONCE])
 
 
 def test_the_first_manager_of_many_machines_begins_with_it(
