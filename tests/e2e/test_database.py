@@ -59,12 +59,13 @@ class Load:
         await asyncio.gather(*self._clerks)
 
     async def more(self, answers: int) -> None:
-        """Wait for this number of further answers."""
-        wanted = len(self.history) + answers
-        async with asyncio.timeout(BACK_S):
-            while len(self.history) < wanted:
-                self._acted.clear()
-                await self._acted.wait()
+        """Wait for this number of further answers. Raises TimeoutError if they stop arriving."""
+        first = len(self.history)
+        for count in range(first + 1, first + answers + 1):
+            async with asyncio.timeout(BACK_S):
+                while len(self.history) < count:
+                    self._acted.clear()
+                    await self._acted.wait()
 
     async def _work(self, number: int) -> None:
         rng = Random(f"{self._rng.random()}:{number}")
