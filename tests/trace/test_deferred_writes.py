@@ -189,7 +189,9 @@ def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(stage:
 
     def change(version: int, tx: Transaction) -> None:
         act_for(tx, "admin root")
-        revisions.change(tx, tx.named(Service, "old"), old(version))
+        current = tx.named(Service, "old")
+        assert current is not None
+        revisions.change(tx, current, old(version))
 
     for version in range(20, 33):
         stage.store.commit(partial(change, version))
