@@ -66,7 +66,7 @@ class Context:
         await self.freshness.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
-        """Authorize a request that the gateway answers without calling `method` of Skep's API.
+        """Authorize a request that the gateway handles without calling `method` of Skep's API.
         Raises CallError, and logs the denial, if the target is not of the caller's stacks."""
         with note_denials(self.note, f"{CONTROL}{method}", target.name):
             if (user := limited_user(self.tables, current_caller.get())) is not None:

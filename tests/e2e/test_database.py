@@ -59,7 +59,7 @@ class Load:
         await asyncio.gather(*self._clerks)
 
     async def more(self, answers: int) -> None:
-        """Wait for this number of further answers. Raises TimeoutError if they stop arriving."""
+        """Wait for this number of further responses. Raises TimeoutError if they stop arriving."""
         first = len(self.history)
         for count in range(first + 1, first + answers + 1):
             async with asyncio.timeout(BACK_S):

@@ -36,7 +36,7 @@ OVERRIDES = (
 
 def stack_paths(given: Sequence[str], *, is_preview: bool = False) -> Sequence[str]:
     """The given files. Without any, those that Compose takes: the ones in COMPOSE_FILE, or
-    `compose.yaml` and its override in this folder or one above. For a preview, the project's own
+    `compose.yaml` and its override in this directory or a parent. For a preview, the project's own
     files cannot lead the search out of the project. Raises Failure."""
     if given:
         return given
