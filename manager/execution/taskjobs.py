@@ -21,7 +21,7 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.objects import Task
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code
-from skep.manager.control.core.rights import check_output, check_program
+from skep.manager.control.core.rights import check_program, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import OBSERVING, Execs
 from skep.manager.leader.client import LeaderClient
@@ -89,4 +89,4 @@ def _refused(action: TaskAction, method: str) -> CallError:
 
 
 def _check_reader(view: View, user: User, task: Task) -> None:
-    check_output(view, user, (task,))
+    check_rows(view, user, (task,))

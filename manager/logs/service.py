@@ -26,7 +26,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
 from skep.manager.control.core.audit import Note, discard, note_denials
-from skep.manager.control.core.rights import check_output, limited_user
+from skep.manager.control.core.rights import check_rows, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.identity.shares import Shares
 from skep.manager.leader.client import LeaderClient, catch_up
@@ -121,7 +121,7 @@ class LogReaders:
             tasks = tasks_of(self._store.tables, selection)
             subject = next(iter((*request.stacks, *request.services, *request.tasks)), "")
             with note_denials(self._note, METHOD, subject):
-                check_output(self._store.tables, user, [*rows, *tasks])
+                check_rows(self._store.tables, user, [*rows, *tasks])
         reading = _Reading(LogSubscription(request, selection, self._env.ids))
 
         def changed(changes: list[Change]) -> None:

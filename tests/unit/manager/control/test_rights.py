@@ -132,23 +132,23 @@ def test_tasks_are_their_services() -> None:
     mine, others = (world.tables.get(Task, f"{name}_web-task") for name in ("shop", "bank"))
     assert mine is not None
     assert others is not None
-    rights.check_output(world.tables, ANNA, [mine])
+    rights.check_rows(world.tables, ANNA, [mine])
     rights.check_program(world.tables, ANNA, mine)
     with pytest.raises(CallError, match="bank"):
-        rights.check_output(world.tables, ANNA, [others])
-    rights.check_output(world.tables, ANNA, [world.service("shop_web"), mine])
+        rights.check_rows(world.tables, ANNA, [others])
+    rights.check_rows(world.tables, ANNA, [world.service("shop_web"), mine])
 
 
 def test_a_service_s_output_is_its_stack_s_before_there_is_any() -> None:
     world = World()
     with pytest.raises(CallError, match="service 'bank_web' of stack 'bank'"):
-        rights.check_output(world.tables, ANNA, [world.service("bank_web")])
+        rights.check_rows(world.tables, ANNA, [world.service("bank_web")])
     bank, shop = (world.tables.named(Stack, name) for name in ("bank", "shop"))
     assert bank is not None
     assert shop is not None
-    rights.check_output(world.tables, ANNA, [shop])
+    rights.check_rows(world.tables, ANNA, [shop])
     with pytest.raises(CallError, match="stack 'bank'"):
-        rights.check_output(world.tables, ANNA, [shop, bank])
+        rights.check_rows(world.tables, ANNA, [shop, bank])
 
 
 def test_docker_s_stacks_are_labels() -> None:

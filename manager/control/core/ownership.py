@@ -1,0 +1,127 @@
+"""Finds the stack that a row belongs to, and rejects rows outside a user's stacks."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from skep.domain.options.templates import may_become
+from skep.domain.rows.images import Image
+from skep.domain.rows.objects import (
+    Config,
+    Network,
+    Object,
+    Registry,
+    Secret,
+    Service,
+    Task,
+    Volume,
+)
+from skep.domain.rows.people import User
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.stacklabel import labelled_stack
+from skep.errors import CallError, Code
+from skep.manager.images.core.copies import stack_of
+from skep.manager.store.core.tables import KINDS, View
+from skep.manager.store.core.transaction import Transaction
+
+
+class Owners:
+    """Which stack a row belongs to, also if the stack is removed in the same transaction."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._names: dict[str, str] = {}
+        if isinstance(view, Transaction):
+            for before, after in view.rows():
+                row = after or before
+                if isinstance(row, Stack):
+                    self._names[row.id] = row.name
+
+    def of(self, row: Object) -> str | None:
+        """The stack's name, "" for a row of no stack, None for one that belongs to the cluster."""
+        match row:
+            case Stack():
+                return row.name
+            case Config() | Secret() | Volume():
+                return row.stack
+            case Image():
+                return stack_of(row.name)
+            case Registry():
+                # A pattern, for which `User.covers` is made as well.
+                return row.name.rpartition("@")[0] or None
+            case Service() | Network():
+                if row.stack_id is None:
+                    return labelled_stack(row.spec.labels)
+                return self._named(row.stack_id)
+            case Task():
+                service = self._view.get(Service, row.service_id)
+                return None if service is None else self.of(service)
+        return None
+
+    def _named(self, stack_id: str) -> str | None:
+        if stack_id not in self._names:
+            stack = self._view.get(Stack, stack_id)
+            if stack is None:
+                return None
+            self._names[stack_id] = stack.name
+        return self._names[stack_id]
+
+    def other_named(self, name: str, own: str | None, user: User) -> str:
+        """The stack that isn't the user's, and whose volumes and the like have such names; "" if
+        there is none. "shop_bank_data" is of the stack "shop_bank", and not of `own`, "shop"."""
+        is_own = name.startswith(f"{own}_")
+        found = (
+            stack
+            for stack in self._stacks
+            if may_become(name, f"{stack}_", is_prefix=True)
+            and (not is_own or stack.startswith(f"{own}_"))
+            and not user.covers(stack)
+        )
+        return next(found, "")
+
+    @cached_property
+    def _stacks(self) -> list[str]:
+        found = {stack.name for stack in self._view.all(Stack)}
+        found |= {self.of(each) or "" for each in self._view.all(Service)}
+        return sorted(found - {""})
+
+
+def check_row(user: User, row: Object, owners: Owners) -> None:
+    """Raise CallError (PERMISSION_DENIED) if the row is not of the user's stacks."""
+    stack = owners.of(row)
+    if stack is None or not user.covers(stack):
+        raise denied(f"{describe_limits(user)}, which exclude {describe_row(row, stack)}")
+
+
+def check_name(user: User, row: Service | Network | Config | Secret, owners: Owners) -> None:
+    """Refuse a name that another stack would give. Its next deployment would find this instead, and
+    use it or fail."""
+    own = owners.of(row)
+    if stack := owners.other_named(row.name, own, user):
+        raise denied(
+            f"{describe_limits(user)}; {KINDS[type(row)]} {row.name!r} is named like those of "
+            f"stack {stack!r}: begin its name with '{own}_'"
+        )
+
+
+def describe_row(row: Object, stack: str | None) -> str:
+    """Such as "service 'bank_web' of stack 'bank'"."""
+    what = f"{KINDS[type(row)]} {getattr(row, 'name', row.id)!r}"
+    if stack is None or isinstance(row, Stack):
+        return what
+    return f"{what} of stack {stack!r}" if stack else f"{what} of no stack"
+
+
+def describe_limits(user: User) -> str:
+    """Such as "deployer anna is limited to the stacks shop*"."""
+    return f"{describe_user(user)} is limited to the stacks {', '.join(user.stacks) or '*'}"
+
+
+def describe_user(user: User) -> str:
+    """Such as "deployer anna"."""
+    return f"{user.role.value} {user.id}"
+
+
+def denied(why: str) -> CallError:
+    """Return the PERMISSION_DENIED error with this message."""
+    return CallError(Code.PERMISSION_DENIED, why)

@@ -1,0 +1,168 @@
+"""Checks what a service's spec asks for: admin-only options, host names, and the secrets, configs,
+networks, images and volumes that it uses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from skep.domain.base import replace
+from skep.domain.claims import ALL_HOSTS, hosts_of
+from skep.domain.options.service import for_admins
+from skep.domain.options.templates import may_become
+from skep.domain.rows.images import Image, image_id, own_images
+from skep.domain.rows.objects import (
+    Cluster,
+    Config,
+    Network,
+    Object,
+    ProcessUse,
+    Service,
+    Volume,
+)
+from skep.domain.rows.people import User
+from skep.domain.spec.preview import READ_ONLY
+from skep.domain.spec.service import PROCESS, ServiceSpec
+from skep.domain.spec.storage import MountKind
+from skep.manager.control.core.ownership import (
+    Owners,
+    denied,
+    describe_limits,
+    describe_row,
+    describe_user,
+)
+from skep.manager.services import revisions
+from skep.manager.services.previews import is_offered
+from skep.manager.store.core.tables import KINDS, View
+
+
+def check_spec(
+    view: View, user: User, before: Object | None, after: Service, owners: Owners
+) -> None:
+    """Refuse a spec that uses more than the user has. What the service has already may stay as long
+    as its tasks don't change."""
+    old = before.spec if isinstance(before, Service) else None
+    kept = set(_for_admins(view, old)) if old is not None and same_tasks(old, after.spec) else None
+    for field, what in _for_admins(view, after.spec):
+        if (field, what) not in (kept or ()):
+            raise denied(
+                f"spec.{field}: service {after.name!r} asks for {what}, which only admins may give "
+                f"it, and not {describe_user(user)}"
+            )
+    if kept is not None:
+        return
+    _check_volume_names(view, user, after, owners)
+    for row in _used(view, after, owners):
+        stack = owners.of(row)
+        is_shared = stack == "" and isinstance(row, Config | Image | Network)
+        if stack and _is_offered(view, after, stack, KINDS[type(row)], getattr(row, "name", "")):
+            continue
+        if not is_shared and (stack is None or not user.covers(stack)):
+            raise denied(
+                f"{describe_limits(user)}; service {after.name!r} uses {describe_row(row, stack)}"
+            )
+
+
+def check_hosts(
+    view: View, user: User, before: Object | None, after: Service, owners: Owners
+) -> None:
+    """Refuse host names that others' stacks have. Those that the service has already may stay: an
+    admin may have let it share them."""
+    if user.covers(""):
+        return
+    new = hosts_of(after.spec) - (hosts_of(before.spec) if isinstance(before, Service) else set())
+    if ALL_HOSTS in new:
+        raise denied(
+            f"{describe_limits(user)}; service {after.name!r} asks for requests of all hosts"
+        )
+    for other in view.all(Service) if new else ():
+        taken, stack = new & hosts_of(other.spec), owners.of(other)
+        if taken and (stack is None or not user.covers(stack)):
+            raise denied(
+                f"{describe_limits(user)}; service {after.name!r} asks for the host {min(taken)}, "
+                f"which {describe_row(other, stack)} has: use another name, or ask an admin"
+            )
+
+
+def given_by_admins(view: View, service_id: str, task_revision: int) -> str:
+    """What only admins may give a task revision's tasks; "" if they have nothing of it."""
+    spec = revisions.spec_of(view, service_id, task_revision)
+    found = () if spec is None else _for_admins(view, spec)
+    return next((what for field, what in found if field.startswith("task.")), "")
+
+
+def process_use(view: View) -> ProcessUse:
+    """Return who may run processes without a container in this cluster."""
+    return next((row.processes for row in view.all(Cluster)), ProcessUse.DEPLOYERS)
+
+
+def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs make the same tasks. Labels count, since templates may name them."""
+    task = replace(new.task, force_update=old.task.force_update)
+    return (old.labels, old.task) == (new.labels, task)
+
+
+def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    """The settings of a service that only admins may use: paths and descriptions."""
+    yield from for_admins(spec)
+    if spec.task.engine == PROCESS and process_use(view) is not ProcessUse.DEPLOYERS:
+        yield "task.engine", "a process without a container"
+
+
+def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
+    """Whether stack `owner` offers an object to the preview that `service` belongs to."""
+    mounts = service.spec.task.run.mounts
+    is_written = any(not mount.is_read_only and may_become(mount.source, name) for mount in mounts)
+    suffix = READ_ONLY if kind == "volume" and not is_written else ""
+    return is_offered(view, service, owner, f"{kind}:{name}{suffix}")
+
+
+def _used(view: View, of: Service, owners: Owners) -> Iterator[Object]:
+    """The configs, secrets, networks, images and volumes that a service's tasks use."""
+    spec = of.spec
+    for kind, use in revisions.files_of(spec):
+        file: Any = view.get(kind, use.id)
+        if file is not None:
+            yield file
+    networks: Iterable[Network | None] = (
+        view.named(Network, use.network) for use in spec.task.networks
+    )
+    yield from (network for network in networks if network is not None)
+    images = (view.get(Image, image_id(each.repository, each.digest)) for each in own_images(spec))
+    yield from (image for image in images if image is not None)
+    if sources := _volumes(of, owners.of(of)):
+        for volume in view.all(Volume):
+            if any(may_become(source, volume.name) for source in sources):
+                yield volume
+
+
+def _volumes(of: Service, stack: str | None) -> list[str]:
+    """The names of a service's volumes, which may contain templates whose values aren't known
+    here."""
+    known = (("{{.Stack.Name}}", stack or ""), ("{{.Service.Name}}", of.name))
+    found = []
+    for mount in of.spec.task.run.mounts:
+        if mount.kind is MountKind.VOLUME and mount.source:
+            source = mount.source
+            for template, value in known:
+                source = source.replace(template, value)
+            found.append(source)
+    return found
+
+
+def _check_volume_names(view: View, user: User, of: Service, owners: Owners) -> None:
+    """Refuse volumes that aren't named like the service's stack, unless a row says whose they are:
+    nodes keep files of stacks that were removed, and have some that aren't the cluster's."""
+    if user.covers(""):
+        return
+    own = owners.of(of)
+    for source in _volumes(of, own):
+        why = ""
+        if stack := owners.other_named(source, own, user):
+            if "{{" not in source and _is_offered(view, of, stack, "volume", source):
+                continue
+            why = f"volume {source!r} of service {of.name!r} may be of stack {stack!r}"
+        elif not source.startswith(f"{own}_") and view.named(Volume, source) is None:
+            why = f"nodes may have others' files in volume {source!r} of service {of.name!r}"
+        if why:
+            raise denied(f"{describe_limits(user)}; {why}: begin its name with '{own}_'")
