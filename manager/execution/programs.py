@@ -170,6 +170,8 @@ class Execs:
             output = None if frame is None else codec.decode(ExecAnswer, frame).output
             if output is None:
                 raise CallError(Code.UNKNOWN, "the task's node went away before the program ended")
+            if output.is_partial:
+                raise CallError(Code.UNKNOWN, output.problem)
             if output.problem:
                 raise failed_precondition(output.problem)
             is_over = output.exit_code is not None

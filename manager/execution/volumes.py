@@ -42,7 +42,7 @@ from skep.manager.execution.programs import Execs
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.demands import nodes_for
-from skep.manager.services.restores import unlock, why_locked
+from skep.manager.services import restores
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
@@ -86,44 +86,77 @@ class VolumeJobs:
         if not is_lost and (why := why_refused(view, volume, request.action)):
             raise failed_precondition(why)
         candidates = nodes_with(view, volume, request)
-        node = next((each for each in candidates if sessions.session_of(each.id)), candidates[0])
-        if is_lost:
-            stream = Restored(stream, partial(self._found_again, volume.id, node.id))
-        engine = engine_of(view, volume, node) if is_lost else ""
+        connected = [node for node in candidates if sessions.session_of(node.id)] or candidates
+        node = min(connected, key=lambda node: node.id not in volume.partly_restored_on)
         if request.action is not VolumeAction.MEASURE:
             self.note(METHOD, volume.name, "")
-        if request.action is VolumeAction.RESTORE and not is_lost:
-            await self._restore(stream, volume, node, sessions)
+        if request.action is VolumeAction.RESTORE:
+            await self._restore(stream, volume, node, sessions, is_lost)
         else:
-            await self._run(stream, volume, request.action, node, sessions, engine)
+            await self._run(stream, volume, request.action, node, sessions)
 
     async def _restore(
-        self, stream: Stream, volume: Volume, node: Node, sessions: Dispatcher
+        self, stream: Stream, volume: Volume, node: Node, sessions: Dispatcher, is_lost: bool
     ) -> None:
-        """Restore a volume under a lock. Slots that have lost a volume wait without one."""
+        """Restore a volume under a lock; see `restores`. With `is_lost`, give the files to the
+        slots that have lost the volume."""
         restore_id = self.env.ids.new_id()
+        engine = engine_of(self.store.tables, volume, node) if is_lost else ""
+        was_intact = False
 
         def lock(tx: Transaction) -> None:
+            nonlocal was_intact
             row = find(tx, Volume, volume.id)
-            if why := why_refused(tx, row, VolumeAction.RESTORE):
+            # Replicas with separate copies keep running while a lost copy is restored.
+            in_use = "" if is_lost and row.lost else why_in_use(tx, row)
+            if why := restores.why_locked(row) or in_use:
                 raise failed_precondition(why)
+            was_intact = node.id not in row.partly_restored_on
             tx.update(replace(row, restore_id=restore_id))
 
-        release = partial(self._unlock, volume.id, restore_id)
+        def start_replacing(tx: Transaction) -> None:
+            restores.start_replacing(tx, volume.id, restore_id, node.id)
+
+        def finish(tx: Transaction) -> None:
+            row = restores.finish(tx, volume.id, restore_id, node.id)
+            if is_lost and (current := tx.get(Node, node.id)) is not None:
+                resolve_loss(tx, row, current)
+
+        client = Restored(
+            stream, partial(self._record, start_replacing), partial(self._record, finish)
+        )
+        is_rejected = False
         try:
             await self.store.update(lock)
-            await self._run(Restored(stream, release), volume, VolumeAction.RESTORE, node, sessions)
+            await self._run(client, volume, VolumeAction.RESTORE, node, sessions, engine)
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, f"volume {volume.name}: {error}") from None
+        except CallError as error:
+            # The node reports in this way that it has not changed any files.
+            is_rejected = error.code is Code.FAILED_PRECONDITION
+            raise
         finally:
+            is_intact = was_intact and (is_rejected or not client.has_input_ended)
+            release = self._unlock(volume.id, restore_id, node.id if is_intact else None)
             # This handler is cancelled when its client disconnects.
-            await asyncio.shield(self.env.spawn(f"volume/unlock/{restore_id}", release()))
+            await asyncio.shield(self.env.spawn(f"volume/unlock/{restore_id}", release))
 
-    async def _unlock(self, volume_id: VolumeId, restore_id: str) -> None:
+    async def _record(self, write: Callable[[Transaction], None]) -> None:
+        """Commit a step of a restore. Raises CallError."""
+        try:
+            await self.store.update(write)
+        except (Retryable, OutcomeUnknown) as error:
+            raise CallError(
+                Code.UNKNOWN, f"the restore was interrupted ({error}); run it again"
+            ) from None
+
+    async def _unlock(self, volume_id: VolumeId, restore_id: str, intact_on: NodeId | None) -> None:
         """Retry until the lock is released, or is the next leader's to release."""
         while self.execs.leader.is_here:
             with contextlib.suppress(Retryable, OutcomeUnknown):
-                await self.store.update(lambda tx: unlock(tx, volume_id, restore_id))
+                await self.store.update(
+                    lambda tx: restores.unlock(tx, volume_id, restore_id, intact_on)
+                )
                 return
             await self.env.clock.sleep(UNLOCK_RETRY_S)
 
@@ -167,23 +200,16 @@ class VolumeJobs:
         )
         await self.execs.run_on_node(stream, node.id, message, sessions)
 
-    async def _found_again(self, volume_id: VolumeId, node_id: NodeId) -> None:
-        """Give a volume's files, which were just restored, to the slots that wait for them."""
-
-        def write(tx: Transaction) -> None:
-            row, node = tx.get(Volume, volume_id), tx.get(Node, node_id)
-            if row is not None and node is not None:
-                resolve_loss(tx, row, node)
-
-        await self.store.update(write)
-
 
 @dataclass(eq=False)
 class Restored:
-    """A client's stream, to which the success of a restore is sent once `done` has returned."""
+    """A client's stream during a restore. The end of the archive is passed on once `before_end` has
+    returned, and success once `done` has."""
 
     stream: Stream
+    before_end: Callable[[], Awaitable[None]]
     done: Callable[[], Awaitable[None]]
+    has_input_ended: bool = False
 
     @property
     def peer(self) -> str:
@@ -199,7 +225,12 @@ class Restored:
         await self.stream.send(frame)
 
     async def receive(self) -> bytes | None:
-        return await self.stream.receive()
+        frame = await self.stream.receive()
+        given = None if frame is None else codec.decode(ExecMessage, frame).input
+        if given is not None and given.is_end and not self.has_input_ended:
+            await self.before_end()
+            self.has_input_ended = True
+        return frame
 
     async def close(self) -> None:
         await self.stream.close()
@@ -269,7 +300,7 @@ def engine_of(view: View, volume: Volume, node: Node) -> str:
 
 def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
     """Why this can't be done with a volume now; empty if it can."""
-    if action is not VolumeAction.MEASURE and (why := why_locked(volume)):
+    if action is not VolumeAction.MEASURE and (why := restores.why_locked(volume)):
         return why
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
@@ -295,6 +326,8 @@ def nodes_with(view: View, volume: Volume, request: VolumeRequest) -> tuple[Node
             )
         places = able - places
     wanted: NodeId | None = find(view, Node, request.node).id if request.node else None
+    if places and wanted is not None and wanted in volume.partly_restored_on:
+        places.add(wanted)
     if volume.lost and wanted is not None and request.action is not VolumeAction.RESTORE:
         # A machine that has joined again may still have the files.
         places.add(wanted)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import tarfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -41,6 +42,12 @@ ERROR_BYTES = 2000
 CHANGED = 1
 
 _TAR = "tar --numeric-owner --xattrs --acls"
+# The restore script's exit code for a failure after it has started to replace files.
+PARTLY_RESTORED = 75
+# tar accepts input that stops between two entries, as it may when the agent dies. So the agent
+# appends this entry to a complete archive, and the script replaces nothing without it.
+_COMMIT = ".skep-restore-complete"
+_END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 # Each runs in the volume's folder. A restore first unpacks everything beside the old files, so that
 # a damaged archive changes nothing. The volume's tasks may put links in place of anything there, so
 # it works in a folder that it has entered, and names the volume only by its full path. That
@@ -50,13 +57,23 @@ _SCRIPTS = {
     VolumeAction.BACKUP: f"exec {_TAR} --sparse --create --file=- .",
     VolumeAction.RESTORE: f"""
 set -e
+fail() {{ echo "$1" >&2; exit 2; }}
 volume=$(pwd -P)
 new=.skep-restoring
+exec 9<.
+flock -w 10 -E 9 9 || [ $? != 9 ] || fail "an earlier restore is still running; try again later"
 rm -rf "$new"
 mkdir -m 1700 "$new"
 cd -P "$new"
 test "$(pwd -P)" = "$volume/$new"
-{_TAR} --extract --file=- || {{ cd "$volume"; rm -rf "$new"; exit 2; }}
+trap 'if [ . -ef "$volume/$new" ]; then cd "$volume"; rm -rf "$new"; fi' EXIT
+trap 'exit 2' PIPE
+{_TAR} --extract --ignore-zeros --file=-
+[ -f {_COMMIT} ] || fail "the archive is truncated; no files were replaced"
+rm -rf {_COMMIT} "$new"
+sync -f .
+[ . -ef "$volume/$new" ] || fail "$new was moved or removed; no files were replaced"
+trap 'exit {PARTLY_RESTORED}' EXIT
 find "$volume" -mindepth 1 -maxdepth 1 ! -samefile . -exec rm -rf {{}} +
 find . -mindepth 1 -maxdepth 1 -exec mv -t "$volume" {{}} +
 if [ "$(stat --format=%a .)" != 1700 ]; then
@@ -65,6 +82,8 @@ if [ "$(stat --format=%a .)" != 1700 ]; then
 fi
 cd "$volume"
 rmdir "$new"
+sync -f .
+trap - EXIT
 """,
     VolumeAction.MEASURE: 'size=$(du --summarize --block-size=1 .) && echo "${size%%[!0-9]*}"',
 }
@@ -191,6 +210,8 @@ class FileWork:
         self._streams = streams
         self._job = job
         self._exit = 0
+        self._input_tail = b""
+        self._is_committed = False
         self._ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(running.pidfd, self._end)
         self._errors = env.spawn(f"volume/{running.pid}/errors", self._read_errors())
@@ -203,11 +224,18 @@ class FileWork:
     async def send(self, data: bytes) -> None:
         assert self._streams.stdin is not None
         self._streams.stdin.write(data)
+        size = len(_END_OF_ARCHIVE)
+        self._input_tail = (self._input_tail + data[-size:])[-size:]
         with contextlib.suppress(OSError):  # It has ended, and says why.
             await self._streams.stdin.drain()
 
     async def end_input(self) -> None:
         assert self._streams.stdin is not None
+        if self._job.action is VolumeAction.RESTORE and self._input_tail == _END_OF_ARCHIVE:
+            self._is_committed = True
+            entry = tarfile.TarInfo(_COMMIT)
+            entry.mtime = 1  # tar warns about 0.
+            await self.send(entry.tobuf())
         self._streams.stdin.close()
 
     async def resize(self, size: TerminalSize) -> None:
@@ -223,11 +251,12 @@ class FileWork:
             return ExecOutput(exit_code=code)
         # The last line of tar only says that there were others.
         why = errors.strip().splitlines()[:1] or [f"exit code {code}"]
-        return ExecOutput(problem=f"volume {self._job.name}: {why[0]}")
+        is_partial = self._is_committed and (code == PARTLY_RESTORED or code < 0)
+        return ExecOutput(problem=f"volume {self._job.name}: {why[0]}", is_partial=is_partial)
 
     async def close(self) -> None:
-        if not self._ended.is_set():
-            # Before its input ends, which would mean that the archive is complete.
+        # A restore ends with its input: it cleans up, or finishes replacing the files.
+        if not self._ended.is_set() and self._job.action is not VolumeAction.RESTORE:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._running.pid, signal.SIGKILL)
         self._streams.close()

@@ -18,6 +18,7 @@ from skep.domain.spec.storage import SHARED
 from skep.domain.storage import StorageKind, storage_of, writable_storage_of
 from skep.manager.control.core.checks import NAMES_LIMIT
 from skep.manager.orchestrator.core.storage import record_storage
+from skep.manager.services.restores import without_node
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.restore import renewed
@@ -66,6 +67,7 @@ def lose_volumes(tx: Transaction, node: Node) -> None:
             places=tuple(places),
             former_places=tuple(at for at in volume.former_places if at.node_id != node.id),
             lost=(*volume.lost, *lost.get(volume.id, ())),
+            partly_restored_on=without_node(volume, node.id),
         )
         if changed != volume:
             tx.update(changed)
@@ -91,7 +93,8 @@ def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: i
         lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))
         lost = _LOST_AS_A_WHOLE if volume.driver == SHARED else lost
         restored = replace(volume, places=(), former_places=(), lost=lost, version=new.version)
-        new.tables.put(restored)
+        # The operator decides about the files anyway, and the old nodes cannot finish a restore.
+        new.tables.put(replace(restored, partly_restored_on=()))
     return new
 
 

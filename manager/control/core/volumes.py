@@ -28,7 +28,7 @@ from skep.manager.control.core.losses import resolve_loss
 from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
-from skep.manager.services.restores import why_locked
+from skep.manager.services.restores import why_locked, why_unusable
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -245,6 +245,8 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
     """Let the slots go on that have lost a volume. Raises CallError if none has."""
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
+    if why := why_unusable(row):
+        raise failed_precondition(why)
     if not row.lost:
         raise failed_precondition(
             f"volume {row.name!r} was not lost with a node; to begin again with an empty one, "

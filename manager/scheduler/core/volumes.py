@@ -26,7 +26,7 @@ from skep.manager.scheduler.core.filters import (
     incompatibility,
     takes_tasks,
 )
-from skep.manager.services.restores import why_locked
+from skep.manager.services.restores import why_unusable
 
 # The most nodes to name in an explanation.
 _SHOWN_NODES = 3
@@ -46,7 +46,7 @@ class VolumePlaces:
         }
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
-        self._locked = {volume.name: why_locked(volume) for volume in volumes if volume.restore_id}
+        self._locked = {volume.name: why for volume in volumes if (why := why_unusable(volume))}
 
     def pinned(self, demand: Demand) -> Demand:
         """The demand restricted to the nodes that its storage allows, or to the task's pinned

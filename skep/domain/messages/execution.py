@@ -176,6 +176,8 @@ class ExecOutput(Struct, frozen=True, kw_only=True):
     problem: str = ""
     usage: UsageReport | None = None
     push: PushOutput | None = None
+    is_partial: bool = False
+    """With `problem`: the work failed after it had started to change files."""
 
 
 class ExecStreamRequest(Struct, frozen=True, kw_only=True):

@@ -437,6 +437,9 @@ class Volume(Object, frozen=True, kw_only=True):
     """Set for a retained anonymous volume."""
     restore_id: str = ""
     """Identifies the restore that is replacing its files. No task gets the volume until then."""
+    partly_restored_on: tuple[NodeId, ...] = ()
+    """Nodes that may have started to replace its files, and have not confirmed that they finished.
+    No task gets the volume until a restore succeeds there."""
 
     @property
     def is_bind(self) -> bool:

@@ -118,6 +118,9 @@ def test_no_task_gets_a_volume_that_is_being_restored(mount: Mount, mode: Servic
     pending = replace(waiting("a"), pinned_node_id=None if mode.is_counted else NodeId("n1"))
     seen = Pass(storing("n1", "ready"), web(mount, mode=mode), locked, pending)
     assert "volume data is being restored" in seen.decided["a"]
+    partial = replace(locked, restore_id="", partly_restored_on=(NodeId("n1"),))
+    seen = Pass(storing("n1", "ready"), web(mount, mode=mode), partial, pending)
+    assert "a restore of volume data was interrupted" in seen.decided["a"]
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import contextlib
 import os
 import stat
 import subprocess
+import tarfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected, Retryable
-from skep.worker.adapters.volumes import _SCRIPTS, VolumeWork
+from skep.worker.adapters.volumes import _SCRIPTS, FileWork, VolumeWork
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
@@ -120,6 +121,73 @@ def test_half_an_archive_changes_nothing(tmp_path: Path) -> None:
         await left.send(archive[:-4096])
         await left.close()
         assert (volume / "file").read_text() == "newer"
+
+    on_volumes(tmp_path, body)
+
+
+def archive_of(*names: str) -> bytes:
+    """Return an archive of empty files, one block each."""
+    return b"".join(tarfile.TarInfo(name).tobuf() for name in names) + bytes(tarfile.RECORDSIZE)
+
+
+@pytest.mark.parametrize("size", [0, tarfile.BLOCKSIZE])
+def test_an_archive_that_stops_between_entries_changes_nothing(tmp_path: Path, size: int) -> None:
+    volume = tmp_path / "volumes/data"
+
+    async def body(volumes: VolumeWork) -> None:
+        (volume / "old").touch()
+        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        await restoring.send(archive_of("one", "two")[:size])
+        await restoring.end_input()
+        _, end = await finished(restoring)
+        assert (bool(end.problem), end.is_partial) == (True, False)
+        assert os.listdir(volume) == ["old"]
+
+    on_volumes(tmp_path, body)
+
+
+@pytest.mark.parametrize("size", [tarfile.BLOCKSIZE, None])
+def test_a_restore_that_outlives_its_agent_changes_nothing(
+    tmp_path: Path, size: int | None
+) -> None:
+    volume = tmp_path / "volumes/data"
+
+    async def body(volumes: VolumeWork) -> None:
+        (volume / "old").touch()
+        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        await restoring.send(archive_of("one", "two")[:size])
+        # All that the script notices of the agent's death.
+        assert isinstance(restoring, FileWork)
+        assert restoring._streams.stdin is not None
+        restoring._streams.stdin.close()
+        await finished(restoring)
+        assert os.listdir(volume) == ["old"]
+
+    on_volumes(tmp_path, body)
+
+
+def test_leftovers_of_a_restore_in_a_backup_are_dropped(tmp_path: Path) -> None:
+    async def body(volumes: VolumeWork) -> None:
+        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        await restoring.send(archive_of(".skep-restoring/half", "one"))
+        await restoring.end_input()
+        assert (await finished(restoring))[1] == ExecOutput(exit_code=0)
+        assert os.listdir(tmp_path / "volumes/data") == ["one"]
+
+    on_volumes(tmp_path, body)
+
+
+def test_a_failure_while_files_are_replaced_is_reported_as_partial(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failing = _SCRIPTS[VolumeAction.RESTORE].replace("-exec mv ", "-exec false ")
+    monkeypatch.setitem(_SCRIPTS, VolumeAction.RESTORE, failing)
+
+    async def body(volumes: VolumeWork) -> None:
+        restoring = await volumes.begin(job(VolumeAction.RESTORE))
+        await restoring.send(archive_of("one"))
+        await restoring.end_input()
+        assert (await finished(restoring))[1].is_partial
 
     on_volumes(tmp_path, body)
 
