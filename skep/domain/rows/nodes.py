@@ -29,6 +29,10 @@ NO_ENCRYPTION = "none"
 ENGINE_NOTE = "docker.id"
 """The id of the node's Docker engine. Copied machines may have the same."""
 
+ENGINE_DATA_NOTE = "docker.data"
+"""The engine's host name and data root, which distinguish engines with the same id. Agents of Skep
+0.2.0 do not report it."""
+
 BOOT_NOTE = "boot"
 """The kernel's random id of its present run, which no two machines share."""
 
@@ -204,7 +208,8 @@ def have_one_engine(one: Node, other: Node) -> bool:
     """Whether two nodes run their containers by the very same Docker engine, as those of a local
     cluster do."""
     notes = one.description.notes, other.description.notes
-    return all(
+    data_roots = {lookup(reported, ENGINE_DATA_NOTE) for reported in notes} - {None}
+    return len(data_roots) <= 1 and all(
         (said := lookup(notes[0], name)) is not None and said == lookup(notes[1], name)
         for name in (ENGINE_NOTE, BOOT_NOTE)
     )

@@ -46,7 +46,8 @@ def _docker(info: Mapping[str, Any]) -> dict[str, str]:
     stays = "containers keep running while dockerd is down (live-restore)"
     ends = "containers end with dockerd: it has no live-restore"
     return {
-        "id": _identify(info, "ID", "Name", "DockerRootDir"),
+        "id": str(info.get("ID")),
+        "data": _identify(info, "Name", "DockerRootDir"),
         "restart": stays if info.get("LiveRestoreEnabled") else ends,
         "runtime": f"{RUNTIME}: {path}" if RUNTIME in runtimes else missing,
     }

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import SECOND_NS, TaskId, pairs
+from skep.domain.base import SECOND_NS, Pairs, TaskId, pairs, replace
+from skep.domain.rows.nodes import BOOT_NOTE, ENGINE_NOTE, Node, have_one_engine
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.core.description import away, notes_of
@@ -20,6 +21,7 @@ from skep.worker.engine.docker.core.state import (
     taken_away,
 )
 from skep.worker.engine.protocol import Exit, Started
+from tests.unit.manager.build import node
 
 RECORD = ContainerRecord(format=1, task_id=TaskId("t1"), name="web.1.t1", memory_bytes=64)
 NEVER = "0001-01-01T00:00:00Z"
@@ -283,16 +285,24 @@ def test_health(
 
 
 def test_engines_with_the_same_id_are_told_apart_by_their_data_roots() -> None:
+    def reporting(notes: Pairs) -> Node:
+        description = replace(node().description, notes=pairs((*notes, (BOOT_NOTE, "b"))))
+        return node(description=description)
+
     first, second = (
-        dict(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))["docker.id"]
+        reporting(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))
         for root in ("/var/lib/docker", "/srv/docker")
     )
-    assert first != second
+    assert not have_one_engine(first, second)
+    # An agent of 0.2.0 reports only the ID. It must not delete a removed volume a second time.
+    assert have_one_engine(first, reporting(((ENGINE_NOTE, "AB:CD"),)))
 
 
 def test_notes() -> None:
     info = {
         "ID": "AB:CD",
+        "Name": "w1",
+        "DockerRootDir": "/var/lib/docker",
         "Runtimes": {"runc": {"path": "runc"}},
         "CgroupVersion": "2",
         "CgroupDriver": "systemd",
@@ -303,6 +313,7 @@ def test_notes() -> None:
     assert notes_of(info, version) == (
         ("docker", "20.10.24, API 1.41"),
         ("docker.cgroup", "v2, systemd"),
+        ("docker.data", "w1:/var/lib/docker"),
         ("docker.id", "AB:CD"),
         ("docker.restart", "containers end with dockerd: it has no live-restore"),
         (
