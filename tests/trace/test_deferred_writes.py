@@ -18,6 +18,7 @@ from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, Sta
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
 from skep.manager.control.core import authorization, quotas, rights, stacks, stackupdates
+from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.services import revisions
 from skep.manager.services.authors import act_for
 from skep.manager.store.core.transaction import Transaction
@@ -145,6 +146,8 @@ def test_a_rollback_restores_what_has_run_after_its_author_is_removed(stage: Sta
     assert update(stage).state is UpdateState.ROLLBACK_COMPLETED
     assert stage.store.tables.named(Service, "old").spec.task.run.mounts == (HOST,)
     assert set(audited(stage)) == {("deployer anna", "AutomaticRollback", False)}
+    history = revisions_of(stage.store.tables, stage.stack())
+    assert [row.is_automatic for row in history] == [True, False, False]
 
 
 @pytest.mark.parametrize("user", [ANNA, ROOT])

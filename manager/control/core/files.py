@@ -34,7 +34,7 @@ from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
 from skep.manager.control.core.checks import why_needed
 from skep.manager.control.core.find import find
-from skep.manager.control.core.stackrevisions import AUTOMATIC_ROLLBACK, revisions_of
+from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import KINDS, View
@@ -133,9 +133,7 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
 
     Files uploaded since the stack's last deploy are not removed: clients upload them before they
     send the next deploy, and the previous update can finish in between."""
-    deploys = (
-        row for row in revisions_of(tx, stack) if not row.note.startswith(AUTOMATIC_ROLLBACK)
-    )
+    deploys = (row for row in revisions_of(tx, stack) if not row.is_automatic)
     deployed_at_ns = next((row.created_ns for row in deploys), tx.now_ns)
     left = [
         row

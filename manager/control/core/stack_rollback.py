@@ -18,7 +18,7 @@ from skep.manager.control.core.gates import Progress
 from skep.manager.control.core.networks import prune_networks
 from skep.manager.control.core.renames import settle_owners
 from skep.manager.control.core.stack_changes import NewId, apply_change
-from skep.manager.control.core.stackrevisions import AUTOMATIC_ROLLBACK, add_revision
+from skep.manager.control.core.stackrevisions import add_revision
 from skep.manager.orchestrator.core.downgrades import cancel_unstarted
 from skep.manager.services import revisions
 from skep.manager.store.core.transaction import Transaction
@@ -89,9 +89,8 @@ def _start_rollback(
         # A deploy that interrupts this rollback must not fall back to the previous base either.
         stack = replace(stack, complete_revision=stack.revision)
     tx.update(stack)
-    add_revision(
-        tx, stack, f"{AUTOMATIC_ROLLBACK} to {base.number}", partial, is_checked=base.is_checked
-    )
+    note = f"automatic rollback to {base.number}"
+    add_revision(tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True)
 
 
 def _restores_nothing(

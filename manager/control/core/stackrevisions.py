@@ -8,17 +8,16 @@ from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 REVISIONS_KEPT = 10
-# The prefix of the note on a revision that was not created by a deploy.
-AUTOMATIC_ROLLBACK = "automatic rollback"
 
 
-def add_revision(
+def add_revision(  # noqa: PLR0913 - the fields of the row
     tx: Transaction,
     stack: Stack,
     note: str = "",
     partial: PartialRollback | None = None,
     *,
     is_checked: bool = False,
+    is_automatic: bool = False,
 ) -> None:
     """Keep the present spec of a stack, and as many before it as `REVISIONS_KEPT` says."""
     row_id = stack_revision_id(stack.id, stack.revision)
@@ -31,6 +30,7 @@ def add_revision(
             note=note,
             partial=partial,
             is_checked=is_checked,
+            is_automatic=is_automatic,
         )
     )
     for row in revisions_of(tx, stack)[REVISIONS_KEPT:]:

@@ -52,6 +52,9 @@ class StackRevision(Object, frozen=True, kw_only=True):
     is_checked: bool = False
     """Whether all of its specs were authorized when they were stored. Skep 0.2.0 did not check jobs
     that a rollback did not create."""
+    is_automatic: bool = False
+    """Whether an automatic rollback created it, rather than a deploy. Skep 0.2.0 did not set
+    this."""
 
 
 def default_rollback_target(current: StackRevision) -> int:
