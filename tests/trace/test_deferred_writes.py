@@ -185,10 +185,15 @@ def test_an_unchecked_job_is_recognized_after_its_digest_is_replaced(stage: Stag
         deploy(stage, ROOT, pinned, is_rollback=True)
 
 
-def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(stage: Stage) -> None:
+@pytest.mark.parametrize("is_checked", [True, False])
+def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(
+    stage: Stage, is_checked: bool
+) -> None:
     old = partial(app, "old", mounts=(HOST,), ports=PORTS)
     deploy(stage, ROOT, shop(old()))
     run(stage)
+    if not is_checked:
+        plant(stage, stage.stack().spec.services[0])
 
     def change(version: int, tx: Transaction) -> None:
         act_for(tx, "admin root")

@@ -86,15 +86,19 @@ def _find_restorable(
     """The revisions that show what a service has run are deleted with it, so decide this now."""
     base = view.get(StackRevision, stack_revision_id(stack.id, stack.complete_revision))
     specs = {spec.name: spec for spec in (*(base.spec.services if base else ()), *writers)}
-    # A service keeps only its latest revisions, which may no longer include the stack's.
-    authorized = base.spec.services if base is not None and base.is_checked else ()
-    services = (view.named(Service, name) for name in removed if name in specs)
-    return tuple(
-        service.name
-        for service in services
-        if service is not None
-        and ((spec := specs[service.name]) in authorized or revisions.has_run(view, service, spec))
-    )
+
+    def has_run(service: Service, spec: ServiceSpec) -> bool:
+        if revisions.has_run(view, service, spec):
+            return True
+        if base is None or spec not in base.spec.services:
+            return False
+        # A service keeps only its latest revisions, which may no longer include the stack's. Even
+        # Skep 0.2.0 authorized all specs of a deploy except jobs, and this deploy has completed.
+        is_history_whole = len(tuple(view.revisions_of(service.id))) == service.revision
+        return base.is_checked or not (spec.mode.is_job or is_history_whole)
+
+    services = filter(None, (view.named(Service, name) for name in removed if name in specs))
+    return tuple(service.name for service in services if has_run(service, specs[service.name]))
 
 
 def _restarts(
