@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,14 +20,24 @@ services:
     command: python3 -S -m http.server --bind {{.Task.Address}} --directory SITE 8080
     ports: ["18080:8080"]
     volumes: [site:SITE]
-  notes: {command: "sh -c 'echo first; echo last; exec sleep 1000'", deploy: {replicas: 2}}
+  notes: {command: "sh -c 'id -u; echo first; echo last; exec sleep 1000'", deploy: {replicas: 2}}
 volumes: {site: }
 """
 
 
-def test_a_stack_is_one_thing_and_so_is_its_preview(cluster: LocalCluster, tmp_path: Path) -> None:
+@pytest.fixture
+def public_path() -> Iterator[Path]:
+    """A directory that a stack's user can enter, unlike `tmp_path`."""
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory).chmod(0o755)
+        yield Path(directory)
+
+
+def test_a_stack_is_one_thing_and_so_is_its_preview(
+    cluster: LocalCluster, tmp_path: Path, public_path: Path
+) -> None:
     file = tmp_path / "shop.yaml"
-    file.write_text(STACK.replace("SITE", str(tmp_path / "site")))
+    file.write_text(STACK.replace("SITE", str(public_path / "site")))
     cluster.skep("deploy", "-c", str(file), "-d")
     cluster.skep("stack", "wait", "shop")
     assert cluster.skep("stack", "why", "shop") == (
@@ -45,11 +57,19 @@ def test_a_stack_is_one_thing_and_so_is_its_preview(cluster: LocalCluster, tmp_p
         "shop_notes.1 | last",
         "shop_notes.2 | last",
     }
+    planned = cluster.run("stack", "plan", "-c", str(file), "--preview", "pr-1")
+    assert planned.returncode == 8
+    rows = {line.split()[0]: line.split()[1:] for line in planned.stdout.splitlines()}
+    assert (rows["shop-pr-1_web"][0], "shop_web" in rows) == ("create", False)
+    changed.write_text(file.read_text().replace("notes: {", "notes: {user: root, "))
+    rejected = cluster.run("stack", "plan", "-c", str(changed), "--preview", "pr-1")
+    assert "--allow option:user" in rejected.stderr
     shown = cluster.skep("deploy", "-c", str(file), "--preview", "pr-1", "--expires", "20s")
     found = re.search(r"http://([\d.]+):(\d+)/  \(shop-pr-1_web\)", shown)
     assert found is not None, shown
     assert eventually(lambda: get(found[1], int(found[2]))[0] == 200, 20)
     assert eventually(lambda: get(found[1], 18080)[0] == 200, 20)
+    assert int(cluster.skep("logs", "shop-pr-1_notes").splitlines()[0].split()[-1]) != 0
     volumes = {row["name"] for row in cluster.rows("volume", "ls")}
     assert {"shop_site", "shop-pr-1_site"} <= volumes
     folders = Path(cluster.environ["SKEP_HOME"], "default", "nodes")

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from skep.domain.base import replace
 from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryLogin
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service, Task, revision_id
+from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import login_for
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.manager.services.revisions import spec_of, stack_name
@@ -35,7 +36,10 @@ class Dependencies:
         if policy is not None and policy != stop_policy(spec.task.run):
             run = with_stop_policy(spec.task.run, policy)
             spec = replace(spec, task=replace(spec.task, run=run))
-        return Assignment(task=task, spec=spec, stack=stack_name(self.view, service))
+        name = stack_name(self.view, service)
+        stack = self.view.named(Stack, name) if name else None
+        is_preview = stack is not None and stack.preview is not None
+        return Assignment(task=task, spec=spec, stack=name, is_preview=is_preview)
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
         """How a task should be stopped, by the service's newest spec."""

@@ -149,6 +149,8 @@ class Assignment(Struct, frozen=True, kw_only=True):
     task: Task
     spec: ServiceSpec
     stack: str = ""
+    is_preview: bool = False
+    """Whether the stack is a preview, whose processes never run as root by default."""
 
 
 class FileKind(enum.Enum):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -81,7 +82,10 @@ class Prepare:
         spec = assignment.spec.task
         values = values_of(assignment, node, attached)
         run = expand_run(spec.run, values)
-        user = users.user_of(run.user, self.defaults.user, assignment.task.uid)
+        default = self.defaults.user
+        if not default and assignment.is_preview and os.geteuid() == 0:
+            default = "nobody"
+        user = users.user_of(run.user, default, assignment.task.uid)
         limits = spec.limits
         is_limited = (limits.memory_bytes, limits.cpu_nano, limits.pids) != (None, None, None)
         return TaskRecord(
