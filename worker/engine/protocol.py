@@ -164,9 +164,9 @@ class NodeOffers(Protocol):
     """Images that the engine gets from this node's agent: the cluster's own ones, and those of
     registries that nodes give each other."""
 
-    async def offer(self, digest: str) -> Offer:
-        """Have one of the cluster's own images ready. Raises Rejected if the cluster doesn't have
-        it, and Retryable."""
+    async def offer(self, repository: str, digest: str) -> Offer:
+        """Have one of the cluster's own images ready under this name, such as "shop/web". Raises
+        Rejected if the cluster doesn't have it, and Retryable."""
 
     async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
         """Have an image of a registry ready, whose name has a digest. None if the engine should ask
@@ -175,8 +175,8 @@ class NodeOffers(Protocol):
     async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
         """The digest that a registry has for a tag; "" if the agent can't find that out."""
 
-    async def is_public(self, name: ImageName) -> bool:
-        """Whether its registry gives such an image to anyone."""
+    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
+        """Whether its registry gives anyone an image that was pulled with `login`."""
 
     def use(self, name: ImageName, login: RegistryLogin | None) -> None:
         """Note that a task uses such an image, which the engine has already."""

@@ -32,7 +32,7 @@ from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
 from skep.worker.images.adapters.pulled import PulledImages
 from skep.worker.images.adapters.pushes import Answer, Pushes
-from skep.worker.images.adapters.store import UNUSED_S, BlobStore, drop_invalid
+from skep.worker.images.adapters.store import UNUSED_S, BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from skep.worker.images.managers import ManagerCalls
 
@@ -70,7 +70,7 @@ class NodeImages(ReadOnly):
         self._work = Work(env, "images", THREADS)
         self.store = BlobStore(Path(settings.folder))
         self.peers = Peers(env, self.store, self._work, managers, links)
-        self._transfers = Transfers(env, self.store, self._work)
+        self._transfers = Transfers(env, self._work)
         self._pushes = Pushes(env, self.store, self._work)
         self._listener: Listener | None = None
         self._endpoint = EngineEndpoint(env, self._work, settings.engine, self)
@@ -80,8 +80,9 @@ class NodeImages(ReadOnly):
         self.needs = NeedChecker(env, managers, self.pulled.digest)
         self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
         self.data_paths: tuple[str, ...] = (settings.folder,)
-        # The blobs that the engine may get, with one of the images that they are of.
-        self._offered: dict[str, tuple[str, Blob]] = {}
+        # The blobs that the engine may get, by repository and digest, with an image that has them.
+        # An engine may find more digests in a manifest than Skep does.
+        self._offered: dict[tuple[str, str], tuple[str, Blob]] = {}
         # Whether managers know that this node has the image; None before they have said anything.
         self._wanted: dict[str, bool] | None = None
         self._there: set[str] = set()
@@ -113,7 +114,7 @@ class NodeImages(ReadOnly):
 
     # ---------------------------------------------------------------------------- for the engine
 
-    async def offer(self, digest: str) -> Offer:
+    async def offer(self, repository: str, digest: str) -> Offer:
         """See `skep.worker.engine.protocol.NodeOffers`."""
         try:
             blobs = await self._blobs_of(digest)
@@ -126,7 +127,7 @@ class NodeImages(ReadOnly):
             raise Retryable(f"the engine can't get image {digest} here: {error}") from error
         if len(self._offered) > OFFERED_LIMIT:
             self._offered.clear()
-        self._offered.update({blob.digest: (digest, blob) for blob in blobs})
+        self._offered.update({(repository, blob.digest): (digest, blob) for blob in blobs})
         return Offer(login.server, login)
 
     async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
@@ -136,8 +137,8 @@ class NodeImages(ReadOnly):
     async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
         return await self.pulled.digest(name, login)
 
-    async def is_public(self, name: ImageName) -> bool:
-        return await self.pulled.is_public(name)
+    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
+        return await self.pulled.is_public(name, login)
 
     def use(self, name: ImageName, login: RegistryLogin | None) -> None:
         self.pulled.know(name, login)
@@ -151,25 +152,27 @@ class NodeImages(ReadOnly):
         known = await self._work.in_thread(self.store.image, digest)
         if known:
             return known
-        blobs = drop_invalid(digest, (await self.peers.locate(digest)).blobs)
-        await self._work.in_thread(self.store.add_image, digest, blobs)
-        return blobs
+        sources = await self.peers.locate(digest)
+        await self._work.in_thread(self.store.add_located_image, digest, sources)
+        return await self._work.in_thread(self.store.image, digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
         """See `skep.rpc.registry.Registry`."""
-        if reference not in self._offered:
+        if (name, reference) not in self._offered:
             return None
         return b"".join([data async for data in self.read(name, reference, 0)])
 
     async def size(self, name: str, digest: str) -> int | None:
-        offered = self._offered.get(digest)
+        offered = self._offered.get((name, digest))
         return None if offered is None else offered[1].size_bytes
 
     async def read(self, name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
-        image, blob = self._offered[digest]
+        image, blob = self._offered[name, digest]
         try:
             source = partial(self.peers.read, image)
-            async with contextlib.aclosing(self._transfers.read(source, blob, offset)) as pieces:
+            scope = await self._work.in_thread(self.store.for_image, image)
+            pieces = self._transfers.read(scope, source, blob, offset)
+            async with contextlib.aclosing(pieces):
                 async for data in pieces:
                     yield data
         except (Rejected, Retryable, CallError, OSError) as error:
@@ -212,8 +215,9 @@ class NodeImages(ReadOnly):
         why = ""
         try:
             blobs = await self._blobs_of(digest)
-            for blob in await self._work.in_thread(self.store.missing, blobs):
-                await self._transfers.fetch(partial(self.peers.read, digest), blob)
+            scope = await self._work.in_thread(self.store.for_image, digest)
+            for blob in await self._work.in_thread(scope.missing, blobs):
+                await self._transfers.fetch(scope, partial(self.peers.read, digest), blob)
             self._there.add(digest)
         except (Rejected, Retryable, CallError, OSError) as error:
             why = str(error) or type(error).__name__

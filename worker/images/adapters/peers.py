@@ -23,11 +23,13 @@ from skep.domain.messages.images import (
     ReadBlobRequest,
 )
 from skep.domain.rows.images import BLOB_LIMIT_BYTES
+from skep.domain.spec.imagename import registry_of
 from skep.errors import CallError, Code, StreamBroken, refuse
 from skep.identity.adapters.credentials import Credentials
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import Env, Listener, Service, Stream, Transport
 from skep.worker.engine.adapters.work import Work
+from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
 from skep.worker.images.managers import ManagerCalls
 
@@ -100,19 +102,25 @@ class Peers:
     async def stored(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
         """A blob that is on this node as a whole. Raises CallError, and Rejected for an offset
         beyond its end."""
-        listed = self._store.pulled if request.repository else self._store.image
-        blobs = await self._work.in_thread(listed, request.image)
-        size = None
-        if any(blob.digest == request.digest for blob in blobs):
-            size = await self._work.in_thread(self._store.size, request.digest)
-        if size is None:
+        scope = await self._work.in_thread(self.find_scope, request)
+        size = None if scope is None else await self._work.in_thread(scope.size, request.digest)
+        if scope is None or size is None:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
         if request.offset > size:
             raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
-        with await self._work.in_thread(self._store.open, request.digest) as file:
+        with await self._work.in_thread(scope.open, request.digest) as file:
             file.seek(request.offset)
             while data := await self._work.in_thread(file.read, PIECE_BYTES):
                 yield data
+
+    def find_scope(self, request: ReadBlobRequest) -> ScopedBlobs | None:
+        """Return the scope in which an authorized request reads; None if the image of a registry
+        does not list the blob. Blocks."""
+        if not request.repository:
+            return self._store.for_image(request.image)
+        if all(blob.digest != request.digest for blob in self._store.pulled(request.image)):
+            return None
+        return self._store.for_login(registry_of(request.repository), request.login)
 
     async def locate(self, image: str) -> ImageSources:
         """An image's blobs, and the nodes that have it. Raises CallError."""

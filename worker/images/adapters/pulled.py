@@ -5,8 +5,8 @@ image's order (see `skep.manager.control.core.sharedimages`), which pass on what
 the registry only if none of them has the image or gets it. Whatever goes wrong here, the engine can
 still ask the registry by itself.
 
-A registry may give an image only to some logins. So a manifest is read anew for each login: a node
-gives an image only to those for whose login a registry has given it.
+A registry may give an image only to some logins, and a user's own registry may serve any manifest.
+So every blob is read in the scope of the task's login (see `scoped`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from skep.domain.manifest import references
 from skep.domain.messages.images import LocatePulledRequest, PulledSources, ReadBlobRequest
 from skep.domain.messages.session import RegistryLogin
 from skep.domain.rows.images import Blob
-from skep.domain.spec.imagename import ImageName
+from skep.domain.spec.imagename import ImageName, registry_of
 from skep.errors import CallError, Code, Rejected, Retryable, StreamBroken
 from skep.rpc.registry import RegistryError
 from skep.runtime.env import Env
@@ -35,6 +35,7 @@ from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
 from skep.worker.images.adapters.peers import Peers
 from skep.worker.images.adapters.registries import Registries
+from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from skep.worker.images.core.reach import Reach, reach_of
@@ -93,7 +94,7 @@ class PulledImages(ReadOnly):
         self._managers = managers
         self._endpoint = EngineEndpoint(env, work, engine, self)
         self._registries = Registries()
-        self._known: dict[tuple[str, str], _Image] = {}
+        self._known: dict[tuple[str, str, str], _Image] = {}
         self._offered: dict[str, _Image] = {}
         self.info: Info | None = None
         peers.pulled = self.give
@@ -107,7 +108,7 @@ class PulledImages(ReadOnly):
 
     def know(self, name: ImageName, login: RegistryLogin | None) -> _Image:
         """Be ready to give others this image, which a task here uses. The name has a digest."""
-        key = name.digest, "" if login is None else login.server
+        key = name.name, name.digest, "" if login is None else login.server
         if len(self._known) >= KNOWN_LIMIT:
             self._known.clear()
             self._offered.clear()
@@ -141,15 +142,23 @@ class PulledImages(ReadOnly):
                 return await self._registries.digest(reach_of(await self.info()), name, login)
         return ""
 
-    async def is_public(self, name: ImageName) -> bool:
+    async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
         """See `skep.worker.engine.protocol.NodeOffers`."""
         if not await self.digest(name, None):
             return False
         with contextlib.suppress(Retryable):
             if is_digest(name.digest):
-                await self._work.in_thread(self._store.mark_given, "", name.digest)
+                await self._publish(name, login)
             return True
         return False
+
+    async def _publish(self, name: ImageName, login: RegistryLogin | None) -> None:
+        """Give everyone the blobs of a public image that its registry has given to this login."""
+        scope = self._store.for_login(name.server, "" if login is None else login.server)
+        for blob in await self._work.in_thread(self._store.pulled, name.digest):
+            await self._transfers.wait_until_stored(scope, blob)
+            if await self._work.in_thread(scope.size, blob.digest) is not None:
+                await self._work.in_thread(self._store.grant, name.server, "", blob.digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
         """See `skep.rpc.registry.Registry`."""
@@ -179,31 +188,30 @@ class PulledImages(ReadOnly):
 
     async def give(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
         """See `peers.Pulled`."""
-        is_given = await self._work.in_thread(self._store.is_for, request.login, request.image)
-        is_here = is_given and await self._work.in_thread(self._has, request)
+        is_here = await self._work.in_thread(self._has, request)
         if request.is_complete and not is_here:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
         if is_here:
             pieces = self._peers.stored(request)
         else:
-            pieces = self._passed_on(await self._wanted(request, is_given=is_given), request)
+            pieces = self._passed_on(await self._wanted(request), request)
         async with contextlib.aclosing(pieces):
             async for data in pieces:
                 yield data
 
     def _has(self, request: ReadBlobRequest) -> bool:
-        blobs = self._store.pulled(request.image)
-        return any(blob.digest == request.digest for blob in blobs) and not self._store.missing(
-            blob for blob in blobs if blob.digest == request.digest
-        )
+        scope = self._peers.find_scope(request)
+        return scope is not None and scope.size(request.digest) is not None
 
-    async def _wanted(self, request: ReadBlobRequest, *, is_given: bool) -> _Image:
-        """The image, once a task here needs it, too. Whose login reads it doesn't matter any more
-        if it `is_given` to the request's."""
+    async def _wanted(self, request: ReadBlobRequest) -> _Image:
+        """The image, once a task here needs it from the same registry, with the request's login or
+        with none. Another login could read more than the requester may."""
         late = self._env.now() + KNOWN_WITHIN_S
+        wanted = registry_of(request.repository), request.image
         while True:
-            for (digest, login), image in self._known.items():
-                if digest == request.image and (is_given or login == request.login):
+            for image in self._known.values():
+                is_same = (image.name.server, image.name.digest) == wanted
+                if is_same and image.login_name in (request.login, ""):
                     return image
             if self._env.now() >= late:
                 raise CallError(Code.NOT_FOUND, f"no task here has needed {request.image} lately")
@@ -247,21 +255,24 @@ class PulledImages(ReadOnly):
             return await self._manifest_alone(image, digest)
 
     async def _manifest_alone(self, image: _Image, digest: str) -> bytes:
-        whole = image.name.digest
-        if await self._work.in_thread(self._store.is_for, image.login_name, whole):
-            with contextlib.suppress(OSError):
-                return self._took(
-                    image, digest, await self._work.in_thread(self._store.read, digest)
-                )
+        scope = self._scope(image)
+        try:
+            data = self._took(image, digest, await self._work.in_thread(scope.read, digest))
+        except OSError:
+            data = self._took(image, digest, await self._fetch_manifest(image, digest))
+            await self._work.in_thread(scope.add, data)
+        blobs = tuple(image.blobs.values())
+        await self._work.in_thread(self._store.add_pulled, image.name.digest, blobs)
+        return data
+
+    async def _fetch_manifest(self, image: _Image, digest: str) -> bytes:
         found = b"".join([data async for data in self._read(image, digest, 0)])
         if compute_digest(found) != digest:
             raise Rejected(f"a manifest should be {digest}, and is another one")
-        self._took(image, digest, found)
-        await self._work.in_thread(self._store.add, found)
-        await self._work.in_thread(self._store.add_pulled, whole, tuple(image.blobs.values()))
-        if digest == whole:
-            await self._work.in_thread(self._store.mark_given, image.login_name, whole)
         return found
+
+    def _scope(self, image: _Image) -> ScopedBlobs:
+        return self._store.for_login(image.name.server, image.login_name)
 
     def _took(self, image: _Image, digest: str, data: bytes) -> bytes:
         found = references(data)
@@ -272,10 +283,23 @@ class PulledImages(ReadOnly):
 
     async def _blob(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         source = partial(self._read, image)
-        blob = image.blobs[digest]
-        async with contextlib.aclosing(self._transfers.read(source, blob, offset)) as pieces:
+        blob, scope = image.blobs[digest], self._scope(image)
+        await self._request_grant(image, digest)
+        async with contextlib.aclosing(self._transfers.read(scope, source, blob, offset)) as pieces:
             async for data in pieces:
                 yield data
+
+    async def _request_grant(self, image: _Image, digest: str) -> None:
+        """Avoid a second download of a blob that the same registry has given to another login."""
+        name = image.name
+        if self.info is None or not await self._work.in_thread(
+            self._store.is_from, name.server, digest
+        ):
+            return
+        if await self._work.in_thread(self._scope(image).size, digest) is not None:
+            return
+        if await self._registries.has_blob(reach_of(await self.info()), name, image.login, digest):
+            await self._work.in_thread(self._store.grant, name.server, image.login_name, digest)
 
     async def _read(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         """See `transfers.Source`."""

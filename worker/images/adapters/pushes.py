@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import cached_property
 
 from skep.domain.base import replace
 from skep.domain.digest import Digest
@@ -23,7 +24,8 @@ from skep.domain.rows.images import Blob
 from skep.errors import Rejected
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.store import BlobStore, NoRoom
+from skep.worker.images.adapters.scoped import NoRoom, ScopedBlobs
+from skep.worker.images.adapters.store import BlobStore
 
 log = logging.getLogger(__name__)
 
@@ -72,8 +74,12 @@ class _Push:
         self._id = id_
         self._uploads: dict[str, str] = {}
         self._count = itertools.count()
-        self._readable: set[str] | None = None
         self._known: dict[str, Layer] | None = None
+
+    @cached_property
+    def _scope(self) -> ScopedBlobs:
+        stack, slash, _ = self._job.name.partition("/")
+        return self._store.for_stack(stack if slash else "", self._job.readable)
 
     def take(self, request: PushInput) -> PushOutput | None:
         """The answer to a request; None if it has none. Raises Rejected, NoRoom."""
@@ -90,7 +96,7 @@ class _Push:
             self._known = self._layers() if self._known is None else self._known
             known = self._known
             return PushOutput(layers=tuple(known[each] for each in request.layers if each in known))
-        found = ((digest, self._size(Digest(digest))) for digest in request.find)
+        found = ((digest, self._scope.size(Digest(digest))) for digest in request.find)
         blobs = tuple(
             Blob(digest=each, size_bytes=size) for each, size in found if size is not None
         )
@@ -99,7 +105,7 @@ class _Push:
     def close(self) -> None:
         """Delete the blobs that haven't arrived as a whole: no other push goes on with them."""
         for part in self._uploads.values():
-            self._store.part(part).unlink(missing_ok=True)
+            self._scope.part(part).unlink(missing_ok=True)
 
     def _part(self, upload: str) -> str:
         if upload not in self._uploads:
@@ -109,25 +115,14 @@ class _Push:
         return self._uploads[upload]
 
     def _append(self, part: BlobPart) -> None:
-        self._store.append(self._store.part(self._part(part.upload)), part.data)
+        self._scope.append(self._scope.part(self._part(part.upload)), part.data)
 
     def _finish(self, end: BlobEnd) -> Blob:
-        part = self._store.part(self._part(end.upload))
+        part = self._scope.part(self._part(end.upload))
         part.touch()  # A blob may be empty.
         del self._uploads[end.upload]
-        size = self._store.complete(part, Digest(end.digest))
-        self._store.mark_pushed(self._job.name, end.digest)
+        size = self._scope.complete(part, Digest(end.digest))
         return Blob(digest=end.digest, size_bytes=size)
-
-    def _size(self, digest: str) -> int | None:
-        """The size of a blob that this push may use. Others may be here, too, and their owners must
-        not lose them to those who know a digest."""
-        if self._readable is None:
-            images = (self._store.image(each) for each in self._job.readable)
-            self._readable = {blob.digest for blobs in images for blob in blobs}
-        if digest in self._readable or self._store.was_pushed(self._job.name, digest):
-            return self._store.size(digest)
-        return None
 
     def _layers(self) -> dict[str, Layer]:
         """The layers of readable images by their uncompressed digests; those of newer images
@@ -136,36 +131,35 @@ class _Push:
         for digest in reversed(self._job.readable):
             with contextlib.suppress(OSError, Rejected):
                 for manifest in self._manifests(digest):
-                    config = self._store.read(config_of(manifest))
+                    config = self._scope.read(config_of(manifest))
                     layers = layers_of(manifest, config)
                     found.update((layer.diff_id, layer) for layer in layers)
         return found
 
     def _manifests(self, digest: str) -> Iterator[bytes]:
         """An image's manifest, or those of its index."""
-        data = self._store.read(digest)
+        data = self._scope.read(digest)
         parts = references(data).manifests
-        yield from (self._store.read(part.digest) for part in parts) if parts else (data,)
+        yield from (self._scope.read(part.digest) for part in parts) if parts else (data,)
 
     def _add(self, manifest: Manifest) -> tuple[Blob, ...]:
         """Store a manifest; returns all blobs of the image, the manifest first."""
         found = {blob.digest: blob for blob in self._blobs_of(manifest.data)}
-        own = self._store.add(manifest.data)
-        self._store.mark_pushed(self._job.name, own.digest)
+        own = self._scope.add(manifest.data)
         blobs = (own, *found.values())
         if manifest.tag:
-            self._store.add_image(own.digest, blobs)
+            self._store.add_pushed_image(self._scope, own.digest, blobs)
         return blobs
 
     def _blobs_of(self, data: bytes, depth: int = 0) -> list[Blob]:
         """All that a manifest refers to. Raises Rejected unless it is here."""
         parts, found = references(data), list[Blob]()
         for blob in (*parts.blobs, *parts.manifests):
-            if self._size(blob.digest) != blob.size_bytes:
+            if self._scope.size(blob.digest) != blob.size_bytes:
                 raise Rejected(f"the manifest refers to {blob.digest}, which hasn't been sent")
             found.append(blob)
         for blob in parts.manifests:
             if depth:
                 raise Rejected("an index can't refer to another one")
-            found += self._blobs_of(self._store.read(blob.digest), depth + 1)
+            found += self._blobs_of(self._scope.read(blob.digest), depth + 1)
         return found

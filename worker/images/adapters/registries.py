@@ -82,6 +82,21 @@ class Registries:
                     return found if answer.status == 200 and _DIGEST.fullmatch(found) else ""
         return ""
 
+    async def has_blob(
+        self, reach: Reach, name: ImageName, login: RegistryLogin | None, digest: str
+    ) -> bool:
+        """Whether a registry says that it would give a blob of this repository to this login."""
+        import aiohttp
+
+        path = f"blobs/{digest}"
+        for address in reach.addresses(name.server):
+            with contextlib.suppress(
+                aiohttp.ClientError, TimeoutError, OSError, ValueError, Rejected, Retryable
+            ):
+                async with self._answer(address, reach, name, login, path, method="HEAD") as answer:
+                    return answer.status == 200
+        return False
+
     async def close(self) -> None:
         """Close all connections."""
         if self._http is not None:

@@ -6,18 +6,21 @@ A transfer goes on from where it was cut, also from another node, and after a re
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
+from typing import BinaryIO
 
 from skep.domain.digest import Digest
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
+from skep.worker.images.adapters.scoped import ScopedBlobs
+from skep.worker.images.adapters.store import PIECE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -61,24 +64,21 @@ class Transfer:
 
 
 class Transfers:
-    """Gets blobs from their sources, each once at a time."""
+    """Gets blobs from their sources, each once at a time in a scope. Scopes never share a
+    transfer: its bytes would reach a reader whose own source does not have them."""
 
-    def __init__(self, env: Env, store: BlobStore, work: Work) -> None:
+    def __init__(self, env: Env, work: Work) -> None:
         self._env = env
-        self._store = store
         self._work = work
-        self._open: dict[str, Transfer] = {}
+        self._open: dict[Path, Transfer] = {}
         self._ended_count = 0
 
-    async def read(self, source: Source, blob: Blob, offset: int) -> AsyncGenerator[bytes, None]:
+    async def read(
+        self, scope: ScopedBlobs, source: Source, blob: Blob, offset: int
+    ) -> AsyncGenerator[bytes, None]:
         """A blob's content, wherever it is. Raises Rejected and Retryable."""
-        # An open file stays readable after it has got its final name.
-        transfer = await self._begin(source, blob)
-        path = self._store.path(blob.digest) if transfer is None else transfer.path
-        try:
-            file = await self._work.in_thread(partial(open, path, "rb"))
-        except FileNotFoundError:
-            file = await self._work.in_thread(partial(open, self._store.path(blob.digest), "rb"))
+        transfer = await self._begin(scope, source, blob)
+        file = await self._work.in_thread(_open_blob, scope, blob, transfer)
         try:
             while offset < blob.size_bytes:
                 if transfer is not None and not await transfer.beyond(offset):
@@ -91,39 +91,45 @@ class Transfers:
         finally:
             file.close()
 
-    async def fetch(self, source: Source, blob: Blob) -> None:
+    async def fetch(self, scope: ScopedBlobs, source: Source, blob: Blob) -> None:
         """Have the whole blob here. Raises Rejected and Retryable."""
-        transfer = await self._begin(source, blob)
+        transfer = await self._begin(scope, source, blob)
         if transfer is not None:
             await asyncio.shield(transfer.work)
 
-    async def _begin(self, source: Source, blob: Blob) -> Transfer | None:
+    async def wait_until_stored(self, scope: ScopedBlobs, blob: Blob) -> None:
+        """Wait for a blob that has arrived as a whole and is still being verified."""
+        transfer = self._open.get(scope.part(Digest(blob.digest).file_name))
+        if transfer is not None and transfer.have == transfer.blob.size_bytes:
+            await asyncio.wait((transfer.work,))
+
+    async def _begin(self, scope: ScopedBlobs, source: Source, blob: Blob) -> Transfer | None:
         """The blob's transfer; None if it is here."""
-        part = self._store.part(Digest(blob.digest).file_name)
+        part = scope.part(Digest(blob.digest).file_name)
         while True:
-            if (known := self._open.get(blob.digest)) is not None:
+            if (known := self._open.get(part)) is not None:
                 return known
             ended = self._ended_count
-            size = await self._work.in_thread(self._store.size, blob.digest)
+            size = await self._work.in_thread(scope.size, blob.digest)
             if size == blob.size_bytes:
                 return None
             size = await self._work.in_thread(_begun, part, blob.size_bytes)
             # Another reader's transfer may have begun meanwhile, or begun and ended.
-            if blob.digest not in self._open and ended == self._ended_count:
+            if part not in self._open and ended == self._ended_count:
                 break
-        transfer = self._open[blob.digest] = Transfer(blob, part, size)
-        transfer.work = self._work.keep(f"images/{blob.digest}", self._run(source, transfer))
+        transfer = self._open[part] = Transfer(blob, part, size)
+        transfer.work = self._work.keep(f"images/{blob.digest}", self._run(scope, source, transfer))
         transfer.work.add_done_callback(partial(self._ended, transfer))
         return transfer
 
     def _ended(self, transfer: Transfer, work: asyncio.Task[None]) -> None:
-        self._open.pop(transfer.blob.digest, None)
+        self._open.pop(transfer.path, None)
         self._ended_count += 1
         if not work.cancelled() and (error := work.exception()) is not None:
             log.warning("blob=%s fetched=no why=%s", transfer.blob.digest, error)
         transfer.notify()
 
-    async def _run(self, source: Source, transfer: Transfer) -> None:
+    async def _run(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
         """Get the rest of a blob. Attempts that bring nothing are limited."""
         blob, failures, pause_s = transfer.blob, 0, FIRST_PAUSE_S
         while transfer.have < blob.size_bytes:
@@ -132,7 +138,7 @@ class Transfers:
                 async for data in source(blob.digest, transfer.have):
                     if transfer.have + len(data) > blob.size_bytes:
                         raise Rejected(f"{blob.digest} is larger than it should be")
-                    await self._work.in_thread(self._store.append, transfer.path, data)
+                    await self._work.in_thread(scope.append, transfer.path, data)
                     transfer.arrived(len(data))
             except (CallError, StreamBroken) as error:
                 why = str(error)
@@ -147,8 +153,16 @@ class Transfers:
                 raise Retryable(f"no one gives {blob.digest}: {why}")
             await self._env.clock.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-        await self._work.in_thread(self._store.complete, transfer.path, blob.digest)
+        await self._work.in_thread(scope.complete, transfer.path, blob.digest)
         log.info("blob=%s fetched=yes bytes=%d", blob.digest, blob.size_bytes)
+
+
+def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> BinaryIO:
+    if transfer is not None:
+        # An open file stays readable after it has got its final name.
+        with contextlib.suppress(FileNotFoundError):
+            return transfer.path.open("rb")
+    return scope.open(blob.digest)
 
 
 def _begun(part: Path, size: int) -> int:

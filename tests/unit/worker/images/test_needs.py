@@ -164,16 +164,17 @@ def test_the_cache_keeps_the_last_copies_of_an_image_that_its_registry_has_lost(
     async def body() -> None:
         managers = Managers(MemoryStore(), is_keeper=is_keeper)
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
-            lost, unneeded, own = (images.store.add(data) for data in (b"a", b"b", b"c"))
+            scope = images.store.for_login(registry.server, "")
+            lost, unneeded, own = (scope.add(data) for data in (b"a", b"b", b"c"))
             images.store.add_pulled(lost.digest, (lost,))
             images.store.add_pulled(unneeded.digest, (unneeded,))
-            images.store.add_image(own.digest, (own,))
+            images.store.add_pushed_image(scope, own.digest, (own,))
             images.directed(NodeDirective(images=(KeptImage(digest=own.digest, is_known=True),)))
             images.has_image = mock.AsyncMock(return_value=is_in_engine)
             managers.retain(f"{registry.server}/web:1", lost.digest)
             async for _ in images.remove_images(include_needed=True):
                 pass
-            missing = images.store.missing((lost, unneeded, own))
+            missing = scope.missing((lost, unneeded, own))
             assert missing == ([unneeded] if stays else [lost, unneeded])
 
     asyncio.run(body())

@@ -59,10 +59,11 @@ class Stage:
         self.managers = managers
         self.store = BlobStore(folder / "images")
         self.store.prepare()
-        self.layer = self.store.add(LAYER)
-        self.image = self.store.add(json.dumps({"layers": []}).encode())
-        self.store.add_image(self.image.digest, (self.image, self.layer))
-        self.other = self.store.add(b"of another image")
+        scope = self.store.for_stack("shop")
+        self.layer = scope.add(LAYER)
+        self.image = scope.add(json.dumps({"layers": []}).encode())
+        self.store.add_pushed_image(scope, self.image.digest, (self.image, self.layer))
+        self.other = scope.add(b"of another image")
 
     def peers(self, name: str, links: TcpTransport | None = None) -> Peers:
         """Another node, or something that claims to be one."""
@@ -96,7 +97,7 @@ def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
         node = stage.peers("w2")
         assert await stage.read(node, stage.layer) == LAYER
         assert await stage.read(node, stage.layer, 1_000_003) == LAYER[1_000_003:]
-        other = stage.store.path(stage.other.digest)
+        other = tmp_path / "images/blobs" / stage.other.digest.removeprefix("sha256:")
         os.utime(other, (0, 0))
         with pytest.raises(CallError, match="isn't on this node"):
             await stage.read(node, stage.other)

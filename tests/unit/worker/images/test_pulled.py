@@ -51,7 +51,7 @@ class Node:
         links = node_links(cluster.made.credentials(Role.WORKER, name))
         calls: Any = managers
         self.peers = Peers(env, store, self.work, calls, links)
-        transfers = Transfers(env, store, self.work)
+        transfers = Transfers(env, self.work)
         self.images = PulledImages(env, store, self.work, self.peers, transfers, calls, "")
         self.images.info = self._info
         self.listener: Listener | None = None
@@ -194,7 +194,7 @@ def test_an_image_is_only_for_those_whose_login_the_registry_accepts(tmp_path: P
         for node in cluster.nodes:
             with pytest.raises(RegistryError):
                 await node.pull(name)
-        assert not await cluster.nodes[0].images.is_public(name)
+        assert not await cluster.nodes[0].images.is_public(name, cluster.login())
         # Others with that login don't need the registry.
         cluster.registry.fail_status = 503
         assert await cluster.nodes[1].pull(name, cluster.login()) > 3_000_000
@@ -206,7 +206,7 @@ def test_what_anyone_may_have_is_for_all(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(big())
         await cluster.nodes[0].pull(name, cluster.login())
-        assert await cluster.nodes[0].images.is_public(name)
+        assert await cluster.nodes[0].images.is_public(name, cluster.login())
         cluster.registry.fail_status = 503
         assert await cluster.nodes[1].pull(name) > 3_000_000
 

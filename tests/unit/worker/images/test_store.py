@@ -12,14 +12,23 @@ from unittest import mock
 
 import pytest
 
-from skep.domain.messages.images import BlobEnd, BlobPart, Manifest, PushInput, PushJob, PushOutput
+from skep.domain.messages.images import (
+    BlobEnd,
+    BlobPart,
+    ImageSources,
+    Manifest,
+    PushInput,
+    PushJob,
+    PushOutput,
+)
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.images.adapters.pushes import Pushes
-from skep.worker.images.adapters.store import BlobStore, NoRoom
+from skep.worker.images.adapters.scoped import BlobFiles, NoRoom
+from skep.worker.images.adapters.store import BlobStore
 
 LAYER, CONFIG = b"a layer", json.dumps({"rootfs": {"diff_ids": ["sha256:plain"]}}).encode()
 
@@ -102,7 +111,10 @@ def test_a_blob_is_no_secret_to_those_who_may_read_its_image_and_to_no_others(
     assert push(store, find, name="bank/web")[0].blobs == ()
     stolen = push(store, PushInput(manifest=Manifest(data=MANIFEST, tag="1")), name="bank/web")
     assert "hasn't been sent" in stolen[0].problem
-    (found,) = push(store, find, name="shop/db", readable=digest_of(MANIFEST))
+    index = json.dumps({"manifests": [described(MANIFEST)]}).encode()
+    stolen = push(store, PushInput(manifest=Manifest(data=index, tag="1")), name="bank/web")
+    assert "hasn't been sent" in stolen[0].problem
+    (found,) = push(store, find, name="shop-pr-1/db", readable=digest_of(MANIFEST))
     assert len(found.blobs) == 1
     (found,) = push(
         store, PushInput(layers=("sha256:plain",)), name="shop/db", readable=digest_of(MANIFEST)
@@ -121,7 +133,7 @@ def test_nothing_incomplete_becomes_an_image(store: BlobStore) -> None:
 
 
 def test_a_full_disk_is_named(store: BlobStore) -> None:
-    with mock.patch.object(BlobStore, "check_room", side_effect=NoRoom("0 MiB are free")):
+    with mock.patch.object(BlobFiles, "check_room", side_effect=NoRoom("0 MiB are free")):
         answers = push(store, PushInput(layers=("sha256:plain",)), *sent(LAYER))
     assert all(answer.is_full for answer in answers[:2])
     assert answers[0].problem == "node w1 has no space left for images"
@@ -130,61 +142,64 @@ def test_a_full_disk_is_named(store: BlobStore) -> None:
 def test_a_blob_that_was_cut_takes_no_space_after_its_push(store: BlobStore) -> None:
     half, *_ = sent(LAYER)
     push(store, half)
-    assert not list(store.part("x").parent.iterdir())
+    assert not list(store.for_stack("shop").part("x").parent.iterdir())
 
 
 def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
     push(store, *whole())
-    other = store.add(b"unused")
+    other = store.for_login("r.io", "").add(b"unused")
     assert store.clean((digest_of(MANIFEST),)) == 0, "all of it is new"
     assert store.clean((digest_of(MANIFEST),), unused_s=-1.0) == 6
-    assert store.size(other.digest) is None
-    assert store.missing(store.image(digest_of(MANIFEST))) == []
+    assert store.for_login("r.io", "").size(other.digest) is None
+    assert store.for_image(digest_of(MANIFEST)).missing(store.image(digest_of(MANIFEST))) == []
     store.clean((), unused_s=-1.0)
-    assert store.size(digest_of(LAYER)) is None
+    assert store.for_stack("shop").size(digest_of(LAYER)) is None
 
 
 def test_the_same_image_may_be_pushed_twice_at_a_time(store: BlobStore) -> None:
     with ThreadPoolExecutor(8) as threads:
         pushed = list(threads.map(lambda _: push(store, *whole()), range(16)))
     assert [answers[-1].problem for answers in pushed] == [""] * 16
-    assert store.missing(store.image(digest_of(MANIFEST))) == []
+    assert store.for_image(digest_of(MANIFEST)).missing(store.image(digest_of(MANIFEST))) == []
 
 
 def test_a_blob_with_other_content_is_refused(store: BlobStore) -> None:
-    part = store.part("x")
-    store.append(part, b"abc")
+    scope = store.for_stack("shop")
+    part = scope.part("x")
+    scope.append(part, b"abc")
     with pytest.raises(Rejected, match="a blob should be"):
-        store.complete(part, digest_of(b"abd"))
+        scope.complete(part, digest_of(b"abd"))
     assert not part.exists()
 
 
 def test_under_pressure_fetched_blobs_are_deleted_before_those_of_a_push(store: BlobStore) -> None:
     push(store, *sent(LAYER))
-    fetched = store.add(b"fetched")
+    fetched = store.for_login("r.io", "").add(b"fetched")
     assert store.clean((), fetched_s=-1.0) == fetched.size_bytes
-    assert store.size(digest_of(LAYER)) == len(LAYER)
+    assert store.for_stack("shop").size(digest_of(LAYER)) == len(LAYER)
 
 
 @pytest.mark.parametrize("form", ["sha256:../../marker", "../../marker", "sha256:{root}/marker"])
 def test_no_digest_leads_out_of_the_store(store: BlobStore, tmp_path: Path, form: str) -> None:
     marker, digest = tmp_path / "marker", form.format(root=tmp_path)
     marker.write_bytes(b"canary")
-    for method in (store.path, store.size, store.read, store.open, store.image, store.part):
+    scope = store.for_stack("shop")
+    for method in (scope.size, scope.read, scope.open, scope.part, store.image, store.for_image):
         with pytest.raises(Rejected):
             method(digest)
     with pytest.raises(Rejected):
-        store.add_image(digest, ())
+        store.add_located_image(digest, ImageSources())
     with pytest.raises(Rejected):
-        store.mark_given("", digest)
+        store.grant("r.io", "", digest)
     assert marker.read_bytes() == b"canary"
 
 
 def test_a_stored_invalid_blob_is_ignored_and_logged(
     store: BlobStore, caplog: pytest.LogCaptureFixture
 ) -> None:
-    valid = store.add(LAYER)
-    store.add_image(valid.digest, (valid, Blob(digest="sha256:../../marker", size_bytes=6)))
+    valid = store.for_stack("shop").add(LAYER)
+    blobs = (valid, Blob(digest="sha256:../../marker", size_bytes=6))
+    store.add_located_image(valid.digest, ImageSources(blobs=blobs))
     assert store.image(valid.digest) == (valid,)
     assert "invalid blobs" in caplog.text
     assert store.clean((valid.digest, "../marker"), unused_s=-1.0) == 0

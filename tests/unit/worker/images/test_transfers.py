@@ -13,6 +13,7 @@ from skep.domain.rows.images import Blob
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.runtime.env import Env, LoopClock, real_env
 from skep.worker.engine.adapters.work import Work
+from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import ATTEMPTS, Transfers
 from tests.unit.worker.images.test_store import digest_of
@@ -31,6 +32,9 @@ class Impatient(LoopClock):
 
 class Node:
     """Another node, whose connections break after so many bytes each."""
+
+    scope: ScopedBlobs
+    """Where its blobs are stored."""
 
     def __init__(self, *breaks: int) -> None:
         self.breaks = list(breaks)
@@ -56,16 +60,17 @@ def run(
         env = Env(**{**vars(env), "clock": Impatient()})
         store, work, other = BlobStore(folder), Work(env, "test", 2), node()
         store.prepare()
+        other.scope = store.for_login("r.io", "")
         async with asyncio.timeout(DEADLINE_S):
-            await test(Transfers(env, store, work), other)
-        assert store.size(BLOB.digest) in (None, len(DATA))
+            await test(Transfers(env, work), other)
+        assert other.scope.size(BLOB.digest) in (None, len(DATA))
         await work.close(1.0)
 
     asyncio.run(whole())
 
 
 async def content(transfers: Transfers, node: Node, offset: int = 0) -> bytes:
-    return b"".join([data async for data in transfers.read(node.read, BLOB, offset)])
+    return b"".join([data async for data in transfers.read(node.scope, node.read, BLOB, offset)])
 
 
 def test_a_cut_transfer_goes_on_where_it_was(tmp_path: Path) -> None:
@@ -81,7 +86,7 @@ def test_a_cut_transfer_goes_on_where_it_was(tmp_path: Path) -> None:
 def test_many_readers_get_what_arrives_once(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
         node.may_go_on.clear()
-        reader = transfers.read(node.read, BLOB, 0)
+        reader = transfers.read(node.scope, node.read, BLOB, 0)
         first = await anext(reader)
         assert first == DATA[: len(first)]
         assert 0 < len(first) < len(DATA), "passed on before all of it is here"
@@ -97,9 +102,9 @@ def test_many_readers_get_what_arrives_once(tmp_path: Path) -> None:
 def test_it_gives_up_on_nodes_that_have_nothing_and_begins_again_later(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
         with pytest.raises(Retryable, match="no one gives"):
-            await transfers.fetch(node.read, BLOB)
+            await transfers.fetch(node.scope, node.read, BLOB)
         assert node.offsets == [0, *[2000] * ATTEMPTS]
-        await transfers.fetch(node.read, BLOB)
+        await transfers.fetch(node.scope, node.read, BLOB)
         assert node.offsets[-1] == 2000
 
     run(tmp_path, lambda: Node(2000, *[0] * ATTEMPTS), test)
@@ -112,6 +117,6 @@ def test_a_refusal_of_a_manager_is_an_attempt_as_well(tmp_path: Path) -> None:
             yield b""
 
         with pytest.raises(Retryable, match="not this one"):
-            await transfers.fetch(refused, BLOB)
+            await transfers.fetch(node.scope, refused, BLOB)
 
     run(tmp_path, Node, test)

@@ -244,14 +244,16 @@ class Images:
             raise Retryable(f'image "{name.familiar}" was pulled, and is gone again')
         if self._cleaner and (facts.id not in before or self._cleaner.has_pulled(facts.id)):
             # A login may only be there because it gets more images a day than others.
-            is_private = login is not None and not await self._is_public(name)
+            is_private = login is not None and not await self._is_public(name, login)
             logins = (_name_of(login),) if is_private else ("",)
             await self._cleaner.note_pulled(facts, logins)
         log.info("image=%s pull=done id=%s", name.familiar, facts.id)
         return facts
 
-    async def _is_public(self, name: ImageName) -> bool:
-        return self.offers is not None and name.digest != "" and await self.offers.is_public(name)
+    async def _is_public(self, name: ImageName, login: RegistryLogin) -> bool:
+        if self.offers is None or not name.digest:
+            return False
+        return await self.offers.is_public(name, login)
 
     async def _load_own(self, name: ImageName, report: Report) -> None:
         """Pull one of the cluster's own images from this node's agent."""
@@ -260,7 +262,8 @@ class Images:
                 f"image \"{name.familiar}\": this node can't get the cluster's own images"
             )
         digest = name.tag.replace("-", ":", 1)
-        await self._load_offered(await self.offers.offer(digest), name, digest, report)
+        offer = await self.offers.offer(name.repository, digest)
+        await self._load_offered(offer, name, digest, report)
 
     async def _load_shared(
         self, name: ImageName, login: RegistryLogin | None, report: Report

@@ -1,0 +1,199 @@
+"""Knowing a digest does not give a stack the content of another stack's blobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import json
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from unittest import mock
+
+import msgspec
+import pytest
+
+from skep.domain.manifest import references
+from skep.domain.messages.images import ReadBlobRequest
+from skep.domain.rows.images import Blob
+from skep.domain.spec.imagename import ImageName, parse_image
+from skep.errors import CallError, Rejected, Retryable
+from skep.rpc.registry import RegistryError
+from skep.worker.images.adapters import pulled, transfers
+from skep.worker.images.adapters.store import BlobStore
+from tests.support.images import Image, digest_of, image_of, layer_of, list_of
+from tests.support.registry import Registry, serving
+from tests.unit.worker.images import test_transfers
+from tests.unit.worker.images.test_needs import node_images
+from tests.unit.worker.images.test_pulled import LOGIN, Cluster, Node, run
+
+CANARY = image_of((layer_of({"canary": b"the bank's canary"}),))
+BLOBS = references(CANARY.manifest).blobs
+# The same manifest and another one, both without the content.
+COPIED = replace(CANARY, blobs={})
+FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
+
+
+@pytest.fixture(autouse=True)
+def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transfers, "ATTEMPTS", 1)
+    monkeypatch.setattr(pulled, "KNOWN_WITHIN_S", 0.0)
+
+
+def private_registry() -> Registry:
+    return Registry(auth="token", users=dict([LOGIN]))
+
+
+def put(registry: Registry, image: Image, repository: str = "shop/web") -> ImageName:
+    return parse_image(f"{registry.put(repository, '1', image)}@{image.digest}")
+
+
+def push(store: BlobStore, stack: str, image: Image) -> None:
+    scope = store.for_stack(stack)
+    blobs = tuple(scope.add(data) for data in (image.manifest, *image.blobs.values()))
+    store.add_pushed_image(scope, image.digest, blobs)
+
+
+async def obtain(node: Node, name: ImageName) -> bytes:
+    """Return all bytes of the canary's blobs that an anonymous pull of `name` yields."""
+    offer, content = await node.images.offer(name, None), b""
+    assert offer is not None
+    for digest in (name.digest, CANARY.digest):
+        with contextlib.suppress(RegistryError):
+            await node.images.manifest(offer.repository, digest)
+    for blob in BLOBS:
+        if await node.images.size(offer.repository, blob.digest) is not None:
+            with contextlib.suppress(RegistryError):
+                async for data in node.images.read(offer.repository, blob.digest, 0):
+                    content += data
+    return content
+
+
+@pytest.mark.parametrize("origin", ["pushed", "pulled"])
+def test_a_user_s_registry_cannot_name_another_stack_s_blobs(tmp_path: Path, origin: str) -> None:
+    async def test(cluster: Cluster) -> None:
+        if origin == "pushed":
+            push(BlobStore(tmp_path / "w0"), "bank", CANARY)
+        else:
+            await cluster.nodes[0].pull(cluster.put(CANARY), cluster.login())
+        async with serving(Registry()) as own:
+            index = replace(COPIED, manifest=list_of(CANARY, "amd64"))
+            for image in (index, FORGED, COPIED):
+                name = put(own, image)
+                # Node 0 has the blobs, and node 1 asks it for them.
+                for node in cluster.nodes:
+                    assert await obtain(node, name) == b""
+                    assert await node.images.is_public(name, None)
+                    assert await obtain(node, name) == b""
+            # A registry that has the content proves it by sending it. It is still stored once.
+            content = await obtain(cluster.nodes[1], put(own, CANARY, "shop/honest"))
+            assert content == b"".join(CANARY.blobs[blob.digest] for blob in BLOBS)
+        files = [path.read_bytes() for path in (tmp_path / "w0").rglob("*") if path.is_file()]
+        assert [files.count(data) for data in CANARY.blobs.values()] == [1, 1]
+
+    run(tmp_path, private_registry(), 2, test)
+
+
+def test_a_node_does_not_fetch_with_its_login_for_another_node(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        name, node = cluster.put(CANARY), cluster.nodes[0]
+        node.images.know(name, cluster.login())
+        async with serving(Registry()) as own:
+            assert await obtain(node, put(own, COPIED)) == b""
+        request = ReadBlobRequest(image=name.digest, digest=BLOBS[1].digest, repository=name.name)
+        with pytest.raises(CallError):
+            await anext(node.images.give(request))
+
+    run(tmp_path, private_registry(), 1, test)
+
+
+def test_a_blob_is_downloaded_once_for_all_that_its_registry_accepts(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        node, login = cluster.nodes[0], cluster.login()
+        await node.pull(cluster.put(CANARY), login)
+        other = msgspec.structs.replace(login, server=f"shop@{login.server}")
+        await node.pull(put(cluster.registry, FORGED), other)
+        assert cluster.registry.count(f"HEAD /v2/shop/web/blobs/{BLOBS[1].digest}") >= 1
+        assert cluster.registry.count("GET /v2/shop/web/blobs/") == 0
+        rejected = msgspec.structs.replace(login, server=f"spy@{login.server}", password="wrong")
+        scope = BlobStore(tmp_path / "w0").for_login(login.server, rejected.server)
+        scope.add(FORGED.manifest)
+        with pytest.raises(RegistryError):
+            await node.pull(put(cluster.registry, FORGED), rejected)
+
+    run(tmp_path, private_registry(), 1, test)
+
+
+def test_anonymous_pulls_are_shared_across_registries_and_logins(tmp_path: Path) -> None:
+    async def test(cluster: Cluster) -> None:
+        async with serving(Registry()) as public:
+            await cluster.nodes[0].pull(put(public, CANARY))
+        await cluster.nodes[0].pull(cluster.put(FORGED), cluster.login())
+        assert cluster.registry.count("/blobs/") == 0
+
+    run(tmp_path, private_registry(), 1, test)
+
+
+def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> None:
+    async def test(shared: transfers.Transfers, bank: test_transfers.Node) -> None:
+        offsets = []
+
+        async def nothing(digest: str, offset: int) -> AsyncIterator[bytes]:
+            offsets.append(offset)
+            yield b""
+
+        store, blob = BlobStore(tmp_path), test_transfers.BLOB
+        bank.may_go_on.clear()
+        reader = shared.read(store.for_login("r.io", "bank@r.io"), bank.read, blob, 0)
+        assert await anext(reader)
+        with pytest.raises(Retryable):
+            await anext(shared.read(store.for_login("r.io", ""), nothing, blob, 0))
+        assert offsets == [0]
+        bank.may_go_on.set()
+        assert [data async for data in reader]
+
+    test_transfers.run(tmp_path, test_transfers.Node, test)
+
+
+def test_the_engine_reads_a_pushed_blob_only_under_its_image_s_name(tmp_path: Path) -> None:
+    async def body() -> None:
+        own = image_of((layer_of({"shop": b"1"}),))
+        async with node_images(mock.AsyncMock(), tmp_path) as images:
+            for stack, image in (("bank", CANARY), ("shop", own)):
+                push(images.store, stack, image)
+                await images.offer(f"{stack}/web", image.digest)
+            assert await images.manifest("bank/web", CANARY.digest) == CANARY.manifest
+            assert await images.manifest("shop/web", CANARY.digest) is None
+            assert await images.size("shop/web", BLOBS[1].digest) is None
+            with pytest.raises(Rejected, match="hasn't been sent"):
+                images.store.add_pushed_image(images.store.for_stack("shop"), own.digest, BLOBS)
+
+    asyncio.run(body())
+
+
+def test_blobs_of_0_2_0_get_the_scopes_of_the_images_that_list_them(tmp_path: Path) -> None:
+    def write(path: str, data: bytes) -> None:
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_bytes(data)
+
+    def store_image(kind: str, login: str | None, *absent: Blob) -> Blob:
+        data = json.dumps([kind, login]).encode()
+        blob, name = Blob(digest=digest_of(data), size_bytes=len(data)), digest_of(data)[7:]
+        write(f"blobs/{name}", data)
+        write(f"{kind}/{name}", msgspec.msgpack.encode((blob, *absent)))
+        if login is not None:
+            write(f"logins/{hashlib.sha256(login.encode()).hexdigest()[:32]}/{name}", b"")
+        return blob
+
+    pushed, private = store_image("images", None), store_image("pulled", "bank@r.io")
+    public = store_image("pulled", "", *BLOBS)
+    store, blobs = BlobStore(tmp_path), (pushed, private, public)
+    store.prepare()
+    assert store.for_image(pushed.digest).missing(blobs) == [private, public]
+    assert store.for_login("r.io", "bank@r.io").missing(blobs) == [pushed]
+    assert store.for_login("r.io", "").missing(blobs) == [pushed, private]
+    # A manifest that only named blobs gets nothing when they arrive later.
+    push(store, "bank", CANARY)
+    store.prepare()
+    assert store.for_login("r.io", "").missing(BLOBS) == list(BLOBS)
