@@ -43,6 +43,7 @@ from skep.manager.control.core import (
 from skep.manager.control.core.diskalerts import with_disk_alerts
 from skep.manager.control.core.find import find
 from skep.manager.control.core.planning import plan_stack
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.control.core.requests import is_own_retry, once
 from skep.manager.control.core.targets import check_targets
 from skep.manager.control.images import Images
@@ -242,8 +243,11 @@ class Control:
             with self._pace.working(caller, now):
                 answer = read(request)
                 if isinstance(answer, Struct):
-                    return codec.encode(answer)
-            return codec.encode(await answer)
+                    return encode_for_caller(answer)
+            return encode_for_caller(await answer)
+
+        def encode_for_caller(answer: Struct) -> bytes:
+            return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(answer))
 
         at_leader = self._leader.calls(method, handle)
 

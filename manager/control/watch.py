@@ -21,6 +21,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Object, Secret, Task
 from skep.errors import Rejected
 from skep.manager.control.core.files import shown, without_data
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import TABLES
 from skep.manager.store.store import Store
@@ -144,12 +145,13 @@ class Watches:
                 await stream.send(codec.encode(WatchEvent(version=watcher.position)))
 
     def _frame(self, watcher: _Watcher, batch: Sequence[Change]) -> bytes:
+        redactor = Redactor(self._store.tables, current_caller.get())
         # A command may change a row twice.
-        key = id(batch[0]), len(batch), watcher.kinds
+        key = id(batch[0]), len(batch), watcher.kinds, redactor.scope
         known, frame = self._frames.get(key, (None, b""))
         if known is not batch[0]:
             event, *more = map(_event, batch)
-            frame = codec.encode(replace(event, more=tuple(more)))
+            frame = codec.encode(redactor.apply(replace(event, more=tuple(more))))
             self._frames[key] = batch[0], frame
             if len(self._frames) > FRAMES_KEPT:
                 del self._frames[next(iter(self._frames))]

@@ -16,6 +16,7 @@ from skep.domain.messages.managers import ListManagersRequest, ListManagersRespo
 from skep.domain.rows.objects import Config, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.manager.control.core.audit import Note, discard, note_denials
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.control.core.rights import check_rows, limited_user
 from skep.manager.gateway.channel import OwnChannel
 from skep.manager.gateway.core.facts import Facts
@@ -58,6 +59,11 @@ class Context:
             problem=self.freshness.problem,
             unreachable=self.reachability.unreachable,
         )
+
+    @property
+    def redactor(self) -> Redactor:
+        """Hides from the caller what it may not know about other stacks."""
+        return Redactor(self.tables, current_caller.get())
 
     async def allow(self, method: str) -> None:
         """Check that the caller may make this call of Skep's API, and wait until the store is

@@ -7,8 +7,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.gateway.core.objects import Kind
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
@@ -65,21 +67,25 @@ class Documents:
 
     def of(self, row: Object) -> bytes:
         """The object of a row."""
-        return b"".join(self._pieces(row))
+        return b"".join(self._pieces(row, Redactor(self._store.tables, current_caller.get())))
 
     async def list(self, rows: Iterable[R], more: Callable[[R], bytes] | None = None) -> bytes:
         """A list of the objects of these rows. `more` returns a further field of an object, with
         its name, as JSON."""
         found: list[bytes | msgspec.Raw] = []
+        redactor = Redactor(self._store.tables, current_caller.get())
         async for row in in_parts(self._env, rows):
-            found += self._pieces(row)
+            found += self._pieces(row, redactor)
             if more is not None:
                 found[-1:] = b",", more(row), b"}"
             found.append(b",")
         return b"".join((b"[", *found[:-1], b"]"))
 
-    def _pieces(self, row: Object) -> _Pieces:
+    def _pieces(self, row: Object, redactor: Redactor) -> _Pieces:
         known, view = self._known.get(row.id), self._store.tables
+        if (redacted := redactor.apply(row)) is not row:
+            # The cache is shared by all callers.
+            return _encoded(self._kind.object_of(view, redacted))
         is_known = known is not None and known.row is row and known.age == self._age
         if known is not None and is_known and not self._kind.has_facts:
             return known.pieces

@@ -118,6 +118,7 @@ class Reads:
         await self._context.allow("GetService")
         row = resolve(self._tables, Service, ref)
         if request.flag("insertDefaults"):
+            row = self._context.redactor.apply(row)
             return answer(service_object(self._tables, row, has_defaults=True))
         return Answer(body=self._documents[Service].of(row))
 

@@ -33,6 +33,7 @@ from skep.domain.messages.history import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, refuse
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.history.core.backlog import Backlog
 from skep.manager.history.core.keeping import (
     HOUR_S,
@@ -227,9 +228,8 @@ class History:
             or any(name.startswith(f"{mark.service}.") for name in wanted if mark.service)
         )
         curves = tuple(_curves(SUBJECTS[of], table))
-        return codec.encode(
-            GetHistoryResponse(first_s=first_s, step_s=step_s, curves=curves, marks=marks)
-        )
+        response = GetHistoryResponse(first_s=first_s, step_s=step_s, curves=curves, marks=marks)
+        return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
 
     def _ids_of(self, request: GetHistoryRequest) -> tuple[str, ...]:
         """The names by which the database knows what is asked for."""

@@ -1,13 +1,15 @@
 """A limited user gets the same responses from two clusters that differ in another stack's secrets.
 
-In one cluster all of the user's guesses are right, and in the other they are wrong.
+In one cluster all of the user's guesses are right, and in the other they are wrong. The same
+value is in the stack's logs and files, and in every status message that can quote a task's output.
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -15,60 +17,83 @@ import pytest
 
 from skep.api import codec
 from skep.api.methods import METHODS
-from skep.domain.base import ClusterId, RegistryId, Struct, VolumeId, replace
+from skep.domain.base import (
+    SECOND_NS,
+    ClusterId,
+    NodeId,
+    RegistryId,
+    Struct,
+    VolumeId,
+    replace,
+)
 from skep.domain.identity import Caller, Identity, Role, current_caller
+from skep.domain.messages.calls import Call, CallBatch
 from skep.domain.messages.control import (
+    CreateNetworkRequest,
     CreateServiceRequest,
     DeployStackRequest,
     GetRequest,
     ListRevisionsRequest,
     ListStackRevisionsRequest,
+    ListTasksRequest,
     RemoveRequest,
     UpdateServiceRequest,
     WatchRequest,
 )
 from skep.domain.messages.files import CreateSecretRequest, SetRegistryRequest
+from skep.domain.messages.history import GetHistoryRequest, HistoryOf, Mark
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.messages.showing import ShowRequest
 from skep.domain.rows.images import Image
-from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume
-from skep.domain.rows.people import RenewUserRequest
-from skep.domain.spec.service import DOCKER, StackSpec
+from skep.domain.rows.objects import Cluster, Object, Registry, Service, Volume, VolumePlace
+from skep.domain.rows.people import GetRightsRequest, RenewUserRequest, User, UserRole
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import DOCKER, NetworkSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control import watch
 from skep.manager.control.core.targets import TARGETS
-from skep.manager.control.service import MUTATIONS, PLAN, Control
+from skep.manager.control.service import MUTATIONS, PLAN
 from skep.manager.gateway.context import Context, context_of
+from skep.manager.gateway.core.tasks import invented_id
 from skep.manager.gateway.messages import Answer, Request
 from skep.manager.gateway.service import Gateway
+from skep.manager.history.core.marks import CRASH
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.manager.leader.client import LeaderClient
-from skep.manager.server.shows import Shows
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
-from skep.runtime.env import Service as Served
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.deployers import ANNA, spec
 from tests.unit.manager.control.test_images import Nodes
+from tests.unit.manager.control.whole_api import (
+    Dispatcher,
+    HistoryInMemory,
+    quote_output,
+    read_stream,
+    serve_all,
+)
 from tests.unit.manager.fake_raft import FakeRaft
 from tests.unit.manager.gateway.test_service import CONFIG
-from tests.unit.manager.server.test_deployers import CREATED, attempts, refs
+from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, numbered, refs
 
 CONTROL = "skep.v1.Control/"
 GUESS, OTHER_VALUE = "1234", "another canary"
 TASK_ID = "bank-task"
 BANK = StackSpec(name="bank", services=(spec("bank_web", secrets=(FileReference(name="pin"),)),))
-NOT_SERVED_HERE = {
-    # These need nodes. `test_deployers` shows that they are denied for another stack.
-    f"{CONTROL}Logs",
-    *(f"skep.v1.Execution/{name}" for name in ("Exec", "Copy", "Observe", "Push", "Volume")),
-    # These are about managers, networks, metrics and the caller, or carry other calls.
-    *(f"{CONTROL}{name}" for name in ("ListManagers", "DiagnoseNetwork", "GetHistory", "Calls")),
-    "skep.v1.People/CreatePageLink",
+# The field of a request that names what to read. A request that needs none is sent empty.
+READ_FIELDS: dict[type[Struct], dict[str, Any]] = {
+    ListRevisionsRequest: {"service": "bank_web"},
+    ListStackRevisionsRequest: {"stack": "bank"},
+    ListTasksRequest: {"is_all": True},
+    GetHistoryRequest: {"of": HistoryOf.SERVICES},
+    GetRightsRequest: {"service": "bank_web"},
+    PlanStackRequest: {"deploy": DeployStackRequest(request_id="", spec=BANK)},
+    ShowRequest: {"command": "service.inspect", "refs": ("bank_web",)},
+    WatchRequest: {"from_version": 0},
+    CallBatch: {"calls": (Call(id=1, method="ListTasks", data=codec.encode(ListTasksRequest())),)},
 }
 
 
@@ -79,10 +104,10 @@ class Manager:
         self.env, self.store, self.nodes = env, Store(env), Nodes(env)
         self.denials: list[tuple[str, str]] = []
         FakeRaft(self.store)
-        leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, _Dispatcher(self.nodes)))
-        self.handlers = Control(env, self.store, leader, self._note).handlers()
-        served = Served(calls=self.handlers)
-        self.handlers.update(Shows(env, self.store, lambda: served, "127.0.0.1:1").handlers())
+        self.dispatcher, self.history = Dispatcher(self.nodes.ask_image), HistoryInMemory()
+        leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, self.dispatcher))
+        served = serve_all(env, self.store, leader, self._note, self.history)
+        self.handlers, self.streams = served.calls, served.streams
         context = context_of(env, self.store, leader, CONFIG, served)
         self.gateway = Gateway(Context(**{**vars(context), "note": self._note}))
 
@@ -104,15 +129,24 @@ class Manager:
         await self.call("DeployStack", DeployStackRequest(request_id="deploy", spec=BANK))
         service = self.store.tables.named(Service, "bank_web")
         assert service is not None
+        running = task(TASK_ID, TaskState.RUNNING, node_id="n1")
+        place = VolumePlace(service_name=service.name, slot=1, node_id=NodeId("n1"))
         await self.create(
-            replace(task(TASK_ID), service_id=service.id, service_name=service.name),
-            Volume(id=VolumeId("v1"), name="bank_data", stack="bank"),
+            replace(running, service_id=service.id, service_name=service.name),
+            Volume(id=VolumeId("v1"), name="bank_data", stack="bank", places=(place,)),
         )
+        await self.store.update(partial(quote_output, output=value))
+        at_s = self.env.wall() // SECOND_NS
+        self.history.stored.append(Mark(at_s=at_s, what=CRASH, text=value, service=service.name))
+        self.dispatcher.canary = value
         self.nodes.asked.clear()
         act_as(Role.DEPLOYER, "anna")
 
     async def call(self, name: str, request: Struct) -> bytes:
-        return await self.handlers[name if "/" in name else CONTROL + name](codec.encode(request))
+        method = name if "/" in name else CONTROL + name
+        if method in self.streams:
+            return await read_stream(self.env, self.streams[method], request)
+        return await self.handlers[method](codec.encode(request))
 
     async def respond(self, name: str, request: Struct) -> bytes | tuple[Code, str]:
         """The encoded response, or the error's code and message."""
@@ -125,35 +159,18 @@ class Manager:
 
     async def ask_gateway(self, method: str, path: str, body: object = None) -> tuple[int, bytes]:
         data = b"" if body is None else json.dumps(body).encode()
-        answer = await self.gateway.answer(Request(method, path, {}, data))
+        query = {"all": "1", "insertDefaults": "1", "since": "0", "stdout": "1", "path": "/"}
+        answer = await self.gateway.answer(
+            Request(method, path, query if body is None else {}, data)
+        )
         assert isinstance(answer, Answer)
-        return answer.status, answer.body
-
-    async def watch_history(self) -> list[bytes]:
-        stream = _WatchStream()
-        serving = watch.Watches(self.env, self.store).serve(cast(Any, stream))
-        with pytest.raises(TimeoutError):
-            await self.env.clock.within(1.0, serving)
-        return stream.frames
-
-
-class _Dispatcher:
-    def __init__(self, nodes: Nodes) -> None:
-        self.ask_image = nodes.ask_image
-
-    def ingress_problems(self, service_name: str) -> tuple[()]:
-        return ()
-
-
-class _WatchStream:
-    def __init__(self) -> None:
-        self.frames: list[bytes] = []
-
-    async def receive(self) -> bytes:
-        return codec.encode(WatchRequest(from_version=0))
-
-    async def send(self, frame: bytes) -> None:
-        self.frames.append(frame)
+        assert b"its log says why" not in answer.body, (method, path)
+        parts = [answer.body]
+        if answer.chunks is not None:
+            with contextlib.suppress(TimeoutError):
+                while True:
+                    parts.append(await self.env.clock.within(1.0, anext(answer.chunks)))
+        return answer.status, b"".join(parts)
 
 
 def act_as(role: Role, name: str) -> None:
@@ -198,39 +215,53 @@ def guesses() -> Iterator[tuple[str, Struct]]:
     yield "CreateSecret", upload
 
 
-def every_call(manager: Manager) -> Iterator[tuple[str, Struct]]:
-    """A request about the bank for each call that a deployer may make."""
+def every_call(role: Role) -> Iterator[tuple[str, Struct]]:
+    """A request about the bank for each call that the role may make. A new call fails here until
+    `serve_all` serves it, and `attempts` or `READ_FIELDS` has a valid request for it."""
     changes = attempts(TASK_ID, 0)
     changes["skep.v1.People/RenewUser"] = RenewUserRequest(request_id="", public_key=b"")
-    fields: dict[type[Struct], dict[str, Any]] = {
-        ListRevisionsRequest: {"service": "bank_web"},
-        ListStackRevisionsRequest: {"stack": "bank"},
-        PlanStackRequest: {"deploy": DeployStackRequest(request_id="", spec=BANK)},
-        ShowRequest: {"command": "files.ls_secrets"},
-    }
-    for method in manager.handlers:
-        if Role.DEPLOYER not in PERMISSIONS.get(method, ()):
+    for method, roles in PERMISSIONS.items():
+        if role not in roles or not method.startswith("skep."):
             continue
         kind = METHODS[method].request
         if method in changes:
-            yield method, replace(changes[method], request_id=method.rpartition("/")[2])
+            yield method, numbered(method.rpartition("/")[2], changes[method])
         elif kind is GetRequest:
             yield method, GetRequest(ref=refs(TASK_ID).get(method.partition("/Get")[2], "n1"))
         else:
-            yield method, kind(**fields.get(kind, {}))
+            yield method, kind(**READ_FIELDS.get(kind, {}))
 
 
-def record_responses(value: str) -> list[tuple[str, object]]:
+def record_responses(value: str, user: User = ANNA) -> list[tuple[str, object]]:
     responses: list[tuple[str, object]] = []
 
+    async def try_routes(manager: Manager, routes: Iterable[str]) -> None:
+        names = ("bank_web", "bank_key", "bank_data", TASK_ID, invented_id(task(TASK_ID)))
+        for route in routes:
+            method, pattern = route.split()
+            for path in dict.fromkeys(map(pattern.format, names)):
+                responses.append((route, await manager.ask_gateway(method, path)))
+
     async def body(manager: Manager) -> None:
-        for name, request in (*guesses(), *every_call(manager)):
+        await manager.store.update(lambda tx: tx.update(user))
+        # Responses that are cached for an admin must not reach the user.
+        act_as(Role.ADMIN, "root")
+        await manager.create(IMAGE)
+        network = NetworkSpec(name="bank_net", labels=((STACK_LABEL, "bank"),))
+        await manager.call("CreateNetwork", CreateNetworkRequest(request_id="net", spec=network))
+        await manager.call("Watch", WatchRequest(from_version=0))
+        for path in ("/tasks", "/services"):
+            await manager.ask_gateway("GET", path)
+        act_as(user.role.certified, user.id)
+        # Reads come first, because the bank's own user succeeds in removing things.
+        routes = list(manager.gateway._handlers)
+        await try_routes(manager, (route for route in routes if route.startswith("GET")))
+        calls = sorted(every_call(user.role.certified), key=lambda call: call[0] in TARGETS)
+        for name, request in (*calls, *guesses()):
             responses.append((name, await manager.respond(name, request)))
-        responses.append((watch.METHOD, await manager.watch_history()))
+        await try_routes(manager, (route for route in routes if not route.startswith("GET")))
         update = {"Name": "bank_key", "Labels": {STACK_LABEL: "bank"}}
         update["Data"] = base64.b64encode(GUESS.encode()).decode()
-        for path in ("/secrets", "/secrets/bank_key", "/services/bank_web"):
-            responses.append((path, await manager.ask_gateway("GET", path)))
         path = "/secrets/bank_key/update"
         responses.append((path, await manager.ask_gateway("POST", path, update)))
 
@@ -238,17 +269,40 @@ def record_responses(value: str) -> list[tuple[str, object]]:
     return responses
 
 
-def test_no_response_depends_on_another_stack_s_secrets() -> None:
-    right, wrong = record_responses(GUESS), record_responses(OTHER_VALUE)
-    assert [mine[0] for mine, other in zip(right, wrong, strict=True) if mine != other] == []
-    allowed = {
-        method
-        for method, roles in PERMISSIONS.items()
-        if Role.DEPLOYER in roles and method.startswith("skep.")
+def find_differences(user: User) -> set[str]:
+    """Return the calls that respond differently to the user in the two clusters."""
+    right, wrong = record_responses(GUESS, user), record_responses(OTHER_VALUE, user)
+    pairs = zip(right, wrong, strict=True)
+    return {mine[0].rpartition("v1.")[2] for mine, other in pairs if mine != other}
+
+
+@pytest.mark.parametrize("role", [UserRole.DEPLOYER, UserRole.VIEWER])
+def test_no_response_depends_on_another_stack_s_secrets(role: UserRole) -> None:
+    assert find_differences(replace(ANNA, role=role)) == set()
+
+
+def test_the_stack_s_own_user_sees_the_differences() -> None:
+    calls = "GetTask ListTasks GetService ListServices GetStack ListStacks ListStackRevisions"
+    calls += " GetHistory Watch Logs Show Calls"
+    assert find_differences(replace(ANNA, stacks=("bank",))) >= {
+        *(f"Control/{name}" for name in calls.split()),
+        *(f"Execution/{name}" for name in ("Exec", "Copy", "Observe", "Volume")),
+        *("GET /tasks", "GET /tasks/{}", "GET /services", "GET /containers/{}/json"),
     }
-    assert allowed - {name for name, _ in right} == NOT_SERVED_HERE
-    for name in ("GetSecret", "ListSecrets", "ListRegistries", "GetService", "Show"):
-        assert isinstance(dict(right)[CONTROL + name], bytes), dict(right)[CONTROL + name]
+
+
+def test_every_call_has_a_request_that_succeeds_or_is_denied() -> None:
+    """A request that is rejected as invalid would respond the same whatever the call reveals."""
+    failed = {
+        name.rpartition("/")[2]
+        for name, response in record_responses(GUESS)
+        if isinstance(response, tuple)
+        and isinstance(response[0], Code)
+        and response[0] is not Code.PERMISSION_DENIED
+        and name.startswith("skep.")
+    }
+    # This cluster has no shared storage and no CA.
+    assert failed == {"GetStorage", "RenewUser"}
 
 
 def test_every_mutation_and_the_plan_name_their_targets() -> None:

@@ -1,0 +1,175 @@
+"""Every call that users can make, served by one leader whose nodes know a canary value."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
+
+from skep.api import codec
+from skep.domain.base import (
+    ClusterId,
+    ServiceId,
+    Struct,
+    replace,
+)
+from skep.domain.identity import Caller, current_caller
+from skep.domain.messages.history import Mark
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.problems import Cause
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.updates import (
+    PartialRollback,
+    ServiceChange,
+    StackUpdate,
+    UpdateState,
+    UpdateStatus,
+)
+from skep.domain.spec.jobs import JobStatus, Run
+from skep.domain.spec.service import UpdatePolicy
+from skep.errors import CallError, Code
+from skep.manager.control import watch
+from skep.manager.control.core.audit import Note
+from skep.manager.control.managers import Managers
+from skep.manager.control.pagelinks import PageLinks
+from skep.manager.control.service import Control
+from skep.manager.diagnose.service import Diagnoses
+from skep.manager.endpoints.service import EndpointServer
+from skep.manager.execution.images import Pushes
+from skep.manager.execution.programs import Execs
+from skep.manager.execution.taskjobs import TaskJobs
+from skep.manager.execution.volumes import VolumeJobs
+from skep.manager.history.service import History
+from skep.manager.identity import permissions
+from skep.manager.leader.client import LeaderClient
+from skep.manager.logs.service import LogReaders
+from skep.manager.raft.core.members import Members
+from skep.manager.rpc import calls
+from skep.manager.server.shows import Shows
+from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.store import Store
+from skep.runtime.env import Env, Stream, StreamHandler
+from skep.runtime.env import Service as Served
+
+CLUSTER, ADDRESS = ClusterId("c1"), "127.0.0.1:1"
+
+
+class Dispatcher:
+    """Nodes that respond to every request for logs, files or commands with `canary`."""
+
+    def __init__(self, ask_image: Callable[..., Any]) -> None:
+        self.ask_image = ask_image
+        self.canary = ""
+
+    def ingress_problems(self, service_name: str) -> tuple[()]:
+        return ()
+
+    def is_applied_everywhere(self, service_id: str) -> bool:
+        return True
+
+    def session_of(self, node_id: str) -> str:
+        return "session"
+
+    def send(self, node_id: str, message: object) -> None:
+        raise CallError(Code.UNKNOWN, self.canary)
+
+
+class HistoryInMemory:
+    """A history with marks and no measurements."""
+
+    def __init__(self) -> None:
+        self.stored: list[Mark] = []
+
+    async def read(self, question: object, recent: object) -> dict[str, Any]:
+        return {}
+
+    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+        return tuple(self.stored)
+
+
+def serve_all(env: Env, store: Store, leader: LeaderClient, note: Note, disk: Any) -> Served:
+    """Return the handlers that a manager has for users."""
+    stats = SimpleNamespace(last_election=None, disk_problem="")
+    indexes = dict.fromkeys(("me", "leader", "term", "last_index", "commit_index", "entries"), 1)
+    raft = SimpleNamespace(stats=stats, members=Members(()), is_leader=False, **indexes)
+    authorizer = _Authorizer()
+    authorize = authorizer.authorize
+    execs = Execs(env, store, leader, CLUSTER, note)
+    handlers = {
+        **Control(env, store, leader, note).handlers(),
+        **Managers(env, store, leader, cast(Any, raft), lambda: (0, 0), note).handlers(),
+        **Diagnoses(env, store, EndpointServer(env, store, CLUSTER), leader, ADDRESS).handlers(),
+        **PageLinks(env, leader, note).handlers(),
+        **History(env, store, leader, ADDRESS, disk).handlers(),
+        **Shows(env, store, lambda: served, ADDRESS).handlers(),
+    }
+    streams: dict[str, StreamHandler] = {
+        "skep.v1.Control/Calls": lambda stream: calls.CallStream(
+            env, handlers, authorize, stream
+        ).run(),
+        watch.METHOD: watch.Watches(env, store).serve,
+        **LogReaders(env, store, leader, CLUSTER, note).streams(),
+        **execs.streams(),
+        **VolumeJobs(env, store, execs, note).streams(leader),
+        **TaskJobs(execs).streams(leader),
+        **Pushes(env, store, execs, note).streams(leader),
+    }
+    streams = {method: partial(authorizer.serve, serve) for method, serve in streams.items()}
+    served = Served(calls=handlers, streams=streams, authorize=authorize)
+    return served
+
+
+class _Authorizer:
+    """Checks roles. Simulated tasks do not inherit the caller, so this passes it on to them."""
+
+    def __init__(self) -> None:
+        self._caller: Caller | None = None
+
+    def authorize(self, method: str, forwarded_caller: bytes = b"") -> None:
+        self._caller = current_caller.get() or self._caller
+        assert self._caller is not None
+        permissions.check(method, self._caller)
+
+    async def serve(self, handler: StreamHandler, stream: Stream) -> None:
+        current_caller.set(current_caller.get() or self._caller)
+        await handler(stream)
+
+
+async def read_stream(env: Env, handler: StreamHandler, request: Struct) -> bytes:
+    """Return all that a stream sends in the second after a request. Raises what the handler
+    does."""
+    incoming: asyncio.Queue[bytes] = asyncio.Queue()
+    incoming.put_nowait(codec.encode(request))
+    frames: list[bytes] = []
+
+    async def send(frame: bytes) -> None:
+        frames.append(frame)
+
+    stream = SimpleNamespace(receive=incoming.get, send=send, peer="", certificate=b"")
+    with contextlib.suppress(TimeoutError):
+        await env.clock.within(1.0, handler(cast(Any, stream)))
+    return b"".join(frames)
+
+
+def quote_output(tx: Transaction, output: str) -> None:
+    """Put a task's output into every status of the bank that can repeat a task's error."""
+    [row], [service], [stack] = tx.all(Task), tx.all(Service), tx.all(Stack)
+    cause = Cause(facts=(("program", output),))
+    status = replace(row.status, message=output, error=output, cause=cause, is_healthy=False)
+    tx.update(replace(row, status=status))
+    paused: dict[str, Any] = {"state": UpdateState.PAUSED, "message": output, "reason": output}
+    update = UpdateStatus(
+        revision=1, base_revision=1, policy=UpdatePolicy(), started_ns=0, cause=cause, **paused
+    )
+    tx.update(replace(service, update=update))
+    run = Run(number=1, revision=1, wanted=1, started_ns=0, message=output)
+    job = replace(service, id=ServiceId("job"), name="bank_job", job=JobStatus(runs=(run,)))
+    tx.create(job)
+    rollback, change = PartialRollback(message=output), ServiceChange(name="", message=output)
+    release = StackUpdate(revision=1, services=(change,), partial=rollback, **paused)
+    tx.update(replace(stack, update=release))
+    for revision in tx.all(StackRevision):
+        tx.update(replace(revision, partial=rollback))
