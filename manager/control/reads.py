@@ -32,6 +32,7 @@ from skep.manager.control.core import (
 from skep.manager.control.core.find import find
 from skep.manager.control.core.partial_rollback import downgraded_services
 from skep.manager.control.core.quotas import Owners
+from skep.manager.control.core.redaction import Redactor
 from skep.manager.control.core.service_views import ServiceViews
 from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.control.core.tasklists import list_tasks
@@ -171,7 +172,18 @@ class Reads:
         if stack not in self._next_lists:
             making = self._env.spawn("reads/services", self._next_list(stack))
             self._next_lists[stack] = making
-        return await asyncio.shield(self._next_lists[stack])
+        shared = await asyncio.shield(self._next_lists[stack])
+        redactor = Redactor(self._tables, current_caller.get())
+        if redactor.scope is None:
+            return shared
+        # Every response is redacted anyway, but in one step, which is too long for a large cluster.
+        services, began = [], self._env.now()
+        for view in shared.services:
+            services.append(redactor.hide_digests(view))
+            if self._env.now() - began > LONGEST_BUSY_S:
+                await self._env.clock.sleep(0.0)
+                began = self._env.now()
+        return replace(shared, services=tuple(services))
 
     async def _next_list(self, stack: str | None) -> control.ListServicesResponse:
         """Works a little at a time: a leader that did nothing else for half a second would lose the
@@ -268,8 +280,10 @@ class Reads:
         return filecalls.ListRegistriesResponse(registries=found, version=self._version)
 
     def _list_images(self, request: ListImagesRequest) -> ListImagesResponse:
-        found = sorted(self._tables.all(Image), key=lambda image: (image.name, -image.pushed_ns))
-        return ListImagesResponse(images=tuple(found), version=self._version)
+        redactor = Redactor(self._tables, current_caller.get())
+        images = [image for image in self._tables.all(Image) if redactor.may_see_digests(image)]
+        images.sort(key=lambda image: (image.name, -image.pushed_ns))
+        return ListImagesResponse(images=tuple(images), version=self._version)
 
     def _get_volume(self, request: control.GetRequest) -> filecalls.VolumeView:
         [found] = volumes.volume_views(self._tables, [find(self._tables, Volume, request.ref)])

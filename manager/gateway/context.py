@@ -16,13 +16,13 @@ from skep.domain.messages.managers import ListManagersRequest, ListManagersRespo
 from skep.domain.rows.objects import Config, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.manager.control.core.audit import Note, discard, note_denials
-from skep.manager.control.core.redaction import Redactor
+from skep.manager.control.core.redaction import RedactedView, Redactor
 from skep.manager.control.core.rights import check_rows, limited_user
 from skep.manager.gateway.channel import OwnChannel
 from skep.manager.gateway.core.facts import Facts
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.leader.founding import ManagerConfig
-from skep.manager.store.core.tables import Tables
+from skep.manager.store.core.tables import Tables, View
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Service
 
@@ -64,6 +64,12 @@ class Context:
     def redactor(self) -> Redactor:
         """Hides from the caller what it may not know about other stacks."""
         return Redactor(self.tables, current_caller.get())
+
+    @property
+    def visible(self) -> View:
+        """The rows as the caller may see them."""
+        redactor = self.redactor
+        return self.tables if redactor.scope is None else RedactedView(self.tables, redactor)
 
     async def allow(self, method: str) -> None:
         """Check that the caller may make this call of Skep's API, and wait until the store is

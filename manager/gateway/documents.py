@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
@@ -82,8 +83,15 @@ class Documents:
         return b"".join((b"[", *found[:-1], b"]"))
 
     def _pieces(self, row: Object, redactor: Redactor) -> _Pieces:
+        pieces = self._pieces_with_digests(row, redactor)
+        # A task's object has its service's spec, which is not in its row.
+        if redactor.may_see_digests(row) or not mentions_digest(data := b"".join(pieces[:-1])):
+            return pieces
+        return strip_digests(data.decode()).encode(), pieces[-1]
+
+    def _pieces_with_digests(self, row: Object, redactor: Redactor) -> _Pieces:
         known, view = self._known.get(row.id), self._store.tables
-        if (redacted := redactor.apply(row)) is not row:
+        if (redacted := redactor.hide_errors(row)) is not row:
             # The cache is shared by all callers.
             return _encoded(self._kind.object_of(view, redacted))
         is_known = known is not None and known.row is row and known.age == self._age

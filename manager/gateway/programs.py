@@ -70,7 +70,7 @@ class Programs:
         task = task_of_container(
             self._context.tables, ref, has_hostnames=not request.is_docker_command
         )
-        return answer(container_object(self._context.tables, self._context.redactor.apply(task)))
+        return answer(container_object(self._context.visible, self._context.redactor.apply(task)))
 
     async def _create(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetTask")

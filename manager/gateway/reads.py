@@ -119,7 +119,7 @@ class Reads:
         row = resolve(self._tables, Service, ref)
         if request.flag("insertDefaults"):
             row = self._context.redactor.apply(row)
-            return answer(service_object(self._tables, row, has_defaults=True))
+            return answer(service_object(self._context.visible, row, has_defaults=True))
         return Answer(body=self._documents[Service].of(row))
 
     async def _list_volumes(self, request: Request, _: str) -> Answer:
@@ -134,17 +134,17 @@ class Reads:
 
     async def _containers(self, filters: Filters, *, is_all: bool) -> list[dict[str, Any]]:
         env = self._context.env
-        containers = container_list(self._tables, filters, env.wall(), is_all=is_all)
+        containers = container_list(self._context.visible, filters, env.wall(), is_all=is_all)
         return [shown async for shown in in_parts(env, containers) if shown is not None]
 
     async def _list_images(self, request: Request, _: str) -> Answer:
         await self._context.allow("ListTasks")
         filters = parse_filters(request.query.get("filters", ""))
-        return answer(image_list(self._tables, filters))
+        return answer(image_list(self._context.visible, filters))
 
     async def _get_image(self, request: Request, ref: str) -> Answer:
         await self._context.allow("ListTasks")
-        return answer(image_object(self._tables, ref))
+        return answer(image_object(self._context.visible, ref))
 
     async def _get_network(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetNetwork")
@@ -164,7 +164,7 @@ class Reads:
             {**volume_object(row), "UsageData": unknown} for row in select(self._tables, Volume, {})
         ]
         containers = await self._containers({}, is_all=True)
-        images = image_list(self._tables, {})
+        images = image_list(self._context.visible, {})
         nothing: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}
         return answer({**nothing, "Images": images, "Containers": containers, "Volumes": volumes})
 

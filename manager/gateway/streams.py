@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -149,7 +149,7 @@ class Streams:
             held.enter_context(self._watchers.place())
             held.callback(store.subscribe(lambda _: wake.set()))
             if since_ns is not None:
-                yield _lines_of(feed.past(store.window.kept(), since_ns, until_ns))
+                yield _lines_of(feed.past(self._redact(store.window.kept()), since_ns, until_ns))
             while until_ns is None or env.wall() < until_ns:
                 changes: list[Change] | None = store.window.since(position)
                 position = store.version
@@ -157,7 +157,7 @@ class Streams:
                 if changes is None:
                     # The client has been slower than the cluster changes, for long.
                     return
-                if data := _lines_of(feed.taken(changes)):
+                if data := _lines_of(feed.taken(self._redact(changes))):
                     yield data
                 if until_ns is None:
                     await wake.wait()
@@ -170,6 +170,9 @@ class Streams:
                 except CallError:
                     # What has changed may be the user.
                     return
+
+    def _redact(self, changes: Iterable[Change]) -> Iterable[Change]:
+        return map(self._context.redactor.hide_digests, changes)
 
 
 def _lines_of(found: Any) -> bytes:

@@ -13,6 +13,9 @@ from skep.errors import Rejected
 
 _PREFIX = "sha256:"
 _DIGEST = re.compile(_PREFIX + "[0-9a-f]{64}")
+# Also one that was cut short, and the tag by which engines list an image: "web:sha256-0f1e...".
+_MENTION = re.compile("[@:]?sha(?:256|384|512)[:-][0-9a-fA-F]{12,}")
+_ALGORITHM = re.compile(b"sha(?:256|384|512)[:-]")
 # Of an invalid digest in a message.
 _SHOWN_LIMIT = 80
 
@@ -47,3 +50,13 @@ def is_digest(text: str) -> bool:
 def compute_digest(data: bytes) -> str:
     """Return the digest of `data`, as text."""
     return _PREFIX + hashlib.sha256(data).hexdigest()
+
+
+def mentions_digest(data: bytes) -> bool:
+    """Whether encoded data may contain text that `strip_digests` would change."""
+    return _ALGORITHM.search(data) is not None
+
+
+def strip_digests(text: str) -> str:
+    """Return the text without digests: "web:1@sha256:..." becomes "web:1". JSON stays valid."""
+    return _MENTION.sub("", text)

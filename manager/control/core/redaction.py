@@ -3,28 +3,39 @@
 A task's error can quote the output of a health check, hook or process, and the status messages of
 services, jobs and stacks repeat it. Those texts therefore need the same permission as logs. They
 are replaced as a whole, because nothing marks where a quote starts.
+
+An image's digests can open it in an engine's layer cache, so they are removed from every text that
+is not the caller's. This depends only on who owns a row, never on which digests exist: a response
+cannot confirm a guess, and the caller's own specs can be written back unchanged.
 """
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from collections.abc import Iterable
+from typing import Any, TypeVar, cast
 
-from skep.domain.base import SECOND_NS, Struct, replace
+from skep.domain.base import SECOND_NS, Struct, encode, replace
+from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import Caller
 from skep.domain.messages.control import ServiceView
+from skep.domain.messages.files import SecretView
 from skep.domain.messages.history import Mark
-from skep.domain.rows.objects import Object, Service, Task
+from skep.domain.rows.images import Image
+from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.people import User
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.rows.states import NEVER_STARTED_MESSAGE, TaskState
 from skep.domain.rows.updates import PartialRollback
+from skep.domain.spec.service import NAMESPACE
 from skep.manager.control.core.ownership import Owners
 from skep.manager.store.core.tables import View
 
 M = TypeVar("M", bound=Struct)
+R = TypeVar("R", bound=Object)
 
 HIDDEN = "details are visible only to users of this stack"
+_MAY_HOLD_TEXT = (str, tuple, Struct)
 # Status messages that quote nothing.
 _PLAIN_MESSAGES = frozenset(
     (
@@ -51,10 +62,52 @@ class Redactor:
 
     def apply(self, message: M) -> M:
         """Return a row or a response as the caller may see it; the same object if that is all."""
+        return self.hide_digests(self.hide_errors(message))
+
+    def hide_errors(self, message: M) -> M:
+        """Like `apply`, but only for errors and status messages."""
         if self.scope is None:
             return message
         redacted: M = self._redact(message)
         return redacted
+
+    def hide_digests(self, message: M) -> M:
+        """Like `apply`, but only for digests."""
+        return message if self.scope is None else cast("M", self._strip(message))
+
+    def may_see_digests(self, value: Struct) -> bool:
+        """Whether the caller may see the digests in a row, or in the view of a row."""
+        if self.scope is None:
+            return True
+        match value:
+            case Image() if not self._owners.of(value):
+                return True  # Everyone may run the images of no stack.
+            case ServiceView():
+                return self._is_own(value.service)
+            case Revision():
+                service = self._view.get(Service, value.service_id)
+                return service is not None and self._is_own(service)
+            case Mark():
+                return self._is_own_mark(value)
+            case SecretView():
+                return self._user is not None and self._user.covers(value.stack)
+        return isinstance(value, Object) and self._is_own(value)
+
+    def _strip(self, value: Any) -> Any:
+        if isinstance(value, str):
+            return strip_digests(value)
+        if isinstance(value, tuple):
+            return tuple(map(self._strip, value))
+        if not isinstance(value, Struct) or not mentions_digest(encode(value)):
+            return value
+        if self.may_see_digests(value):
+            return value
+        fields = {
+            name: self._strip(field)
+            for name in value.__struct_fields__
+            if (field := getattr(value, name)) and isinstance(field, _MAY_HOLD_TEXT)
+        }
+        return replace(value, **fields)
 
     def _redact(self, message: Any) -> Any:
         match message:
@@ -93,6 +146,44 @@ class Redactor:
         if service is None or mark.at_s < service.created_ns // SECOND_NS:
             return False
         return self._is_own(service)
+
+
+class RedactedView:
+    """A `View` with redacted rows, for code that derives or searches by values from specs."""
+
+    def __init__(self, view: View, redactor: Redactor) -> None:
+        self._view = view
+        self._redactor = redactor
+        # The tasks of a service share its rows.
+        self._rows: dict[int, tuple[Object, Any]] = {}
+
+    def get(self, kind: type[R], id_: str) -> R | None:
+        row = self._view.get(kind, id_)
+        return None if row is None else self._redact(row)
+
+    def all(self, kind: type[R]) -> Iterable[R]:
+        return [self._redact(row) for row in self._view.all(kind)]
+
+    def count(self, kind: type[Object]) -> int:
+        return self._view.count(kind)
+
+    def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
+        row = self._view.named(kind, name, namespace)
+        return None if row is None else self._redact(row)
+
+    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
+        return [self._redact(row) for row in self._view.tasks_of_service(service_id)]
+
+    def tasks_of_node(self, node_id: str) -> Iterable[Task]:
+        return [self._redact(row) for row in self._view.tasks_of_node(node_id)]
+
+    def revisions_of(self, service_id: str) -> Iterable[Revision]:
+        return [self._redact(row) for row in self._view.revisions_of(service_id)]
+
+    def _redact(self, row: R) -> R:
+        if id(row) not in self._rows:
+            self._rows[id(row)] = row, self._redactor.apply(row)
+        return cast("R", self._rows[id(row)][1])
 
 
 def _hide_text(text: str) -> str:

@@ -18,6 +18,8 @@ from aiohttp.http import HttpProcessingError
 
 from skep import client
 from skep.client.env import ClientEnv
+from skep.domain.digest import strip_digests
+from skep.domain.rows.people import UserRole
 from skep.errors import CallError
 from skep.runtime.rejections import create_rejection_log
 from skep.ui.adapters import terminals
@@ -195,8 +197,11 @@ class Server:
         async def show(sock: web.WebSocketResponse) -> None:
             await sock.send_str(_encode(self._hello(request[USER])).decode())
             viewer = self._follower.join()
+            # All viewers share these batches. Pages read the digests of their own stacks by `_ask`.
+            hide_digests = request[USER].role is not UserRole.ADMIN
             try:
-                await self._send_while_open(sock, _send_all(sock, viewer.next))
+                sending = _send_all(sock, viewer.next, hide_digests=hide_digests)
+                await self._send_while_open(sock, sending)
             finally:
                 self._follower.leave(viewer)
 
@@ -310,10 +315,13 @@ def _problem(status: int, why: str, **more: str) -> web.Response:
     return web.json_response({"problem": why, **more}, status=status, headers=access.PAGE_HEADERS)
 
 
-async def _send_all(sock: web.WebSocketResponse, following: Callable[[], Awaitable[bytes]]) -> None:
+async def _send_all(
+    sock: web.WebSocketResponse, following: Callable[[], Awaitable[bytes]], *, hide_digests: bool
+) -> None:
     with contextlib.suppress(ConnectionError):
         while True:
-            await sock.send_str((await following()).decode())
+            text = (await following()).decode()
+            await sock.send_str(strip_digests(text) if hide_digests else text)
 
 
 async def _send_output(sock: web.WebSocketResponse, found: AsyncGenerator[Lines, None]) -> None:

@@ -7,11 +7,14 @@ import contextlib
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from skep.domain.base import SECOND_NS
+from skep.domain.messages.images import PulledSources
 from skep.domain.messages.session import RegistryLogin
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.service import HealthCheck
@@ -20,11 +23,14 @@ from skep.worker.engine.docker.adapters import images as images_module
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.images.adapters import transfers
+from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, ApiError, Dockerd
 from tests.support.images import make_image
 from tests.support.registry import Registry, serving
 from tests.unit.worker.engine.process.adapters.workbench import eventually, new_env
+from tests.unit.worker.images.test_scopes import CANARY, FORGED, push
 
 DEADLINE_S = 60.0
 MISSING, ALWAYS, NEVER = PullPolicy.MISSING, PullPolicy.ALWAYS, PullPolicy.NEVER
@@ -441,3 +447,36 @@ def test_a_silent_registry_is_given_up(engine: Dockerd, monkeypatch: pytest.Monk
             await images.resolve(name, None)
 
     with_registry(engine, Registry(is_hung=True), body)
+
+
+# --------------------------------------------------------------------------- other stacks' blobs
+
+
+def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
+    engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfers, "ATTEMPTS", 1)
+
+    async def body(images: Images, registry: Registry) -> None:
+        managers = mock.AsyncMock()
+        managers.call.return_value = PulledSources(are_others=True)
+        settings = ImageSettings(folder=str(tmp_path), host="", port=0, engine=engine.url)
+        agent = NodeImages(new_env(), settings, managers, mock.AsyncMock())
+        agent.pulled.info, images.offers = images.info, agent
+        agent.store.prepare()
+        push(agent.store, "bank", CANARY)
+        monkeypatch.setattr(agent, "share", agent.pulled.offer)
+        try:
+            with pytest.raises((Rejected, Retryable)):
+                await images.ensure(registry.put("web", "1", FORGED), FORGED.digest, MISSING, None)
+            assert CANARY.id not in {image["Id"] for image in engine.get("/images/json")}
+            own = await images.ensure("skep.internal/bank/web", CANARY.digest, MISSING, None)
+            assert own.id == CANARY.id
+            # Nor does its ID name it.
+            for name in (CANARY.id, CANARY.id[7:19], f"{registry.server}/web@{CANARY.id}"):
+                with pytest.raises(Rejected, match="is not on this node"):
+                    await images.ensure(name, "", NEVER, None)
+        finally:
+            await agent.close()
+
+    with_registry(engine, Registry(), body)
