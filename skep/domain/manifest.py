@@ -5,8 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from skep.domain.digest import Digest
+from skep.domain.download_limits import (
+    DESCRIPTORS_LIMIT,
+    DOCUMENT_LIMIT_BYTES,
+    check_count,
+    check_size,
+)
 from skep.domain.messages.images import Layer
-from skep.domain.rows.images import Blob
+from skep.domain.rows.images import BLOB_LIMIT_BYTES, Blob
 from skep.errors import Rejected
 
 
@@ -30,15 +36,24 @@ class References(msgspec.Struct, frozen=True):
 
 def references(data: bytes) -> References:
     """Read a manifest or an index. Raises Rejected."""
+    check_size("the manifest", len(data), DOCUMENT_LIMIT_BYTES)
     try:
         found = msgspec.json.decode(data, type=_Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(f"this is no manifest of an image: {error}") from None
+    check_count("the number of layers", len(found.layers), DESCRIPTORS_LIMIT)
+    check_count("the number of manifests in the index", len(found.manifests), DESCRIPTORS_LIMIT)
     blobs = (*((found.config,) if found.config else ()), *found.layers)
     if not blobs and not found.manifests:
         raise Rejected("this manifest refers to nothing; Docker's format of 2015 isn't supported")
     for each in (*blobs, *found.manifests):
         Digest(each.digest)
+        if not 0 <= each.size <= BLOB_LIMIT_BYTES:
+            raise Rejected(f"the manifest lists {each.digest} with an invalid size")
+    for manifest in found.manifests:
+        check_size(f"manifest {manifest.digest}", manifest.size, DOCUMENT_LIMIT_BYTES)
+    if found.config is not None:
+        check_size("the image's configuration", found.config.size, DOCUMENT_LIMIT_BYTES)
     return References(_unique(blobs), _unique(found.manifests))
 
 
@@ -54,7 +69,7 @@ def config_of(manifest: bytes) -> str:
     """The digest of a manifest's configuration; "" for an index. Raises Rejected."""
     try:
         config = msgspec.json.decode(manifest, type=_Manifest).config
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(f"this is no manifest of an image: {error}") from None
     return "" if config is None else config.digest
 
@@ -65,7 +80,7 @@ def layers_of(manifest: bytes, config: bytes) -> tuple[Layer, ...]:
     try:
         blobs = msgspec.json.decode(manifest, type=_Manifest).layers
         diff_ids = msgspec.json.decode(config, type=_Config).rootfs.diff_ids
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Rejected(f"this is no configuration of an image: {error}") from None
     if len(blobs) != len(diff_ids):
         return ()

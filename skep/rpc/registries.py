@@ -4,23 +4,28 @@ project."""
 from __future__ import annotations
 
 import base64
-import json
 import re
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlsplit
+
+import msgspec
+
+from skep.domain.download_limits import TOKEN_LIMIT, check_size
+from skep.rpc.boundedhttp import BoundedHttp, Route
 
 HUB_SERVER = "registry-1.docker.io"
 """Where the Docker Hub answers."""
 # Where Docker engines find the authorities of private registries, by their names.
 AUTHORITIES = Path("/etc/docker/certs.d")
-_PARAMETER = re.compile(r'([A-Za-z]+)="([^"]*)"')
+_PARAMETER = re.compile(r'\b([A-Za-z]{1,32})="([^"]*)"')
 
 
-Get = Callable[[str, Mapping[str, str], Mapping[str, str]], Awaitable[tuple[int, bytes]]]
-"""Sends a request with these headers and this query; returns the answer's status and body."""
+class _TokenResponse(msgspec.Struct, frozen=True):
+    token: str | None = None
+    access_token: str | None = None
 
 
 class Challenge(NamedTuple):
@@ -37,13 +42,18 @@ def challenge_of(header: str) -> Challenge:
     return Challenge(scheme.lower(), found)
 
 
-async def authorization(
-    get: Get, url: str, question: str, login: tuple[str, str] | None, scope: str = ""
+async def authorization(  # noqa: PLR0913 - a request has so many parts
+    http: BoundedHttp,
+    route: Route,
+    url: str,
+    question: str,
+    login: tuple[str, str] | None,
+    scope: str = "",
 ) -> str:
     """The header `Authorization` that answers a registry's `question`, its `WWW-Authenticate` at
     this address, for a user's name and password, or for anyone. "" if the registry refuses that.
     `scope` is what it is for, such as "repository:team/web:pull". Raises ValueError for an answer
-    that can't be read, and as `get` does."""
+    that can't be read, LimitExceeded for one that is too long, and HttpFailed."""
     asked = challenge_of(question)
     basic = "" if login is None else base64.b64encode(":".join(login).encode()).decode()
     if asked.scheme == "basic":
@@ -56,12 +66,17 @@ async def authorization(
     known = {"service": asked.parameters.get("service", ""), "scope": scope}
     query |= {name: value for name, value in known.items() if value}
     headers = {"Authorization": f"Basic {basic}"} if basic else {}
-    status, body = await get(realm.geturl(), headers, query)
-    if status != 200:
-        return ""
-    found: Any = json.loads(body)
-    token = found.get("token") or found.get("access_token") if isinstance(found, dict) else None
-    return f"Bearer {token}" if isinstance(token, str) else ""
+    async with http.request("GET", realm.geturl(), route, headers, query) as response:
+        if response.status != 200:
+            return ""
+        body = await response.read("the registry's token response")
+    try:
+        tokens = msgspec.json.decode(body, type=_TokenResponse)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"invalid token response: {error}") from None
+    token = tokens.token or tokens.access_token or ""
+    check_size("the registry's token", len(token), TOKEN_LIMIT)
+    return token and f"Bearer {token}"
 
 
 def trusted(server: str) -> ssl.SSLContext:

@@ -11,7 +11,6 @@ import asyncio
 import base64
 import contextlib
 import hmac
-import json
 import logging
 import re
 import socket
@@ -19,7 +18,10 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import parse_qs
 
+import msgspec
+
 from skep.domain.digest import is_digest
+from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES
 from skep.runtime.env import Ids
 from skep.runtime.rejections import create_rejection_log
 
@@ -35,10 +37,10 @@ INDEX_TYPES = (
     "application/vnd.docker.distribution.manifest.list.v2+json",
 )
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
-# Docker's limit. Manifests are read as a whole.
-MANIFEST_LIMIT_BYTES = 4 * 1024 * 1024
 # Engines send a few kilobytes at a time.
 PIECE_BYTES = 256 * 1024
+# RFC 6838. It becomes a header.
+_MEDIA_TYPE = re.compile(r"[\w!#$&^.+-]{1,127}/[\w!#$&^.+-]{1,127}", re.ASCII)
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs/uploads|blobs)/(?P<rest>[^/]*)")
 
 
@@ -241,13 +243,21 @@ class RegistryEndpoint:
 _VERSION = "registry/2.0"
 
 
+class _Typed(msgspec.Struct, frozen=True):
+    """Other fields are skipped: as Python objects, they could take many times their size."""
+
+    media_type: str | None = msgspec.field(name="mediaType", default=None)
+    manifests: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
+
+
 def media_type(manifest: bytes) -> str:
     """The media type that a manifest says it has."""
-    with contextlib.suppress(ValueError, AttributeError):
-        said = json.loads(manifest)
-        if "manifests" in said:
-            return str(said.get("mediaType") or INDEX_TYPES[0])
-        return str(said.get("mediaType") or _MANIFEST_TYPE)
+    with contextlib.suppress(ValueError, msgspec.DecodeError, RecursionError):
+        typed = msgspec.json.decode(manifest, type=_Typed)
+        if typed.media_type and _MEDIA_TYPE.fullmatch(typed.media_type):
+            return typed.media_type
+        if len(typed.manifests):
+            return INDEX_TYPES[0]
     return _MANIFEST_TYPE
 
 
@@ -260,7 +270,7 @@ async def _whole(request: web.BaseRequest) -> bytes:
     data = bytearray()
     async for piece in request.content.iter_any():
         data += piece
-        if len(data) > MANIFEST_LIMIT_BYTES:
+        if len(data) > DOCUMENT_LIMIT_BYTES:
             raise RegistryError(413, "MANIFEST_INVALID", "the manifest is larger than 4 MiB")
     return bytes(data)
 

@@ -73,7 +73,8 @@ class Registry:
         if self.is_hung:
             await self._closing.wait()
         if self.fail_status:
-            return web.Response(status=self.fail_status, text=self.fail_body)
+            kind = "application/json" if self.fail_body.startswith("{") else "text/plain"
+            return web.Response(status=self.fail_status, text=self.fail_body, content_type=kind)
         if request.path == "/token":
             return self._give_token(request)
         if (refusal := self._refuse(request)) is not None:

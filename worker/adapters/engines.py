@@ -71,7 +71,7 @@ class Engines:
         if self.docker is not None:
             self.docker.images.offers = images
             images.pulled.info = self.docker.images.info
-            images.has_image = self.docker.images.find
+            images.has_image = self.docker.images.has
             images.needs.digest_of = self.docker.images.served_digest
             images.needs.logins = lambda: self.equipment.dependencies.logins.values()
             if self.docker.cleaner is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime
-import http.client
+import importlib
 import json
 import socket
 import tempfile
@@ -18,10 +18,12 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from skep import __version__
-from skep.domain.address import Address
+from skep.domain.address import Address, show_address
+from skep.domain.download_limits import LimitExceeded
 from skep.errors import Retryable
 from skep.manager.certificates.actor import Challenge
 from skep.manager.certificates.core.plan import Certificate, Settings
+from skep.rpc.boundedhttp import BoundedHttp, Route
 
 if TYPE_CHECKING:
     from acme.client import ClientNetwork, ClientV2
@@ -32,6 +34,7 @@ CALL_S = 30
 NONCES_LIMIT = 4
 ORDER_S = 90
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
+CHALLENGE_LIMIT_BYTES = 1024
 LOOK_S = 0.5
 LOOK_TIMEOUT_S = 3.0
 
@@ -52,10 +55,10 @@ class AcmeAuthority:
         return await asyncio.to_thread(_check, settings, account, chain, key)
 
     async def served(self, routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
-        await asyncio.to_thread(_wait_until_served, routers, order, within_s)
+        await _wait_until_served(routers, order, within_s)
 
     async def why_unreachable(self, host: str, order: Challenge) -> str:
-        return await asyncio.to_thread(_why_unreachable, host, order)
+        return await _why_unreachable(host, order)
 
 
 @contextlib.contextmanager
@@ -218,33 +221,45 @@ def _ns(time: datetime.datetime) -> int:
     return int(time.timestamp()) * 10**9
 
 
-def _wait_until_served(routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
+async def _wait_until_served(
+    routers: tuple[Address, ...], order: Challenge, within_s: float
+) -> None:
     deadline = time.monotonic() + within_s
     for host, port in routers:
-        while _answer(host, port, "skep", order) != order.answer and time.monotonic() < deadline:
-            time.sleep(LOOK_S)
+        while await _answer(host, port, "skep", order) != order.answer:
+            if time.monotonic() >= deadline:
+                break
+            await asyncio.sleep(LOOK_S)
 
 
-def _why_unreachable(host: str, order: Challenge) -> str:
+async def _why_unreachable(host: str, order: Challenge) -> str:
     """Ask for the answer as the authority does."""
     try:
-        address = str(socket.getaddrinfo(host, 80, type=socket.SOCK_STREAM)[0][4][0])
+        results = await asyncio.to_thread(socket.getaddrinfo, host, 80, type=socket.SOCK_STREAM)
     except OSError:
         return f"no address is known for {host}: let it point to nodes with the router"
-    found = _answer(address, 80, host, order)
+    address = str(results[0][4][0])
+    found = await _answer(address, 80, host, order)
     if found is None:
         return f"port 80 of {address}, to which {host} points, can't be reached"
     is_right = found == order.answer
     return "" if is_right else f"{address}, to which {host} points, is no node with the router"
 
 
-def _answer(address: str, port: int, host: str, order: Challenge) -> str | None:
+async def _answer(address: str, port: int, host: str, order: Challenge) -> str | None:
     """Asks there for the challenge's content; None if there is no answer."""
-    connection = http.client.HTTPConnection(address, port, timeout=LOOK_TIMEOUT_S)
+    # The import would block the event loop for a quarter of a second.
+    await asyncio.to_thread(importlib.import_module, "aiohttp")
+    url = f"http://{show_address((address, port))}{CHALLENGE_PATH}{order.token}"
     try:
-        connection.request("GET", CHALLENGE_PATH + order.token, headers={"Host": host})
-        return connection.getresponse().read(1024).decode("latin-1").strip()
-    except (OSError, http.client.HTTPException):
+        async with (
+            contextlib.aclosing(BoundedHttp()) as http,
+            asyncio.timeout(LOOK_TIMEOUT_S),
+            http.request("GET", url, Route(), {"Host": host}) as response,
+        ):
+            body = await response.read("the response", CHALLENGE_LIMIT_BYTES)
+    except LimitExceeded:
+        return ""
+    except (Retryable, TimeoutError):
         return None
-    finally:
-        connection.close()
+    return body.decode("latin-1").strip()

@@ -3,77 +3,49 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from skep.domain.download_limits import LimitExceeded
+from skep.errors import Retryable
 from skep.manager.gateway.core.registries import (
     Login,
     Outcome,
     is_for_all,
     is_own,
 )
+from skep.rpc.boundedhttp import BoundedHttp, Route
 from skep.rpc.registries import authorization, trusted
-
-if TYPE_CHECKING:
-    import aiohttp
-
-# Tokens take a few kilobytes.
-ANSWER_LIMIT_BYTES = 256 * 1024
 
 
 async def attempt_login(login: Login, is_anywhere: bool) -> Outcome:
     """Ask a registry whether it accepts a login. Without `is_anywhere`, only at addresses that are
     for all, wherever names, redirects or the registry's own answers lead."""
-    import aiohttp
-
-    connector = aiohttp.TCPConnector(
-        ssl=await asyncio.to_thread(trusted, login.server),
-        socket_factory=_open_anywhere if is_anywhere else _open_for_all,
-    )
     # Without redirects, cookies and proxies: each connection is one that is checked.
-    async with aiohttp.ClientSession(
-        connector=connector, cookie_jar=aiohttp.DummyCookieJar()
-    ) as http:
-        problem = ""
+    route = Route(tls=await asyncio.to_thread(trusted, login.server))
+    http = BoundedHttp(_open_anywhere if is_anywhere else _open_for_all)
+    problem = ""
+    async with contextlib.aclosing(http):
         for scheme in ("https", "http") if is_own(login.server) else ("https",):
+            url = f"{scheme}://{login.server}/v2/"
             try:
-                return Outcome(await _is_accepted(http, f"{scheme}://{login.server}/v2/", login))
-            except (aiohttp.ClientError, OSError, ValueError) as error:
-                problem = problem or str(error) or type(error).__name__
+                return Outcome(await _is_accepted(http, route, url, login))
+            except (Retryable, LimitExceeded, ValueError) as error:
+                problem = problem or str(error)
     return Outcome(is_accepted=False, problem=problem)
 
 
-async def _is_accepted(http: aiohttp.ClientSession, url: str, login: Login) -> bool:
-    status, headers, _ = await _get(http, url)
-    if status != 401:
-        return status == 200
-    question = headers.get("WWW-Authenticate", "")
-
-    async def get(
-        url: str, headers: Mapping[str, str], query: Mapping[str, str]
-    ) -> tuple[int, bytes]:
-        status, _, body = await _get(http, url, headers, query)
-        return status, body
-
-    found = await authorization(get, url, question, (login.username, login.password))
-    return bool(found) and (await _get(http, url, {"Authorization": found}))[0] == 200
-
-
-async def _get(
-    http: aiohttp.ClientSession,
-    url: str,
-    headers: Mapping[str, str] | None = None,
-    query: Mapping[str, str] | None = None,
-) -> tuple[int, Any, bytes]:
-    """The status, headers and body of an answer. Raises ValueError if it is too long."""
-    async with http.get(url, headers=headers, params=query, allow_redirects=False) as answer:
-        body = bytearray()
-        async for piece in answer.content.iter_any():
-            body += piece
-            if len(body) > ANSWER_LIMIT_BYTES:
-                raise ValueError("the registry's answer is too long")
-        return answer.status, answer.headers, bytes(body)
+async def _is_accepted(http: BoundedHttp, route: Route, url: str, login: Login) -> bool:
+    async with http.request("GET", url, route) as response:
+        if response.status != 401:
+            return response.status == 200
+        question = response.headers.get("WWW-Authenticate", "")
+    header = await authorization(http, route, url, question, (login.username, login.password))
+    if not header:
+        return False
+    async with http.request("GET", url, route, {"Authorization": header}) as response:
+        return response.status == 200
 
 
 def _open_anywhere(info: tuple[Any, ...]) -> socket.socket:

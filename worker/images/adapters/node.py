@@ -12,6 +12,7 @@ from pathlib import Path
 
 from skep.domain.address import show_address
 from skep.domain.base import Pairs, Struct
+from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, LimitExceeded, read_limited
 from skep.domain.messages.images import (
     ImageReport,
     ImageReportResponse,
@@ -160,7 +161,11 @@ class NodeImages(ReadOnly):
         """See `skep.rpc.registry.Registry`."""
         if (name, reference) not in self._offered:
             return None
-        return b"".join([data async for data in self.read(name, reference, 0)])
+        try:
+            chunks = self.read(name, reference, 0)
+            return await read_limited("the manifest", chunks, DOCUMENT_LIMIT_BYTES)
+        except LimitExceeded as error:
+            raise RegistryError(404, "MANIFEST_UNKNOWN", str(error)) from error
 
     async def size(self, name: str, digest: str) -> int | None:
         offered = self._offered.get((name, digest))

@@ -41,7 +41,8 @@ CONNECT_DEADLINE_S = 3.0
 REQUEST_DEADLINE_S = 5.0
 # The other node may have to wait for a registry.
 SILENCE_S = 30.0
-# As many as a node's disk and link serve well; others wait.
+# As many as a node's disk and link serve well; others wait. Readers that wait for a registry count
+# only toward their image, so that a slow registry does not delay other images.
 READERS_LIMIT = 16
 
 Pulled = Callable[[ReadBlobRequest], AsyncGenerator[bytes, None]]
@@ -92,12 +93,12 @@ class Peers:
                 login=request.login,
             )
             await self._managers.call("Images/CheckReader", check, CheckReaderResponse)
-            read = self.pulled if request.repository and self.pulled else self.stored
-            found = read(request)
-            async with contextlib.aclosing(found) as pieces:
-                async for data in pieces:
-                    await stream.send(codec.encode(BlobData(data=data)))
-                    self.sent_bytes += len(data)
+        read = self.pulled if request.repository and self.pulled else self.stored
+        found = read(request)
+        async with contextlib.aclosing(found) as pieces:
+            async for data in pieces:
+                await stream.send(codec.encode(BlobData(data=data)))
+                self.sent_bytes += len(data)
 
     async def stored(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
         """A blob that is on this node as a whole. Raises CallError, and Rejected for an offset
@@ -108,10 +109,11 @@ class Peers:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
         if request.offset > size:
             raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
-        with await self._work.in_thread(scope.open, request.digest) as file:
-            file.seek(request.offset)
-            while data := await self._work.in_thread(file.read, PIECE_BYTES):
-                yield data
+        async with self._places:
+            with await self._work.in_thread(scope.open, request.digest) as file:
+                file.seek(request.offset)
+                while data := await self._work.in_thread(file.read, PIECE_BYTES):
+                    yield data
 
     def find_scope(self, request: ReadBlobRequest) -> ScopedBlobs | None:
         """Return the scope in which an authorized request reads; None if the image of a registry

@@ -3,7 +3,7 @@
 The engine asks this node's agent instead of the registry. The agent asks the nodes before it in the
 image's order (see `skep.manager.control.core.sharedimages`), which pass on what arrives there, and
 the registry only if none of them has the image or gets it. Whatever goes wrong here, the engine can
-still ask the registry by itself.
+still ask the registry by itself, unless a manifest exceeds one of `skep.domain.download_limits`.
 
 A registry may give an image only to some logins, and a user's own registry may serve any manifest.
 So every blob is read in the scope of the task's login (see `scoped`).
@@ -22,6 +22,15 @@ from typing import Any
 
 from skep.domain.base import replace
 from skep.domain.digest import compute_digest, is_digest
+from skep.domain.download_limits import (
+    DOCUMENT_LIMIT_BYTES,
+    IMAGE_BLOBS_LIMIT,
+    INDEX_DEPTH_LIMIT,
+    RESPONSE_DEADLINE_S,
+    LimitExceeded,
+    TooSlow,
+    check_count,
+)
 from skep.domain.manifest import references
 from skep.domain.messages.images import LocatePulledRequest, PulledSources, ReadBlobRequest
 from skep.domain.messages.session import RegistryLogin
@@ -33,7 +42,7 @@ from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
-from skep.worker.images.adapters.peers import Peers
+from skep.worker.images.adapters.peers import READERS_LIMIT, Peers
 from skep.worker.images.adapters.registries import Registries
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
@@ -60,13 +69,15 @@ class _Image:
 
     name: ImageName
     login: RegistryLogin | None
-    manifests: set[str] = field(default_factory=set)
+    manifests: dict[str, int] = field(default_factory=dict)
+    """The number of indexes above each manifest, by its digest."""
     blobs: dict[str, Blob] = field(default_factory=dict)
     sources: PulledSources = field(default_factory=PulledSources)
     located_at: float = float("-inf")
     silent: set[str] = field(default_factory=set)
     """The nodes that had nothing of it."""
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
+    relays: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(READERS_LIMIT))
 
     @property
     def login_name(self) -> str:
@@ -113,7 +124,7 @@ class PulledImages(ReadOnly):
             self._known.clear()
             self._offered.clear()
         if key not in self._known:
-            self._known[key] = _Image(name, login, {name.digest})
+            self._known[key] = _Image(name, login, {name.digest: 0})
         self._known[key].login = login
         return self._known[key]
 
@@ -191,11 +202,13 @@ class PulledImages(ReadOnly):
         is_here = await self._work.in_thread(self._has, request)
         if request.is_complete and not is_here:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
+        turn: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
         if is_here:
             pieces = self._peers.stored(request)
         else:
-            pieces = self._passed_on(await self._wanted(request), request)
-        async with contextlib.aclosing(pieces):
+            image = await self._wanted(request)
+            pieces, turn = self._passed_on(image, request), image.relays
+        async with turn, contextlib.aclosing(pieces):
             async for data in pieces:
                 yield data
 
@@ -266,7 +279,7 @@ class PulledImages(ReadOnly):
         return data
 
     async def _fetch_manifest(self, image: _Image, digest: str) -> bytes:
-        found = b"".join([data async for data in self._read(image, digest, 0)])
+        found = await self._download_manifest(image, digest)
         if compute_digest(found) != digest:
             raise Rejected(f"a manifest should be {digest}, and is another one")
         return found
@@ -274,9 +287,33 @@ class PulledImages(ReadOnly):
     def _scope(self, image: _Image) -> ScopedBlobs:
         return self._store.for_login(image.name.server, image.login_name)
 
+    async def _download_manifest(self, image: _Image, digest: str) -> bytes:
+        """Raises as `_read`, Rejected if another node sends too much, and TooSlow."""
+
+        async def download() -> bytes:
+            data = bytearray()
+            async with contextlib.aclosing(self._read(image, digest, 0)) as chunks:
+                async for chunk in chunks:
+                    data += chunk
+                    # Not LimitExceeded, which would let a node keep the engine from the registry.
+                    if len(data) > DOCUMENT_LIMIT_BYTES:
+                        raise Rejected(f"another node sent too much for manifest {digest}")
+            return bytes(data)
+
+        try:
+            return await self._env.clock.within(RESPONSE_DEADLINE_S, download())
+        except TimeoutError:
+            raise TooSlow(f"the manifest took more than {RESPONSE_DEADLINE_S:g} s") from None
+
     def _took(self, image: _Image, digest: str, data: bytes) -> bytes:
         found = references(data)
-        image.manifests |= {digest, *(each.digest for each in found.manifests)}
+        depth = image.manifests[digest] + bool(found.manifests)
+        check_count("the nesting of indexes", depth, INDEX_DEPTH_LIMIT)
+        listed = (blob.digest for blob in (*found.blobs, *found.manifests))
+        count = len({*image.manifests, *image.blobs, *listed})
+        check_count("the number of blobs in the image", count, IMAGE_BLOBS_LIMIT)
+        for manifest in found.manifests:
+            image.manifests.setdefault(manifest.digest, depth)
         own = Blob(digest=digest, size_bytes=len(data))
         image.blobs.update({blob.digest: blob for blob in (own, *found.blobs)})
         return data
@@ -314,6 +351,8 @@ class PulledImages(ReadOnly):
                         yield data
                 if is_begun:
                     return
+            except LimitExceeded:
+                raise
             except (CallError, StreamBroken, Rejected, Retryable) as error:
                 if is_begun:
                     raise StreamBroken(f"{who}: {error}") from error
@@ -345,10 +384,14 @@ class PulledImages(ReadOnly):
     ) -> AsyncGenerator[bytes, None]:
         assert self.info is not None
         reach: Reach = reach_of(await self.info())
-        kind = "manifests" if digest in image.manifests else "blobs"
-        found = self._registries.read(reach, image.name, image.login, f"{kind}/{digest}", offset)
-        async for data in found:
-            yield data
+        if digest in image.manifests:
+            path, limit_bytes = f"manifests/{digest}", DOCUMENT_LIMIT_BYTES
+        else:
+            path, limit_bytes = f"blobs/{digest}", image.blobs[digest].size_bytes
+        response = self._registries.read(reach, image.name, image.login, path, offset, limit_bytes)
+        async with contextlib.aclosing(response) as chunks:
+            async for data in chunks:
+                yield data
 
     async def _locate(self, image: _Image) -> PulledSources:
         """Where to get an image, as managers have said lately. Raises CallError."""

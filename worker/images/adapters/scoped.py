@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from skep.domain.digest import Digest, compute_digest
+from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, check_size
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected, Retryable
 
@@ -91,8 +92,11 @@ class ScopedBlobs:
         return [blob for blob in blobs if self.size(blob.digest) != blob.size_bytes]
 
     def read(self, digest: str) -> bytes:
-        """Return a small blob. Raises FileNotFoundError if it is not in this scope."""
-        return self._find(digest).read_bytes()
+        """Return a manifest or a configuration. Raises FileNotFoundError if it is not in this
+        scope, and LimitExceeded for a larger blob."""
+        path = self._find(digest)
+        check_size(f"manifest or configuration {digest}", path.stat().st_size, DOCUMENT_LIMIT_BYTES)
+        return path.read_bytes()
 
     def open(self, digest: str) -> BinaryIO:
         """Open a blob. Raises FileNotFoundError if it is not in this scope."""
@@ -104,6 +108,10 @@ class ScopedBlobs:
         if not _PART_NAME.fullmatch(name):
             raise Rejected(f"{name[:80]!r} is not a valid name for a partial blob")
         return self._files.parts / f"{name}{self._part_suffix}"
+
+    def check_room(self, size: int) -> None:
+        """Raise NoRoom if the disk has no room for `size` bytes."""
+        self._files.check_room(size)
 
     def append(self, part: Path, data: bytes) -> None:
         """Add bytes to a blob that arrives. Raises NoRoom."""

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from skep.domain.digest import Digest
+from skep.domain.download_limits import Pace
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
-from skep.worker.images.adapters.scoped import ScopedBlobs
+from skep.worker.images.adapters.scoped import NoRoom, ScopedBlobs
 from skep.worker.images.adapters.store import PIECE_BYTES
 
 log = logging.getLogger(__name__)
@@ -130,7 +131,20 @@ class Transfers:
         transfer.notify()
 
     async def _run(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
-        """Get the rest of a blob. Attempts that bring nothing are limited."""
+        """Get the rest of a blob. What has arrived is deleted if it is too large or can't fit."""
+        blob = transfer.blob
+        try:
+            await self._work.in_thread(scope.check_room, blob.size_bytes - transfer.have)
+            await self._download(scope, source, transfer)
+        except (Rejected, NoRoom):
+            await self._work.in_thread(transfer.path.write_bytes, b"")
+            raise
+        await self._work.in_thread(scope.complete, transfer.path, blob.digest)
+        log.info("blob=%s fetched=yes bytes=%d", blob.digest, blob.size_bytes)
+
+    async def _download(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
+        """Attempts that bring nothing are limited, and all attempts share one `Pace`."""
+        pace = Pace(f"the download of {transfer.blob.digest}", self._env.now())
         blob, failures, pause_s = transfer.blob, 0, FIRST_PAUSE_S
         while transfer.have < blob.size_bytes:
             before, why = transfer.have, "the other node has no more of it"
@@ -140,6 +154,8 @@ class Transfers:
                         raise Rejected(f"{blob.digest} is larger than it should be")
                     await self._work.in_thread(scope.append, transfer.path, data)
                     transfer.arrived(len(data))
+                    if transfer.have < blob.size_bytes:
+                        pace.add(len(data), self._env.now())
             except (CallError, StreamBroken) as error:
                 why = str(error)
             if transfer.have == blob.size_bytes:
@@ -153,8 +169,6 @@ class Transfers:
                 raise Retryable(f"no one gives {blob.digest}: {why}")
             await self._env.clock.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-        await self._work.in_thread(scope.complete, transfer.path, blob.digest)
-        log.info("blob=%s fetched=yes bytes=%d", blob.digest, blob.size_bytes)
 
 
 def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> BinaryIO:

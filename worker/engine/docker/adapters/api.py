@@ -15,6 +15,7 @@ import aiodocker
 import aiohttp
 
 from skep.domain.base import Pairs
+from skep.domain.download_limits import RESPONSE_LIMIT_BYTES, check_size, read_limited
 from skep.errors import Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.docker.core.errors import (
@@ -161,6 +162,26 @@ class Api:
                 return await response.read()
 
         return await self.ask(read(), deadline_s)
+
+    async def read_limited(self, path: str, what: str, limit_bytes: int, **options: Any) -> bytes:
+        """The response to a GET whose content comes from a registry. Options as for `begin`. Raises
+        LimitExceeded, which calls it `what`, if it is longer than `limit_bytes`."""
+
+        async def read() -> bytes:
+            async with self.stream(path, silence_s=None, **options) as response:
+                return await read_limited(what, response.content.iter_any(), limit_bytes)
+
+        return await self.ask(read(), ANSWER_SILENCE_S)
+
+    async def read_lines(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+        """The lines of a response. Raises LimitExceeded for one above `RESPONSE_LIMIT_BYTES`."""
+        rest = b""
+        while chunk := await response.content.read(READ_BYTES):
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in lines:
+                yield line
+            check_size("a message from the registry", len(rest), RESPONSE_LIMIT_BYTES)
+        yield rest
 
     async def get(self, path: str, **params: Any) -> Any:
         """The parsed answer to a GET."""

@@ -14,12 +14,20 @@ import base64
 import contextlib
 import logging
 import os
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
 
 from skep.domain.base import Pairs, replace
+from skep.domain.download_limits import (
+    DOCUMENT_LIMIT_BYTES,
+    MIB,
+    LimitExceeded,
+    Pace,
+    TooSlow,
+)
 from skep.domain.messages.session import RegistryLogin
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import (
@@ -31,7 +39,7 @@ from skep.domain.spec.imagename import (
 )
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
-from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
+from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import Cleaner
 from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
@@ -51,6 +59,11 @@ log = logging.getLogger(__name__)
 # Engines report each second of a download, and retry it. Checking a layer of many gigabytes takes a
 # while without a report.
 PULL_SILENCE_S = 180.0
+# Enough for 20 GB at 10 Mbit/s.
+PULL_DEADLINE_S = 6 * 3600.0
+# An image's labels are part of every event of its containers, and all tasks share the stream of
+# events, so this is well below `EVENT_LIMIT_BYTES`.
+DETAILS_LIMIT_BYTES = 3 * MIB
 # Managers wait for 2.5 s, and then deploy without a digest.
 RESOLVE_DEADLINE_S = 2.0
 # Each report is a commit of the cluster's database.
@@ -124,7 +137,8 @@ class Images:
 
     async def find(self, name: ImageName) -> ImageFacts | None:
         """The node's image with this name. If the name has a digest, its tag is ignored. Images
-        that were built on the node come first. Raises Retryable."""
+        that were built on the node come first. Raises Retryable, and LimitExceeded if the image's
+        configuration is too large."""
         traits = await self._api.traits()
         if traits.built_under and name.server == DOCKER_HUB:
             repository = short_repository(name)
@@ -132,6 +146,12 @@ class Images:
             if (facts := await self._find(built)) is not None:
                 return facts
         return await self._find(name)
+
+    async def has(self, name: ImageName) -> bool:
+        """Whether the node has a usable image with this name. Raises Retryable."""
+        with contextlib.suppress(LimitExceeded):
+            return await self.find(name) is not None
+        return False
 
     async def _find(self, name: ImageName) -> ImageFacts | None:
         found = await self._inspect(name)
@@ -143,8 +163,9 @@ class Images:
     async def _inspect(self, name: ImageName) -> ImageFacts | None:
         wanted = replace(name, tag="") if name.digest else name
         path = f"{(await self._api.traits()).images}/{wanted.text}/json"
+        what = f'image "{name.familiar}": its configuration'
         try:
-            return facts_of(await self._api.read(path, deadline_s=ANSWER_SILENCE_S), name)
+            return facts_of(await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name)
         except ApiError as error:
             if error.status == NOT_FOUND or _LEAVING in error.message:
                 return None
@@ -194,9 +215,9 @@ class Images:
             return (await self._shared_pull(name, login, ignore_report)).digest
         path, headers = f"distribution/{name.text}/json", _login_header(login)
         try:
-            async with self._api.stream(path, headers=headers) as response:
-                answer = msgspec.json.decode(await response.read(), type=_Distribution)
-                return answer.descriptor.digest
+            what = f'image "{name.familiar}": its index'
+            data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
+            return msgspec.json.decode(data, type=_Distribution).descriptor.digest
         except ApiError as error:
             raise failure(error.message, name, login) from error
         except msgspec.DecodeError as error:
@@ -239,7 +260,11 @@ class Images:
             if self._cleaner is not None:
                 self._cleaner.on_disk_full(self._cleaner.data_paths)
             raise
-        facts = await self._find(name)
+        try:
+            facts = await self._find(name)
+        except LimitExceeded:
+            await self._discard(name)
+            raise
         if facts is None:
             raise Retryable(f'image "{name.familiar}" was pulled, and is gone again')
         if self._cleaner and (facts.id not in before or self._cleaner.has_pulled(facts.id)):
@@ -249,6 +274,13 @@ class Images:
             await self._cleaner.note_pulled(facts, logins)
         log.info("image=%s pull=done id=%s", name.familiar, facts.id)
         return facts
+
+    async def _discard(self, name: ImageName) -> None:
+        """Remove an image that was just pulled and can't be used. The cleaner has no record of
+        it."""
+        for alias in (replace(name, tag=""), _local_name(name)) if name.digest else (name,):
+            with contextlib.suppress(ApiError):
+                await self._api.delete(f"images/{alias.text}")
 
     async def _is_public(self, name: ImageName, login: RegistryLogin) -> bool:
         if self.offers is None or not name.digest:
@@ -277,7 +309,7 @@ class Images:
             return False
         try:
             await self._load_offered(offer, _local_name(name), name.digest, report)
-        except DiskFull:
+        except (DiskFull, LimitExceeded):
             raise
         except (Rejected, Retryable) as error:
             log.info("image=%s shared=no why=%s", name.familiar, error)
@@ -307,8 +339,6 @@ class Images:
         is_offered: bool = False,
     ) -> None:
         """Pull an image; `shown` is its name for progress reports."""
-        progress = Progress(shown)
-        next_report = self._env.now() + REPORT_PERIOD_S
         path, params = "images/create", {"fromImage": name.name, "tag": name.digest or name.tag}
         if is_offered and (other := (await self._api.traits()).pull_without_tls):
             path, params = other, {"reference": name.text, "tlsVerify": "false"}
@@ -316,19 +346,35 @@ class Images:
             async with self._api.stream(
                 path, "POST", headers=_login_header(login), silence_s=PULL_SILENCE_S, **params
             ) as response:
-                async for text in response.content:
-                    try:
-                        line = read_line(text)
-                    except msgspec.DecodeError:
-                        continue  # An empty line, or one of an unknown kind.
-                    if line.error:
-                        raise failure(line.error, name, login)
-                    progress.take(line)
-                    if self._env.now() >= next_report:
-                        next_report = self._env.now() + REPORT_PERIOD_S
-                        report(progress.text)
-        except ApiError as error:
-            raise failure(error.message, name, login) from error
+                error = await self._follow(self._api.read_lines(response), shown, report)
+        except ApiError as rejection:
+            raise failure(rejection.message, name, login) from rejection
+        except (LimitExceeded, TooSlow) as excess:
+            raise type(excess)(f'image "{shown}": {excess}') from excess
+        if error:
+            raise failure(error, name, login)
+
+    async def _follow(self, lines: AsyncIterator[bytes], shown: str, report: Report) -> str:
+        """Report a pull's progress until it ends. Returns the engine's error, or "". Raises
+        LimitExceeded and TooSlow."""
+        started = self._env.now()
+        progress, pace = Progress(shown), Pace("the download", started)
+        next_report = started + REPORT_PERIOD_S
+        async for text in lines:
+            try:
+                line = read_line(text)
+            except msgspec.DecodeError:
+                continue  # An empty line, or one of an unknown kind.
+            if line.error:
+                return line.error
+            now = self._env.now()
+            if now - started > PULL_DEADLINE_S:
+                raise TooSlow(f"the pull took more than {PULL_DEADLINE_S / 3600:g} hours")
+            progress.follow(line, pace, now)
+            if now >= next_report:
+                next_report = now + REPORT_PERIOD_S
+                report(progress.text)
+        return ""
 
     def _report(self, key: tuple[ImageName, str], progress: str) -> None:
         pull = self._pulls.get(key)

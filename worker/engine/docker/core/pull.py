@@ -7,6 +7,13 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from skep.domain.download_limits import (
+    DESCRIPTORS_LIMIT,
+    OVER_LIMIT,
+    LimitExceeded,
+    Pace,
+    check_count,
+)
 from skep.domain.messages.session import RegistryLogin
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import DOCKER_HUB, ImageName
@@ -15,6 +22,8 @@ from skep.errors import Rejected, Retryable
 _MEGABYTE = 1_000_000
 # An engine's message is cut to the length of a table's line.
 WHY_LIMIT = 300
+# An engine's message can quote a registry's whole response.
+MESSAGE_LIMIT = 16 * 1024
 
 
 class DiskFull(Retryable):
@@ -74,6 +83,25 @@ class Progress:
 
     image: str
     _layers: dict[str, _Layer] = field(default_factory=dict)
+
+    def follow(self, line: PullLine, pace: Pace, now: float) -> None:
+        """Apply one line, and check the pull against its limits. Engines download only a few layers
+        at a time for all pulls together, so one that trickles would block the others.
+
+        Raises:
+            LimitExceeded: The image has too many layers.
+            TooSlow: Its downloads do not keep their pace.
+        """
+        layer = self._layers.get(line.id, _Layer())
+        before = layer.current
+        was_idle = all(other.is_waiting or other.is_loaded for other in self._layers.values())
+        self.take(line)
+        # Podman counts the configuration as a layer.
+        check_count("the number of layers", len(self._layers) - 1, DESCRIPTORS_LIMIT)
+        if was_idle:
+            pace.restart(now)
+        elif line.status == "Downloading":
+            pace.add(max(self._layers.get(line.id, layer).current - before, 0), now)
 
     def take(self, line: PullLine) -> None:
         """Apply one line."""
@@ -163,12 +191,15 @@ _UNREACHED = (
 def failure(said: str, image: ImageName, login: RegistryLogin | None) -> Rejected | Retryable:
     """The error of a failed pull or lookup, by the engine's message. One that a retry on this node
     can't solve is Rejected, so that another node is tried."""
+    said = said[:MESSAGE_LIMIT]
     # The image's name may contain any of these words.
     low = said.lower().replace(image.repository, "")
     if image.tag:
         low = low.replace(f":{image.tag.lower()}", "").replace(f"/{image.tag.lower()}", "")
     server = image.server
     what = f'image "{image.familiar}"'
+    if OVER_LIMIT in said:
+        return LimitExceeded(f"{what}: {_short(said.rpartition('manifest unknown: ')[2])}")
     if _has(low, _NO_SPACE):
         return DiskFull(f"{what}: no space left on this node's disk: {_short(said)}")
     if _has(low, _WRONG_PLATFORM):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -23,6 +24,7 @@ from skep.worker.engine.docker.adapters import images as images_module
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters import transfers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from tests.support import podman
@@ -478,5 +480,40 @@ def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
                     await images.ensure(name, "", NEVER, None)
         finally:
             await agent.close()
+
+    with_registry(engine, Registry(), body)
+
+
+# ---------------------------------------------------------------------------------------- limits
+
+
+def test_an_image_with_too_large_settings_is_rejected_and_removed(
+    engine: Dockerd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(images_module, "DETAILS_LIMIT_BYTES", 10_000)
+    image = make_image(Labels={"canary": "x" * 10_000})
+
+    async def body(images: Images, registry: Registry) -> None:
+        name = registry.put("team/web", "1", image)
+        with pytest.raises(Rejected, match="its configuration exceeds Skep's limit of 10000 bytes"):
+            await images.ensure(name, image.digest, MISSING, None)
+
+    with_registry(engine, Registry(), body)
+    assert not [listed for listed in engine.get("/images/json") if listed["Id"] in image.id]
+
+
+def test_the_engine_does_not_fetch_what_exceeds_the_agent_s_limits(engine: Dockerd) -> None:
+    image = make_image({"marker": b"limits"})
+    error = {"code": "MANIFEST_UNKNOWN", "message": "the manifest exceeds Skep's limit of 4 MiB"}
+    agent = Registry(fail_status=404, fail_body=json.dumps({"errors": [error]}))
+
+    async def body(images: Images, registry: Registry) -> None:
+        name = registry.put("team/web", "1", image)
+        async with serving(agent):
+            offer = Offer(agent.server, login(agent), "team/web")
+            images.offers = mock.Mock(share=mock.AsyncMock(return_value=offer))
+            with pytest.raises(Rejected, match=error["message"]):
+                await images.ensure(name, image.digest, MISSING, None)
+        assert not registry.asked
 
     with_registry(engine, Registry(), body)

@@ -1,0 +1,167 @@
+"""The HTTP client for servers that users choose. Every response is limited in size and time.
+
+Responses are never decompressed, and error bodies and the bodies of redirects are not read. aiohttp
+limits the length and number of headers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from skep.domain.download_limits import (
+    RESPONSE_DEADLINE_S,
+    RESPONSE_LIMIT_BYTES,
+    Pace,
+    check_size,
+    read_limited,
+)
+from skep.errors import Retryable
+
+if TYPE_CHECKING:
+    import aiohttp
+
+CONNECT_DEADLINE_S = 5.0
+SILENCE_S = 20.0
+CHUNK_BYTES = 256 * 1024
+# As in Go, and so in Docker.
+REDIRECTS_LIMIT = 10
+# aiohttp's errors can quote a whole header.
+ERROR_LIMIT = 300
+
+
+class HttpFailed(Retryable):
+    """A request got no complete, valid response in time."""
+
+
+class NotConnected(HttpFailed):
+    """A request was not sent: its URL is invalid, or no connection could be established."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Route:
+    """How to reach a server. `tls` verifies its certificate: True by the system's CAs, False not at
+    all."""
+
+    tls: ssl.SSLContext | bool = True
+    proxy: str | None = None
+    follow_redirects: bool = False
+
+
+class Response:
+    """A response whose body has not been read yet. `deadline` is a time of the event loop."""
+
+    def __init__(self, response: aiohttp.ClientResponse, deadline: float) -> None:
+        self.status = response.status
+        self.headers: Mapping[str, str] = response.headers
+        self._response = response
+        self._deadline = deadline
+
+    async def read(self, what: str, limit_bytes: int = RESPONSE_LIMIT_BYTES) -> bytes:
+        """Return the body, which errors call `what`.
+
+        Raises:
+            LimitExceeded: It is longer than `limit_bytes`.
+            HttpFailed: It is incomplete by the request's deadline.
+        """
+        with _convert_errors():
+            async with asyncio.timeout_at(self._deadline):
+                return await read_limited(what, self.stream(what, limit_bytes), limit_bytes)
+
+    async def stream(self, what: str, limit_bytes: int) -> AsyncIterator[bytes]:
+        """Yield the body in chunks, for as long as it keeps its `Pace`. Raises as `read` does, and
+        TooSlow."""
+        check_size(what, self._response.content_length or 0, limit_bytes)
+        now = asyncio.get_running_loop().time
+        pace, size_bytes = Pace(what, now()), 0
+        while True:
+            with _convert_errors():
+                # Chunked encoding can keep a connection busy without any content.
+                async with asyncio.timeout(SILENCE_S):
+                    chunk = await self._response.content.read(CHUNK_BYTES)
+            if not chunk:
+                return
+            size_bytes += len(chunk)
+            check_size(what, size_bytes, limit_bytes)
+            pace.add(len(chunk), now())
+            yield chunk
+
+
+class BoundedHttp:
+    """A pool of connections. `open_socket` creates the socket for a result of `getaddrinfo`, and
+    raises OSError for an address that is not allowed."""
+
+    def __init__(self, open_socket: Callable[[Any], socket.socket] | None = None) -> None:
+        self._open_socket = open_socket
+        self._session: aiohttp.ClientSession | None = None
+
+    @contextlib.asynccontextmanager
+    async def request(
+        self,
+        method: str,
+        url: str,
+        route: Route,
+        headers: Mapping[str, str] | None = None,
+        query: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[Response]:
+        """Send a request. The response can be read inside the context. Raises HttpFailed."""
+        deadline = asyncio.get_running_loop().time() + RESPONSE_DEADLINE_S
+        with _convert_errors():
+            async with asyncio.timeout_at(deadline):
+                response = await self._connect().request(
+                    method,
+                    url,
+                    headers=headers,
+                    params=query,
+                    ssl=route.tls,
+                    proxy=route.proxy,
+                    allow_redirects=route.follow_redirects,
+                    max_redirects=REDIRECTS_LIMIT,
+                )
+        async with response:
+            yield Response(response, deadline)
+
+    async def aclose(self) -> None:
+        """Close all connections."""
+        if self._session is not None:
+            await self._session.close()
+
+    def _connect(self) -> aiohttp.ClientSession:
+        import aiohttp
+
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                # With a shared limit, one slow server could hold all connections.
+                connector=aiohttp.TCPConnector(limit=0, socket_factory=self._open_socket),
+                timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_DEADLINE_S, sock_read=SILENCE_S),
+                headers={"Accept-Encoding": "identity"},
+                auto_decompress=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+            )
+        return self._session
+
+
+@contextlib.contextmanager
+def _convert_errors() -> Iterator[None]:
+    import aiohttp
+    from aiohttp.http import HttpProcessingError
+
+    try:
+        yield
+    except aiohttp.TooManyRedirects as error:
+        raise HttpFailed(f"more than {REDIRECTS_LIMIT} redirects") from error
+    except (aiohttp.ClientConnectorError, ValueError) as error:
+        raise NotConnected(_describe(error)) from error
+    except TimeoutError as error:
+        raise HttpFailed("the request timed out") from error
+    except (aiohttp.ClientError, HttpProcessingError, OSError) as error:
+        raise HttpFailed(_describe(error)) from error
+
+
+def _describe(error: Exception) -> str:
+    return " ".join(str(error).split())[:ERROR_LIMIT] or type(error).__name__
