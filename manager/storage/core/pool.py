@@ -43,7 +43,7 @@ def planned(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     if not pool.bricks:
         return pool
     pool = _with_losses(pool, nodes, now_ns)
-    live = [place for place, brick in enumerate(pool.bricks) if is_ready(nodes, brick.node_id)]
+    live = [place for place, brick in enumerate(pool.bricks) if _is_live(nodes, brick)]
     reports = {place: _report(nodes, pool.bricks[place]) for place in live}
     if pool.applied < pool.serial:
         is_done = any(report.applied >= pool.serial for report in reports.values())
@@ -59,6 +59,11 @@ def is_ready(nodes: Nodes, node_id: NodeId) -> bool:
     """Whether a node is there and in contact with the managers."""
     node = nodes.get(node_id)
     return node is not None and node.state is NodeState.READY
+
+
+def _is_live(nodes: Nodes, brick: Brick) -> bool:
+    """A brick with an invalid address counts as lost, so that it is replaced."""
+    return brick.is_valid and is_ready(nodes, brick.node_id)
 
 
 def candidates(pool: StoragePool, nodes: Nodes) -> tuple[Brick, ...]:
@@ -87,7 +92,7 @@ def _with_losses(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
     lost = tuple(
         LostBrick(node_id=brick.node_id, since_ns=since.get(brick.node_id, now_ns))
         for brick in pool.bricks
-        if not is_ready(nodes, brick.node_id)
+        if not _is_live(nodes, brick)
     )
     return pool if lost == pool.lost else _next_round(pool, lost=lost)
 
@@ -161,8 +166,12 @@ def problems(pool: StoragePool, nodes: Nodes) -> Iterable[str]:
     is_changing = pool.applied < pool.serial
     if is_changing:
         yield "the nodes are changing their copies"
+    invalid = {brick.node_id for brick in pool.bricks if not brick.is_valid}
     for lost in pool.lost:
-        yield f"{names[lost.node_id]} is away{_what_next(pool, nodes, lost)}"
+        state = "is away"
+        if lost.node_id in invalid:
+            state = "has an invalid storage address and counts as lost"
+        yield f"{names[lost.node_id]} {state}{_what_next(pool, nodes, lost)}"
     # During a change, reports are about the copies before it.
     if not is_changing:
         if _are_comparing(pool, nodes):
@@ -192,7 +201,7 @@ def _are_comparing(pool: StoragePool, nodes: Nodes) -> bool:
     return len(pool.bricks) == COPIES and any(
         _report(nodes, brick).checked != pool.round
         for brick in pool.bricks
-        if is_ready(nodes, brick.node_id)
+        if _is_live(nodes, brick)
     )
 
 

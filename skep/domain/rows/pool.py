@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup
+from skep.domain.address import is_plain_ip
+from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, lookup, replace
 from skep.domain.rows.objects import Object
 
 POOL_ID = "storage"
@@ -25,6 +26,11 @@ class Brick(Struct, frozen=True, kw_only=True):
 
     node_id: NodeId
     address: str
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether other nodes may use the address. Release 0.2.0 stored addresses unchecked."""
+        return is_plain_ip(self.address)
 
 
 class LostBrick(Struct, frozen=True, kw_only=True):
@@ -98,6 +104,26 @@ class StorageDirective(Struct, frozen=True, kw_only=True):
     coordinator_id: NodeId | None = None
     members: tuple[Brick, ...] = ()
     round: int = 0
+
+    def without_invalid_addresses(self) -> StorageDirective | None:
+        """Return a directive with only valid addresses; None if no brick has one.
+
+        Reports refer to bricks by position, so an invalid brick stays, with the address of a valid
+        one. Such a directive has no coordinator: nodes mount and serve the volume, but do not
+        reconfigure it until the managers have replaced the brick.
+        """
+        valid = [brick for brick in self.bricks if brick.is_valid]
+        if self.bricks and not valid:
+            return None
+        return replace(
+            self,
+            bricks=tuple(
+                brick if brick.is_valid else replace(brick, address=valid[0].address)
+                for brick in self.bricks
+            ),
+            coordinator_id=self.coordinator_id if len(valid) == len(self.bricks) else None,
+            members=tuple(member for member in self.members if member.is_valid),
+        )
 
 
 _REPORT = re.compile(r"applied (\d{1,18}), checked (\d{1,18})(?:, behind: ([\d ]{1,18}))?")

@@ -109,6 +109,10 @@ class Gluster:
         """Bring this node's part of the storage nearer to what is wanted. Raises Retryable."""
         if not self.program:
             return Outcome(None, "GlusterFS isn't installed: apt-get install glusterfs-server")
+        # The directive may have been saved by, or come from, release 0.2.0.
+        if (validated := wanted.without_invalid_addresses()) is None:
+            return Outcome(None, "no storage node has a valid address")
+        wanted = validated
         self._secure()
         report, trouble = None, ""
         try:

@@ -145,3 +145,15 @@ def test_reports_travel_as_notes() -> None:
     for report in (WHOLE, StorageReport(applied=7, checked=7, behind=(0, 2))):
         assert report_of((("storage.pool", report_text(report)),)) == report
     assert report_of((("storage.pool", "something else"),)) == StorageReport()
+
+
+def test_a_brick_with_an_invalid_stored_address_is_reported_and_replaced() -> None:
+    pool = settled(three())
+    first, second, third = pool.bricks
+    pool = replace(pool, bricks=(first, replace(second, address="--canary"), third))
+    noticed = rules.planned(pool, three(), NOW_NS)
+    problems = list(rules.problems(noticed, three()))
+    assert "n2 has an invalid storage address and counts as lost" in problems
+    there = three(**{name: storing(name, StorageReport(checked=2)) for name in ("n1", "n3")})
+    replaced = rules.planned(noticed, there, NOW_NS + noticed.replace_after_ns)
+    assert named(replaced) == ["n1", "n4", "n3"]
