@@ -9,20 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import re
-import types
 import typing
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
 
+from skep.api.budgets import get_message_budget, limit_decoder
 from skep.domain.base import Struct, decoder
+from skep.domain.base import bare as bare
 from skep.errors import Rejected
 
 S = TypeVar("S", bound=Struct)
 
 _decoders: dict[type, Callable[[bytes], Any]] = {}
 _UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+# Finding the invalid field decodes each item separately, without the budgets of collections.
+_EXPLAINED_BYTES = 16 * 1024
+_ERROR_LIMIT = 300
 # Protobuf, databases and other languages have signed integers of 64 bits. msgpack's are larger by a
 # bit: this finds one behind a field's name.
 _LIMIT = 1 << 63
@@ -39,13 +43,16 @@ def encode(of: Struct) -> bytes:
 
 
 def decode(kind: type[S], data: bytes) -> S:
-    """The object in `data`, which may come from anyone. Raises Rejected, naming the field."""
+    """The object in `data`, which may come from anyone. A worker's message is cut to its
+    `skep.api.budgets`. Raises Rejected, naming the field."""
     read = _decoders.get(kind)
     if read is None:
-        read = _decoders[kind] = decoder(kind)
+        read = _decoders[kind] = limit_decoder(kind, decoder(kind))
     try:
         found: S = read(data)
     except _UNREADABLE as error:
+        if len(data) > _EXPLAINED_BYTES and get_message_budget(kind) is not None:
+            raise Rejected(f"not a {kind.__name__}: {str(error)[:_ERROR_LIMIT]}") from None
         refusal = _refusal(kind, data, error)
         raise refusal if refusal.field else Rejected(f"not a {kind.__name__}: {refusal}") from None
     if _may_be_too_large(data):
@@ -109,14 +116,3 @@ def _parts(of: Any, data: bytes | msgspec.Raw) -> Iterator[tuple[str, Any, msgsp
             for field in msgspec.structs.fields(of):
                 if field.required or field.name in found:
                     yield field.name, field.type, found.get(field.name)
-
-
-def bare(of: Any) -> Any:
-    """The type without NewType names and without "| None"."""
-    while hasattr(of, "__supertype__"):
-        of = of.__supertype__
-    if typing.get_origin(of) in (typing.Union, types.UnionType):
-        inner = [arg for arg in typing.get_args(of) if arg is not type(None)]
-        assert len(inner) == 1, of
-        return bare(inner[0])
-    return of

@@ -7,6 +7,8 @@ strings are `Pairs`: tuples of (key, value), sorted by key, each key once.
 from __future__ import annotations
 
 import threading  # noqa: TID251 - a lock, and no thread
+import types
+import typing
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NewType, TypeVar
 
@@ -100,3 +102,14 @@ def decoder(kind: type[S]) -> Callable[[bytes], S]:
     # crash the process.
     with _LEARNING:
         return msgspec.msgpack.Decoder(kind).decode
+
+
+def bare(of: Any) -> Any:
+    """The type without NewType names and without "| None"."""
+    while hasattr(of, "__supertype__"):
+        of = of.__supertype__
+    if typing.get_origin(of) in (typing.Union, types.UnionType):
+        inner = [arg for arg in typing.get_args(of) if arg is not type(None)]
+        assert len(inner) == 1, of
+        return bare(inner[0])
+    return of

@@ -9,12 +9,17 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from skep.domain.base import pairs, replace
+from skep.domain.base import encode, pairs, replace
 from skep.domain.rows.images import PORT_NOTE, image_port
 from skep.domain.rows.nodes import NodeDescription
 
 IGNORED_NOTE = "description.ignored"
 """The parts of a node's description that the leader left out. Absent if all were valid."""
+
+# Ten times the largest description in practice; every manager stores them all.
+DESCRIPTION_LIMIT_BYTES = 64 * 1024
+# For the encoding of a note, and for the note about what was ignored.
+_NOTE_OVERHEAD_BYTES, _RESERVE_BYTES = 11, 1024
 
 _WORD = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9_.-]{0,63})?")
 # The resources of 8,000 such nodes still add up in 64 bits.
@@ -38,9 +43,25 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
     if PORT_NOTE in notes and image_port(reported.notes) is None:
         del notes[PORT_NOTE]
         ignored.append(PORT_NOTE)
+    used_bytes = len(encode(replace(reported, notes=(), **valid))) + _RESERVE_BYTES
+    fitting = _select_notes(notes, DESCRIPTION_LIMIT_BYTES - used_bytes)
+    if len(fitting) < len(notes):
+        ignored.append(f"{len(notes) - len(fitting)} oversized notes")
+        notes = fitting
     if ignored:
         notes[IGNORED_NOTE] = f"the agent reported invalid values for {', '.join(ignored)}"
     return replace(reported, notes=pairs(notes), **valid)
+
+
+def _select_notes(notes: dict[str, str], free_bytes: int) -> dict[str, str]:
+    """Return the notes that fit, the shortest first."""
+    sizes = {name: len(f"{name}{text}".encode()) for name, text in notes.items()}
+    fitting = {}
+    for name in sorted(notes, key=sizes.__getitem__):
+        free_bytes -= sizes[name] + _NOTE_OVERHEAD_BYTES
+        if free_bytes >= 0:
+            fitting[name] = notes[name]
+    return fitting
 
 
 def _word(text: str) -> str:

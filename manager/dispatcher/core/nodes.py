@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from skep.domain.base import NodeId, encode, lookup, pairs, replace
+from skep.domain.base import NodeId, lookup, pairs, replace
 from skep.domain.identity import Role
 from skep.domain.messages.session import KeptImage, NodeDirective, RegisterRequest, VolumeDeleted
 from skep.domain.rows.authority import Authority
@@ -23,7 +23,6 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.rows.pool import POOL_ID, Brick, StorageDirective, StoragePool
 from skep.domain.spec.service import DOCKER
-from skep.errors import Rejected
 from skep.manager.dispatcher.core.descriptions import sanitize_description
 from skep.manager.identity.core.joining import check_name, is_revoked, removed
 from skep.manager.rpc.errors import already_exists
@@ -31,8 +30,6 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Ten times the largest description in practice; every manager stores them all.
-DESCRIPTION_LIMIT_BYTES = 64 * 1024
 # Of the reason why a volume's files can't be deleted.
 PROBLEM_LIMIT = 500
 
@@ -139,7 +136,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
         round=pool.round,
         coordinator_id=next((each for each in storing if each not in unable), None),
         members=members,
-    )
+    ).without_invalid_addresses()
 
 
 def nodes_with_new_directive(
@@ -191,13 +188,11 @@ def node_name(view: View, node_id: NodeId | None) -> str:
 def register(tx: Transaction, request: RegisterRequest) -> None:
     """Write the row of a worker that registers. It keeps the name that it joined with, whatever it
     says: services may be pinned to the names of other nodes, and would bring it their secrets.
-    Raises CallError if its name is taken or the node was removed, and Rejected if its description
-    is invalid."""
+    Raises CallError if its name is taken or the node was removed, and Rejected if its name is
+    invalid."""
     if is_revoked(tx, Role.WORKER, request.node_id):
         raise removed(f"worker {request.node_id} was removed from this cluster")
     check_name(request.name)
-    if len(encode(request.description)) > DESCRIPTION_LIMIT_BYTES:
-        raise Rejected(f"description: the limit is {DESCRIPTION_LIMIT_BYTES} bytes")
     known = tx.get(Node, request.node_id)
     # A manager without a worker has no name of its own yet.
     name = known.name if known is not None and known.runs_tasks else request.name

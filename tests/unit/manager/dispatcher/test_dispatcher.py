@@ -313,7 +313,7 @@ def test_a_batch_with_long_texts_is_stored_in_parts() -> None:
                 tx.create(row)
 
         await setup.store.update(write)
-        status = TaskStatus(state=TaskState.FAILED, counter=1, error="ä" * 5000, message="€" * 5000)
+        status = TaskStatus(state=TaskState.FAILED, counter=1, error="ä" * 1500, message="€" * 1500)
         reports = tuple(TaskReport(task_id=row.id, status=status) for row in held)
         stream.deliver(WorkerMessage(statuses=StatusBatch(number=7, reports=reports)))
         await asyncio.sleep(1.0)

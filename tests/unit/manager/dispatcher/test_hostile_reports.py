@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from skep.domain.base import ClusterId, NodeId, SessionId, lookup, replace
+from skep.domain.base import ClusterId, NodeId, SessionId, encode, lookup, replace
 from skep.domain.messages.endpoints import project_node
 from skep.domain.messages.session import ImageResponse, RegisterRequest, TaskReport
 from skep.domain.rows.images import PORT_NOTE
@@ -25,7 +25,7 @@ from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState
 from skep.explain.state import problem_text
 from skep.manager.control.core.ownimages import address_of
-from skep.manager.dispatcher.core.descriptions import IGNORED_NOTE
+from skep.manager.dispatcher.core.descriptions import DESCRIPTION_LIMIT_BYTES, IGNORED_NOTE
 from skep.manager.dispatcher.core.nodes import register, storage_directive
 from skep.manager.dispatcher.core.statuses import START_BOUND_LIMIT_NS, store_reports
 from skep.manager.dispatcher.session import _validated
@@ -34,7 +34,7 @@ from skep.worker.storage.core.gluster import gateway_rules
 from tests.unit.manager.build import node, task
 from tests.unit.manager.control.memorystore import MemoryStore
 
-N1 = NodeId("n1")
+N1, N2 = NodeId("n1"), NodeId("n2")
 ADDRESSES = ("10.0.0.2\ncanary", "fe80::1%canary", "--canary", "unix:/canary")
 VALID = NodeDescription(
     hostname="n1",
@@ -92,6 +92,25 @@ def test_a_stored_invalid_address_reaches_no_other_node(address: str) -> None:
     assert address_of(hostile) == ""
     assert "canary" not in repr(project_node(hostile))
     assert gateway_rules([VALID.address, address], {1}) == gateway_rules([VALID.address], {1})
+
+
+@pytest.mark.parametrize("address", ADDRESSES)
+def test_a_stored_invalid_brick_address_reaches_no_node(address: str) -> None:
+    valid, invalid = Brick(node_id=N1, address=VALID.address), Brick(node_id=N2, address=address)
+    pool = StoragePool(id=POOL_ID, bricks=(invalid, valid))
+    directive = storage_directive(MemoryStore(node(description=VALID), pool).tables, N1)
+    assert directive is not None
+    assert directive.bricks == (replace(invalid, address=VALID.address), valid)
+    assert directive.coordinator_id is None
+    assert storage_directive(MemoryStore(replace(pool, bricks=(invalid,))).tables, N1) is None
+
+
+def test_a_node_with_oversized_notes_registers_without_them() -> None:
+    large = tuple((f"large.{number}", "x" * 40_000) for number in range(3))
+    stored = registered(replace(VALID, notes=(*VALID.notes, *large)))
+    assert len(encode(stored)) <= DESCRIPTION_LIMIT_BYTES
+    assert set(VALID.notes) < set(stored.notes)
+    assert "2 oversized notes" in (lookup(stored.notes, IGNORED_NOTE) or "")
 
 
 @pytest.mark.parametrize("number", ["x", "9" * 5000], ids=["text", "huge"])

@@ -1,6 +1,7 @@
 """Everything that a worker can send is declared here, with the reason why it is safe.
 
-A new call or field fails these tests until it is declared. Before you declare a field, find its
+A new call or field fails these tests until it is declared, and has a budget in
+`skep.api.budgets`. Before you declare a field, find its
 readers. If a manager, another node or a client puts it into a path, a command or a configuration,
 validate it where the leader receives it, and add a case to `test_hostile_reports.py`.
 """
@@ -8,19 +9,31 @@ validate it where the leader receives it, and add a case to `test_hostile_report
 from __future__ import annotations
 
 import enum
+import logging
 import typing
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
+import pytest
 
-from skep.domain.base import Struct
+from skep.api import budgets, codec
+from skep.domain.base import Struct, bare, replace
+from skep.domain.filesystems import NOTE_LIMIT_BYTES
 from skep.domain.identity import Role
 from skep.domain.messages import endpoints, execution, history, images, joining, session
+from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
+from skep.errors import Rejected
 from skep.manager.identity.permissions import PERMISSIONS
+from skep.worker.adapters.recorder import LONGEST_REPORT
+from skep.worker.core.ending import ERROR_LIMIT
+from skep.worker.core.reports import BATCH_LIMIT
+from skep.worker.engine.process.adapters.logread import LINE_BYTES
+from skep.worker.images.adapters.store import PIECE_BYTES
 
 
 class Rule(enum.Enum):
-    """What the leader does with a field. Every message is also bounded by the transport's limit."""
+    """What the leader does with a field. Every field is first cut to its budget."""
 
     NESTED = "a message, whose own fields are declared"
     VALIDATED = "its form is checked before it is stored or passed on"
@@ -52,7 +65,7 @@ CALLS: dict[str, type[Struct]] = {
     "Endpoints/Follow": endpoints.NetproxyMessage,
 }
 # What workers send to each other.
-PEER_MESSAGES = (images.ReadBlobRequest, images.BlobData)
+PEER_MESSAGES: tuple[type[Struct], ...] = (images.ReadBlobRequest, images.BlobData)
 
 FIELDS: dict[str, dict[Rule, str]] = {
     "JoinRequest": {VALIDATED: "public_key name address", SCALAR: "availability"},
@@ -170,3 +183,130 @@ def test_every_field_that_a_worker_can_write_is_declared_once() -> None:
         collect_fields(message, fields)
     declared = {name: sorted(" ".join(rules.values()).split()) for name, rules in FIELDS.items()}
     assert fields == declared
+
+
+# --------------------------------------------------------------------------------------- budgets
+
+MESSAGES: tuple[type[Struct], ...] = tuple(dict.fromkeys((*CALLS.values(), *PEER_MESSAGES)))
+Path = tuple[tuple[type[Struct], str], ...]
+"""The messages and fields that lead from a call's message to one field."""
+
+
+def is_message(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, Struct)
+
+
+def list_dimensions(annotation: Any) -> set[str]:
+    """Return the attributes of `Budget` that a type needs."""
+    annotation = bare(annotation)
+    if annotation in (str, bytes):
+        return {"length"}
+    if typing.get_origin(annotation) is tuple:
+        return {"items"} | list_dimensions(typing.get_args(annotation)[0])
+    assert issubclass(annotation, Struct | int | float | enum.Enum), f"no budget for {annotation}"
+    return set()
+
+
+def list_paths(kind: type[Struct], above: Path = ()) -> Iterator[tuple[Path, Any]]:
+    """Yield every field below a message, with its type."""
+    for field in msgspec.structs.fields(kind):
+        path, annotation = (*above, (kind, field.name)), bare(field.type)
+        yield path, annotation
+        for inner in filter(is_message, (annotation, *typing.get_args(annotation))):
+            yield from list_paths(inner, path)
+
+
+PATHS = [path for message in MESSAGES for path in list_paths(message)]
+
+
+def build(annotation: Any, length: int = 1, items: int = 1) -> Any:
+    """Return a value with strings of this length, and this many items."""
+    annotation = bare(annotation)
+    if annotation in (str, bytes):
+        return ("x" if annotation is str else b"x") * length
+    if typing.get_origin(annotation) is tuple:
+        item, rest = typing.get_args(annotation)
+        if typing.get_origin(item) is tuple:
+            return tuple((f"{number:05}", "x" * length) for number in range(items))
+        assert rest is ...
+        return (build(item, length),) * items
+    if is_message(annotation):
+        fields = msgspec.structs.fields(annotation)
+        return annotation(**{field.name: build(field.type) for field in fields if field.required})
+    return next(iter(annotation)) if issubclass(annotation, enum.Enum) else annotation()
+
+
+def wrap(path: Path, value: Any) -> Any:
+    """Return a call's message with this value at the end of the path."""
+    for kind, name in reversed(path):
+        annotation = next(f.type for f in msgspec.structs.fields(kind) if f.name == name)
+        if typing.get_origin(annotation) is tuple and isinstance(value, Struct):
+            value = (value,)
+        value = replace(build(kind), **{name: value})
+    return value
+
+
+def test_every_message_of_a_worker_has_a_budget() -> None:
+    assert all(map(budgets.get_message_budget, MESSAGES))
+    assert len(budgets.MESSAGE_BUDGETS) == len(MESSAGES)
+
+
+def test_every_field_that_a_worker_can_write_has_a_budget() -> None:
+    needed = {
+        (path[-1][0].__name__, path[-1][1]): dimensions
+        for path, annotation in PATHS
+        if (dimensions := list_dimensions(annotation))
+    }
+    declared = {
+        (message, name): {key for key in ("length", "items") if getattr(budget, key) > 0}
+        for message, fields in budgets.FIELD_BUDGETS.items()
+        for name, budget in fields.items()
+    }
+    assert declared == needed
+
+
+def test_every_budget_is_enforced_on_decoding() -> None:
+    for path, annotation in PATHS:
+        root, (kind, name) = path[0][0], path[-1]
+        for dimension in list_dimensions(annotation):
+            budget = budgets.FIELD_BUDGETS[kind.__name__][name]
+            limit = getattr(budget, dimension)
+            over = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
+            if budget.is_exact or len(over) > (budgets.get_message_budget(root) or 0):
+                with pytest.raises(Rejected, match="the limit is"):
+                    codec.decode(root, over)
+            else:
+                fitting = wrap(path, build(annotation, **{dimension: limit}))
+                assert codec.decode(root, over) == fitting, path
+
+
+def test_an_oversized_status_is_logged_and_does_not_affect_the_others(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Other tests have used up the rate limit.
+    monkeypatch.setattr(budgets, "_log", logging.getLogger(__name__))
+    normal = build(session.TaskReport)
+    oversized = replace(normal, status=replace(normal.status, error="x" * 100_000))
+    batch = session.StatusBatch(number=1, reports=(normal, oversized, normal))
+    data = codec.encode(session.WorkerMessage(statuses=batch))
+    received = codec.decode(session.WorkerMessage, data).statuses
+    assert received is not None
+    assert received.reports[::2] == (normal, normal)
+    assert len(received.reports[1].status.error) == budgets.TEXT.length
+    assert "truncated=TaskStatus.error" in caplog.text
+
+
+def test_budgets_are_well_above_what_agents_send() -> None:
+    fields = budgets.FIELD_BUDGETS
+    for sent, limit in (
+        (BATCH_LIMIT, fields["StatusBatch"]["reports"].items),
+        (ERROR_LIMIT, fields["TaskStatus"]["error"].length),
+        (ANONYMOUS_VOLUMES_LIMIT, fields["TaskStatus"]["volumes"].items),
+        (NOTE_LIMIT_BYTES, fields["NodeDescription"]["notes"].length),
+        (session.START_IDS_LIMIT, fields["MachineClaim"]["start_ids"].items),
+        (LONGEST_REPORT, fields["HistoryReport"]["moments"].items),
+        (max(map(len, history.MEASURES.values())), fields["Reading"]["values"].items),
+        (LINE_BYTES, fields["LogLine"]["text"].length),
+        (PIECE_BYTES, fields["BlobData"]["data"].length),
+    ):
+        assert 2 * sent <= limit

@@ -192,9 +192,6 @@ def test_a_name_that_terminals_could_not_show_is_refused(name: str) -> None:
     )
     with pytest.raises(Rejected, match="can't be a node's name"):
         store.do(lambda tx: register(tx, hello))
-    large = replace(hello.description, hostname="x" * 100_000)
-    with pytest.raises(Rejected, match="the limit is"):
-        store.do(lambda tx: register(tx, replace(hello, name="n1", description=large)))
 
 
 def test_a_removed_node_is_not_back_by_what_was_under_way() -> None:

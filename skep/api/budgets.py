@@ -1,0 +1,258 @@
+"""The size budget of every field that a worker can send. `codec.decode` enforces them.
+
+Budgets are several times what a legitimate agent sends, including an agent of an earlier release.
+Readers still validate the form of a value, and may store less of it. A value that was cut is one
+that the worker could have sent, so cutting never lets more through than validation does.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from skep.domain.base import Struct, bare
+from skep.domain.identity import current_caller
+from skep.errors import Rejected
+from skep.runtime.rejections import create_rejection_log
+
+KIB, MIB = 1 << 10, 1 << 20
+
+
+class Budget(NamedTuple):
+    """`length` limits a string (in characters) or bytes, also inside a collection. `items` limits a
+    collection. The excess is cut off and logged, or the message is rejected if `is_exact`."""
+
+    length: int = 0
+    items: int = 0
+    is_exact: bool = False
+
+
+WORD = Budget(length=1 * KIB)
+"""An ID, a name, an address or a digest."""
+TEXT = Budget(length=8 * KIB)
+"""A message for users."""
+KEY = Budget(length=16 * KIB, is_exact=True)
+"""A public key or a certificate."""
+# A netproxy has up to a few lines for each port, network, service and task.
+LINES = Budget(length=8 * KIB, items=50_000)
+DEFAULT = Budget(length=8 * KIB, items=1000, is_exact=True)
+"""For a field that is not declared below. `test_worker_fields.py` fails for such a field."""
+
+# The limit of the transport. Statuses and metrics of a large node can come close to it.
+_LARGE = 8 * MIB
+_SMALL = 64 * KIB
+
+MESSAGE_BUDGETS: Mapping[str, int] = {
+    "joining.BecomeManagerRequest": _SMALL,
+    "joining.GetOwnNodeRequest": _SMALL,
+    "joining.JoinRequest": _SMALL,
+    "joining.LeaveRequest": _SMALL,
+    "joining.RenewRequest": _SMALL,
+    "session.WorkerMessage": _LARGE,
+    "session.LogMessage": _LARGE,
+    "images.CheckReaderRequest": _SMALL,
+    "images.LocateImageRequest": _SMALL,
+    "images.LocatePulledRequest": _SMALL,
+    "images.ImageNeedsRequest": _LARGE,
+    "images.ImageReport": _SMALL,
+    "images.ReadBlobRequest": _SMALL,
+    "images.BlobData": 2 * MIB,
+    "history.HistoryReport": _LARGE,
+    "execution.ExecAnswer": _LARGE,
+    "endpoints.NetproxyMessage": _LARGE,
+}
+"""The encoded size in bytes of each message that a worker sends, by its module and name."""
+
+_HEADER = {"cluster_id": WORD, "node_id": WORD, "stream_id": WORD}
+
+FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
+    "JoinRequest": {"public_key": KEY, "name": WORD, "address": WORD},
+    "BecomeManagerRequest": {"public_key": KEY, "control_address": WORD, "raft_address": WORD},
+    "RenewRequest": {"public_key": KEY},
+    "RegisterRequest": {
+        "cluster_id": WORD,
+        "node_id": WORD,
+        "name": WORD,
+        "instance_id": WORD,
+        "managers": Budget(length=1 * KIB, items=256),
+    },
+    "NodeDescription": {
+        "hostname": WORD,
+        "address": WORD,
+        "os": WORD,
+        "arch": WORD,
+        "plane": WORD,
+        "engines": Budget(length=1 * KIB, items=16),
+        # The longest note, about mounts, has up to 16 KiB. An engine's labels are notes too.
+        "notes": Budget(length=64 * KIB, items=1000),
+        "disk_problem": Budget(length=4 * KIB),
+        "disk_warning": Budget(length=4 * KIB),
+    },
+    "MachineClaim": {
+        "fingerprint": WORD,
+        "start_ids": Budget(length=1 * KIB, items=256),
+        "address": WORD,
+        "boot_id": WORD,
+    },
+    # Agents send up to 1,000 at a time.
+    "StatusBatch": {"reports": Budget(items=10_000)},
+    "TaskReport": {"task_id": WORD},
+    "TaskStatus": {
+        "message": TEXT,
+        "error": TEXT,
+        "written_file": TEXT,
+        "session_id": WORD,
+        "container_id": WORD,
+        "volumes": Budget(length=8 * KIB, items=256),
+    },
+    "Cause": {"facts": Budget(length=8 * KIB, items=32)},
+    "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
+    "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
+    "LogsHeader": _HEADER,
+    "LogPage": {
+        "task_id": WORD,
+        "position": WORD,
+        "problem": TEXT,
+        # A page has about 32 KiB, which can be empty lines, and up to 1 MiB from hooks.
+        "lines": Budget(items=250_000),
+    },
+    "LogLine": {"text": Budget(length=4 * MIB)},
+    "CheckReaderRequest": {"certificate": KEY, "digest": WORD, "repository": WORD, "login": WORD},
+    "LocateImageRequest": {"digest": WORD},
+    "LocatePulledRequest": {"digest": WORD},
+    # The node would delete the images that the response leaves out.
+    "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, is_exact=True)},
+    "ImageReport": {"digest": WORD, "problem": TEXT},
+    # Agents send up to 60 at a time.
+    "HistoryReport": {"moments": Budget(items=720)},
+    "Moment": {"readings": Budget(items=50_000)},
+    "Reading": {"values": Budget(items=64), "service": WORD, "name": WORD},
+    "ExecHeader": _HEADER,
+    "ExecOutput": {
+        # Part of a file or a backup, or the whole list of a task's processes.
+        "data": Budget(length=_LARGE, is_exact=True),
+        "problem": TEXT,
+    },
+    "PushOutput": {
+        "blobs": Budget(items=20_000, is_exact=True),
+        "layers": Budget(items=20_000, is_exact=True),
+        "image": WORD,
+        "node": WORD,
+        "problem": TEXT,
+    },
+    "Blob": {"digest": WORD},
+    "Layer": {"diff_id": WORD},
+    "FollowRequest": {"cluster_id": WORD, "node_id": WORD, "instance_id": WORD, "address": WORD},
+    "NetproxyApplied": {"errors": LINES},
+    "Diagnosis": {
+        "question_id": WORD,
+        "node_id": WORD,
+        "plane": WORD,
+        "problems": LINES,
+        "differences": LINES,
+        "facts": LINES,
+    },
+    "NameAnswer": {
+        "name": WORD,
+        "kind": WORD,
+        "network": WORD,
+        "service": WORD,
+        "why": TEXT,
+        "addresses": Budget(length=1 * KIB, items=65_536),
+        "sharing": Budget(length=1 * KIB, items=10_000),
+        "probes": Budget(items=256),
+    },
+    "Probe": {"task_id": WORD, "node_id": WORD, "address": WORD, "error": TEXT},
+    "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
+    "BlobData": {"data": Budget(length=2 * MIB, is_exact=True)},
+}
+"""By message and field. Numbers, flags and enums have a fixed size, and need no entry."""
+
+_log = create_rejection_log(__name__)
+
+_Fit = Callable[[Any, set[str]], Any]
+"""Returns a value within its budget, which is the same object if it fits. Adds the names of the
+fields that it has cut to the set."""
+
+
+def get_message_budget(kind: type[Struct]) -> int | None:
+    """Return the size limit of an encoded message in bytes; None unless workers send it."""
+    return MESSAGE_BUDGETS.get(f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}")
+
+
+def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    """Return a decoder that also enforces the budgets of a worker's message, and raises Rejected
+    for one that can't be cut to fit. The decoders of other messages are returned unchanged."""
+    limit_bytes = get_message_budget(kind)
+    if limit_bytes is None:
+        return decode
+    fit = _compile_struct(kind)
+
+    def decode_within_budget(data: bytes) -> Any:
+        if len(data) > limit_bytes:
+            raise Rejected(f"{kind.__name__}: the limit is {limit_bytes} bytes")
+        cut: set[str] = set()
+        message = fit(decode(data), cut)
+        if cut:
+            caller = current_caller.get()
+            sender = "unknown" if caller is None else caller.identity.name
+            _log.warning("node=%s truncated=%s why=over budget", sender, ",".join(sorted(cut)))
+        return message
+
+    return decode_within_budget
+
+
+def _compile_struct(kind: type[Struct]) -> _Fit:
+    budgets = FIELD_BUDGETS.get(kind.__name__, {})
+    # Most values are short strings or empty, and are checked without a call.
+    fields: list[tuple[str, int, _Fit]] = []
+    for field in msgspec.structs.fields(kind):
+        budget = budgets.get(field.name, DEFAULT)
+        if fit := _compile(field.type, budget, f"{kind.__name__}.{field.name}"):
+            length = budget.length if bare(field.type) in (str, bytes) else 0
+            fields.append((field.name, length, fit))
+
+    def fit_struct(message: Any, cut: set[str]) -> Any:
+        for name, length, fit in fields:
+            value = getattr(message, name)
+            if not value or (length and len(value) <= length):
+                continue
+            if (fitted := fit(value, cut)) is not value:
+                message = msgspec.structs.replace(message, **{name: fitted})
+        return message
+
+    return fit_struct
+
+
+def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
+    """Return the function that fits values of a type into a budget; None for a fixed size."""
+    annotation = bare(annotation)
+
+    def truncate(value: Any, limit: int, cut: set[str]) -> Any:
+        if len(value) <= limit:
+            return value
+        if budget.is_exact:
+            raise Rejected(f"{name}: the length is {len(value)}, and the limit is {limit}")
+        cut.add(name)
+        return value[:limit]
+
+    if annotation in (str, bytes):
+        return lambda value, cut: truncate(value, budget.length, cut)
+    if typing.get_origin(annotation) is not tuple:
+        return _compile_struct(annotation) if issubclass(annotation, Struct) else None
+    item, *others = typing.get_args(annotation)
+    assert all(other in (..., item) for other in others), name
+    count = budget.items if others == [...] else 1 + len(others)
+    fit_item = _compile(item, budget, name)
+
+    def fit_tuple(values: Any, cut: set[str]) -> Any:
+        values = truncate(values, count, cut)
+        if fit_item is None:
+            return values
+        fitted = [fit_item(value, cut) for value in values]
+        return tuple(fitted) if cut else values
+
+    return fit_tuple
