@@ -109,7 +109,7 @@ class Snapshots:
     def send_to(self, peer: int) -> None:
         """Send the snapshot to a peer that needs entries which the log no longer holds."""
         if self._sending_term != self._engine.term:
-            # Nobody answers what was sent in an earlier term.
+            # Messages of an earlier term get no response.
             self._sending_term = self._engine.term
             for each in self._sending:
                 self._settle(each, is_installed=False)

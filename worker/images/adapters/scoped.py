@@ -59,7 +59,7 @@ class BlobFiles:
 
 @dataclass(frozen=True)
 class Scope:
-    """What a `ScopedBlobs` may read, and who gets credit for the blobs that it stores."""
+    """The blobs that a `ScopedBlobs` may read, and who gets credit for those that it stores."""
 
     key: str
     """Separates partial blobs, so that no scope can complete what another one has started."""
