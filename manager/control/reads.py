@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from skep.domain.base import Struct, replace
 from skep.domain.identity import current_caller
@@ -43,6 +43,7 @@ from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
 
+S = TypeVar("S", bound=Struct)
 Read = Callable[[Any], Struct | Awaitable[Struct]]
 
 # After so long, other work has its turn.
@@ -173,17 +174,20 @@ class Reads:
             making = self._env.spawn("reads/services", self._next_list(stack))
             self._next_lists[stack] = making
         shared = await asyncio.shield(self._next_lists[stack])
+        return replace(shared, services=await self._hide_digests(shared.services))
+
+    async def _hide_digests(self, items: tuple[S, ...]) -> tuple[S, ...]:
+        """Every response is redacted anyway, but in one step, which is too long for these lists."""
         redactor = Redactor(self._tables, current_caller.get())
         if redactor.scope is None:
-            return shared
-        # Every response is redacted anyway, but in one step, which is too long for a large cluster.
-        services, began = [], self._env.now()
-        for view in shared.services:
-            services.append(redactor.hide_digests(view))
+            return items
+        redacted, began = [], self._env.now()
+        for item in items:
+            redacted.append(redactor.hide_digests(item))
             if self._env.now() - began > LONGEST_BUSY_S:
                 await self._env.clock.sleep(0.0)
                 began = self._env.now()
-        return replace(shared, services=tuple(services))
+        return tuple(redacted)
 
     async def _next_list(self, stack: str | None) -> control.ListServicesResponse:
         """Works a little at a time: a leader that did nothing else for half a second would lose the
@@ -231,8 +235,9 @@ class Reads:
     def _get_stack(self, request: control.GetRequest) -> Stack:
         return find(self._tables, Stack, request.ref)
 
-    def _list_stacks(self, request: control.ListStacksRequest) -> control.ListStacksResponse:
-        return control.ListStacksResponse(stacks=self._rows(Stack), version=self._version)
+    async def _list_stacks(self, request: control.ListStacksRequest) -> control.ListStacksResponse:
+        version, stacks = self._version, self._rows(Stack)
+        return control.ListStacksResponse(stacks=await self._hide_digests(stacks), version=version)
 
     def _list_stack_revisions(
         self, request: control.ListStackRevisionsRequest
