@@ -11,7 +11,7 @@ from skep.domain.base import replace
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.people import AuditEntry, Quota, User, UserRole
-from skep.domain.rows.stacks import StackRevision, stack_revision_id
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
@@ -207,3 +207,42 @@ def test_a_rollback_restores_a_service_that_has_lost_the_stack_s_revision(
     _replace_with_bad_release(stage, ROOT)
     run(stage, FAILED_S)
     assert (update(stage).state, exists(stage, "old")) == (UpdateState.ROLLBACK_COMPLETED, True)
+
+
+def _create_in_bank(stage: Stage, name: str) -> ServiceSpec:
+    deploy(stage, ROOT, StackSpec(name="bank", services=(app(name, 7),)))
+    row: Service = stage.store.tables.named(Service, name)
+    return row.spec
+
+
+def _assert_unchanged(stage: Stage, spec: ServiceSpec) -> None:
+    row = stage.store.tables.named(Service, spec.name)
+    assert row is not None
+    assert (row.spec, row.revision, row.is_removing) == (spec, 1, False)
+
+
+@pytest.mark.parametrize("user", [ANNA, ROOT])
+def test_a_rollback_does_not_remove_another_stack_s_service_of_the_same_name(
+    stage: Stage, user: User
+) -> None:
+    deploy(stage, user, shop(app("db")))
+    run(stage)
+    failing = replace(gated(), services=(app("db", CRASHING), app("web")))
+    deploy(stage, user, failing)
+    other = _create_in_bank(stage, "web")
+    run(stage, FAILED_S)
+    assert stage.store.tables.named(Stack, "shop").update.state is UpdateState.ROLLBACK_COMPLETED
+    _assert_unchanged(stage, other)
+
+
+@pytest.mark.parametrize("user", [ANNA, ROOT])
+def test_a_gate_does_not_overwrite_another_stack_s_service_of_the_same_name(
+    stage: Stage, user: User
+) -> None:
+    deploy(stage, user, gated())
+    other = _create_in_bank(stage, "web")
+    run(stage)
+    paused = stage.store.tables.named(Stack, "shop").update
+    assert (paused.state, paused.failed) == (UpdateState.PAUSED, "web")
+    assert "is not of this stack" in paused.message
+    _assert_unchanged(stage, other)

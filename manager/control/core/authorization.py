@@ -19,6 +19,7 @@ from skep.errors import CallError, Code
 from skep.manager.control.core import previews, quotas, rights
 from skep.manager.control.core.audit import TEXT_LIMIT
 from skep.manager.control.core.removal import go_on
+from skep.manager.control.core.stack_changes import StackTransaction
 from skep.manager.control.core.stackupdates import advance
 from skep.manager.services import revisions
 from skep.manager.services.authors import UNKNOWN_USER, act_for, audit_deferred
@@ -66,7 +67,9 @@ def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) ->
         return None
     step = Transaction(tx, tx.now_ns)
     caller = step.caller = act_for(tx, stack.update.author)
-    again_ns = advance(step, stack_id, new_id)
+    scoped = StackTransaction(step, stack_id)
+    again_ns = advance(scoped, stack_id, new_id)
+    step.merge(scoped)
     after = step.get(Stack, stack_id)
     assert after is not None, stack_id
     assert after.update is not None, stack_id

@@ -10,13 +10,31 @@ from skep.domain.releases import with_kept
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import NAMESPACE, ServiceSpec
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
-from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.core.transaction import R, Transaction
 
 NewId = Callable[[], str]
+
+
+class StackTransaction(Transaction):
+    """A transaction in which `named` finds only one stack's services.
+
+    An update refers to its services by name. While one of them does not exist, because it waits or
+    was pruned, another stack may take that name, and must not be mistaken for it.
+    """
+
+    def __init__(self, base: Transaction, stack_id: str) -> None:
+        super().__init__(base, base.now_ns)
+        self.caller = base.caller
+        self._stack_id = stack_id
+
+    def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
+        """Return the row with this name, or None if there is none or it is another's service."""
+        row = super().named(kind, name, namespace)
+        return None if isinstance(row, Service) and row.stack_id != self._stack_id else row
 
 
 def apply_change(
@@ -37,6 +55,8 @@ def apply_change(
     spec = specs[change.name]
     if service is not None:
         spec = with_kept(spec, service.spec, stack.spec.replicas_kept)
+    elif any(other.name == spec.name for other in tx.all(Service)):
+        return "a service with its name exists and is not of this stack; choose another name"
     pass_ports_on(tx, spec, stack.update.removed if stack.update is not None else ())
     if problem := obstacle(tx, spec):
         return problem
