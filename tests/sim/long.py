@@ -89,6 +89,7 @@ SCENARIOS = {
     "standby": "tests.sim.scenarios.standby:standby",
     "history": "tests.sim.scenarios.history:history",
     "everywhere": "tests.sim.scenarios.global_services:everywhere",
+    "hostile": "tests.sim.scenarios.hostile:hostile",
     "memberships": "tests.sim.scenarios.certificates:memberships",
     "stolen-root": "tests.sim.scenarios.stolen_root:stolen_root",
 }

@@ -49,6 +49,7 @@ from tests.sim.ablations import (
     identity,
     jobs,
     networks,
+    permissions,
     stacks,
     storage,
 )
@@ -461,5 +462,6 @@ ABLATIONS = {
     **history.HISTORY,
     **identity.IDENTITY,
     **jobs.JOBS,
+    **permissions.PERMISSIONS,
     **stacks.STACKS,
 }

@@ -18,6 +18,8 @@ from skep.manager.dispatcher.core.liveness import GRACE_S
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from tests.sim.checkers.data import DataChecker
+from tests.sim.checkers.permissions import PermissionChecker
+from tests.sim.checkers.reports import ReportChecker
 from tests.sim.checkers.stack_rollbacks import StackRollbackChecker
 from tests.sim.checkers.stacks import StackChecker
 from tests.sim.checkers.storage import StorageChecker
@@ -58,6 +60,11 @@ class ClusterChecker:
         self.traffic = TrafficChecker(self._fail)
         self.storage = StorageChecker(self._fail)
         self.data = DataChecker(lambda _, text: self._fail(text))
+        self.permissions = PermissionChecker(self._fail)
+        self.reports = ReportChecker(self._fail)
+        self.expects_honesty = True
+        """Without it, workers may lie about their own tasks, and releases are not checked: users
+        may override their order and policies, and move ports within a stack."""
         self._history: dict[int, bytes] = {}
         self._leaders: dict[int, str] = {}
         self._placed: dict[TaskId, NodeId] = {}
@@ -111,14 +118,17 @@ class ClusterChecker:
             and isinstance(c.old, Service)
             and c.row.spec != c.old.spec
         }
+        self.permissions.applied(changes, tables)
+        self.reports.applied(changes)
         for change in changes:
             self._check_change(change, tables)
         if any(is_network_row(change.row) for change in changes):
             for fault in faults(tables):
                 self._fail(fault)
-        self.updates.applied(changes, tables)
-        self.stacks.applied(changes, tables)
-        self.stack_rollbacks.applied(changes, tables)
+        if self.expects_honesty:
+            self.updates.applied(changes, tables)
+            self.stacks.applied(changes, tables)
+            self.stack_rollbacks.applied(changes, tables)
         self.traffic.applied(changes, tables, self._world.now(), index)
         self.storage.applied(changes, tables)
         self.data.applied(changes, tables)
@@ -160,7 +170,7 @@ class ClusterChecker:
         if isinstance(old, Task):
             move = (old.status.state, new.status.state)
             self.moves.add(move)
-            if move not in LEGAL_WAYS:
+            if move not in LEGAL_WAYS and self.expects_honesty:
                 self._fail(f"{story}: no way leads there from {old.status.state.value}")
             if desired_order(new.desired_state) < desired_order(old.desired_state):
                 self._fail(f"{story}: desired was {old.desired_state.value}")
@@ -246,7 +256,9 @@ class ClusterChecker:
     def _check_ports(self, service: Service, tables: Tables) -> None:
         mine = {(port.published, port.protocol) for port in service.ports or ()}
         for other in tables.all(Service):
-            if other.id != service.id:
+            # While a port moves between the services of a stack, both may claim it.
+            is_same_stack = service.stack_id is not None and other.stack_id == service.stack_id
+            if other.id != service.id and (self.expects_honesty or not is_same_stack):
                 shared = mine & {(port.published, port.protocol) for port in other.ports or ()}
                 if shared:
                     text = ", ".join(f"{number}/{protocol.value}" for number, protocol in shared)

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from skep.domain.base import NodeId, TaskId
+from skep.domain.identity import current_caller
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.nodes import RemovedVolume
@@ -28,6 +29,7 @@ from skep.manager.raft.core.model import DiskFailed, Settings
 from skep.manager.reconciler.index import Followed
 from skep.manager.server.node import ManagerNode
 from skep.manager.store.core.command import Change
+from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown
 from skep.runtime.env import Env
 from skep.worker.core.task import TaskMachine
@@ -177,7 +179,7 @@ class SimCluster:
         raise await died
 
     def _watch(self, name: str, node: ManagerNode) -> None:
-        """Show the checkers each command, before and after it is applied."""
+        """Show the checkers each transaction, and each command before and after it is applied."""
         store, checker = node.store, self.checker
         apply, seen = store.apply, list[Change]()
         store.subscribe(seen.extend)
@@ -193,9 +195,21 @@ class SimCluster:
             checker.proposing(command, term)
             return propose(command, term=term, **more)
 
-        propose = node.raft.propose
+        def inspected(fn: Callable[[Transaction], object], **options: Any) -> Awaitable[object]:
+            caller = current_caller.get()
+
+            def write(tx: Transaction) -> object:
+                result = fn(tx)
+                checker.permissions.check_transaction(tx, caller, options.get("term"))
+                checker.reports.check_transaction(tx, caller)
+                return result
+
+            return update(write, **options)
+
+        propose, update = node.raft.propose, store.update
         # Replaces the methods of these instances only.
         setattr(store, "apply", checked)  # noqa: B010
+        setattr(store, "update", inspected)  # noqa: B010
         setattr(node.raft, "propose", noted)  # noqa: B010
 
     # ------------------------------------------------------------------------------- checks

@@ -1,0 +1,1 @@
+"""Attackers with valid identities, who make random calls."""

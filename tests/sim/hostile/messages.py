@@ -1,0 +1,107 @@
+"""Draws random messages from their types, so that new calls and fields are covered by default."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import typing
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Any, TypeVar
+
+import msgspec
+
+from skep.api import codec
+from skep.api.methods import METHODS, Streamed
+from skep.domain.base import Struct
+from skep.domain.identity import FORWARDED
+from skep.errors import CallError, StreamBroken
+from skep.runtime.env import Channel, Env
+
+S = TypeVar("S", bound=Struct)
+
+CANARY = "../canary"
+MALFORMED_TEXTS = (
+    *("", CANARY, "/canary", "-canary", "can ary\n", "can\x00ary", "{{canary", "*", "é" * 3000),
+    *("sha256:../canary", f"sha256:{'A' * 64}", "10.0.0.256", "fe80::1%canary", "10.0.0.1\n"),
+)
+NUMBERS = (0, 1, 1, 2, 3, 10, -1, 65536, 2**31, 2**63 - 1, -(2**63))
+FLOATS = (0.0, 0.5, -1.0, 1e308, float("inf"), float("nan"))
+DEPTH_LIMIT = 5
+CALL_DEADLINE_S = 3.0
+# Long enough for a stream's first message to be served.
+STREAM_OPEN_S = 0.2
+
+Source = Callable[[], Any]
+
+
+class MessageSource:
+    """Draws messages. A field's value comes from `sources`, by the field's name or else by its
+    type, or is made up. With probability `malformed_rate`, a text is malformed instead."""
+
+    def __init__(
+        self, rng: Random, sources: Mapping[str | type, Source], malformed_rate: float
+    ) -> None:
+        self._rng = rng
+        self._sources = sources
+        self._malformed_rate = malformed_rate
+
+    def draw(self, kind: type[S], depth: int = 0, **given: Any) -> S:
+        """Return a message with the `given` fields, all required ones, and some of the others."""
+        fields = _list_fields(kind)
+        # Frames of streams have only optional parts, of which one is expected.
+        chosen = self._rng.choice(fields).name if fields and not given else ""
+        for field in fields:
+            is_wanted = depth < DEPTH_LIMIT and (field.name == chosen or self._rng.random() < 0.25)
+            if field.name not in given and (field.required or is_wanted):
+                given[field.name] = self._draw_value(field.type, field.name, depth + 1)
+        return kind(**given)
+
+    def _draw_value(self, annotation: Any, name: str, depth: int) -> Any:
+        rng, kind = self._rng, codec.bare(annotation)
+        if kind is str and rng.random() < self._malformed_rate:
+            return rng.choice(MALFORMED_TEXTS)
+        if kind in (str, int) and name in self._sources:
+            return self._sources[name]()
+        if kind in self._sources:
+            return self._sources[kind]()
+        if typing.get_origin(kind) is tuple:
+            parts = typing.get_args(kind)
+            parts = parts[:1] * rng.randint(1, 3) if parts[-1] is ... else parts
+            return tuple(self._draw_value(part, name, depth) for part in parts)
+        if issubclass(kind, Struct):
+            return self.draw(kind, depth)
+        if issubclass(kind, enum.Enum):
+            return rng.choice(tuple(kind))
+        values: Any = {bool: (False, True), int: NUMBERS, float: FLOATS, bytes: (b"", b"canary")}
+        return rng.choice(values[kind])
+
+
+@functools.cache
+def _list_fields(kind: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    return msgspec.structs.fields(kind)
+
+
+async def send(env: Env, channel: Channel, method: str, *messages: Struct) -> str:
+    """Make a call, or open a stream for a moment. Only a stream gets more than the first message.
+
+    Returns:
+        "OK", or the name of the error's code.
+    """
+    frames = [codec.encode(message) for message in messages]
+    try:
+        if METHODS[method.removeprefix(FORWARDED)].streamed is Streamed.NONE:
+            await channel.call(method, frames[0], deadline_s=CALL_DEADLINE_S)
+            return "OK"
+        stream = await channel.open(method, deadline_s=CALL_DEADLINE_S)
+        try:
+            for frame in frames:
+                await env.clock.within(CALL_DEADLINE_S, stream.send(frame))
+            await env.clock.within(STREAM_OPEN_S, stream.receive())
+        finally:
+            await stream.close()
+    except CallError as error:
+        return error.code.name
+    except (StreamBroken, TimeoutError):
+        return "UNKNOWN"
+    return "OK"
