@@ -65,6 +65,7 @@ from skep.runtime import fastloop
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import write_log
+from skep.runtime.sandbox import ProcessSandbox
 
 log = logging.getLogger("skep.manager")
 
@@ -186,7 +187,7 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     identity, secret = Path(config.identity), keys.identity_secret
     credentials = Credentials(identity, partial(readable_key, secret=secret))
     env = real_env(config.name, GrpcTransport(SERVICES, credentials), disk, UdpSockets())
-    env = dataclasses.replace(env, clock=fastloop.PreciseClock())
+    env = dataclasses.replace(env, clock=fastloop.PreciseClock(), sandbox=ProcessSandbox())
     node = ManagerNode(
         env,
         TcpTransport(LINK_FRAME_BYTES, credentials),

@@ -24,6 +24,10 @@ class Rejected(Exception):
         self.field = field
 
 
+class BudgetExceeded(Rejected):
+    """A request needs more time or memory than it may use. Repeating it would not help."""
+
+
 class Locked(Rejected):
     """Autolock has encrypted what is needed, and the unlock key has not been given."""
 

@@ -141,6 +141,40 @@ class Authorize(Protocol):
         """Raises CallError to refuse a call. `request` is empty for streams."""
 
 
+class Meter(Protocol):
+    """Charges a server's work to `skep.domain.identity.current_caller`. The methods here charge
+    nothing and set no limits."""
+
+    async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
+        """Wait for the caller's turn, then run `work` and charge the time that it takes.
+
+        Args:
+            work: The handler of a request or stream.
+            size: The size of the request in bytes; None for a stream.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if the caller has too many requests waiting.
+        """
+        return await work
+
+    async def wait(self) -> None:
+        """Wait until the caller has paid for its earlier work. Call it before expensive work that
+        follows an `await`, and never while holding a lock that other callers need."""
+        return None
+
+    def run_limited(self, function: Callable[[], T]) -> T:
+        """Call a function within the caller's time limit; see `Sandbox.run_limited`."""
+        return function()
+
+    async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
+        """Wait for the caller's turn in the sandbox; see `Sandbox.run_isolated`."""
+        return function(*arguments)
+
+
+class Unmetered(Meter):
+    """The meter of a server whose callers are all trusted."""
+
+
 @dataclass(frozen=True)
 class Service:
     """The handlers of a server by full method name, such as "skep.v1.Control/GetNode".
@@ -149,7 +183,8 @@ class Service:
     checks; `skep.domain.identity.current_caller` has the caller. It raises CallError to refuse.
     None allows everything, for sockets in private folders. `recognize` is awaited before: it gets
     the service's news if it doesn't know the caller, and raises CallError if it can't. `guard`
-    wraps the streams that the server itself adds, such as those of health checks.
+    wraps the streams that the server itself adds, such as those of health checks. `meter` is for
+    the work that the server does around a handler, such as converting messages.
     """
 
     calls: Mapping[str, CallHandler] = field(default_factory=dict)
@@ -157,6 +192,7 @@ class Service:
     authorize: Authorize | None = None
     recognize: Callable[[], Awaitable[None]] | None = None
     guard: Callable[[StreamHandler], StreamHandler] | None = None
+    meter: Meter = field(default_factory=Unmetered)
 
 
 class Listener(Protocol):
@@ -325,6 +361,37 @@ class LoopSpawn:
         return task
 
 
+# ------------------------------------------------------------------------------------- sandbox
+
+
+class Sandbox(Protocol):
+    """Bounds work on untrusted input. The methods here set no limits, as in the simulator; see
+    `skep.runtime.sandbox` for production."""
+
+    def run_limited(self, limit_s: float, function: Callable[[], T]) -> T:
+        """Call a function in this process, and interrupt it after `limit_s` seconds.
+
+        The function can stop at any line, so it must not modify state that outlives the call.
+
+        Raises:
+            BudgetExceeded: It was interrupted.
+        """
+        return function()
+
+    async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
+        """Call a pure, module-level function in a child process with limited time and memory.
+
+        Raises:
+            BudgetExceeded: It exceeded a limit, or its result is too large.
+            Exception: Whatever the function raised.
+        """
+        return function(*arguments)
+
+
+class NoSandbox(Sandbox):
+    """Runs everything in this process, without limits."""
+
+
 # ----------------------------------------------------------------------------------------- env
 
 
@@ -359,6 +426,7 @@ class Env:
     turn: Callable[[], Awaitable[None]] = _no_turn
     uptime: Callable[[], float] = _uptime
     datagrams: Datagrams | None = None
+    sandbox: Sandbox = field(default_factory=NoSandbox)
 
     def now(self) -> Monotonic:
         """Monotonic seconds of this process."""

@@ -1,0 +1,153 @@
+"""Limits on the CPU time and memory that a function may spend on untrusted input.
+
+Work that needs the process's state runs in place, under a timer that interrupts it. Everything else
+can run in a child process, which this module also implements (`python -m`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import pickle
+import resource
+import signal
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from skep.errors import BudgetExceeded
+
+T = TypeVar("T")
+
+# A stack file of the largest allowed size needs less than half of each.
+CPU_LIMIT_S = 5
+MEMORY_LIMIT_BYTES = 384 * 1024**2
+# The parent decodes the result in its event loop.
+RESULT_LIMIT_BYTES = 8 * 1024**2
+# The child has a lower priority, so a busy machine may give it only a fraction of a CPU.
+DEADLINE_S = 30.0
+NICENESS = 10
+# A function gets this share of its time limit as CPU time, so that a busy or suspended machine does
+# not make cheap work fail.
+GUARANTEED_SHARE = 0.4
+# The timer repeats, because it may fire early, or in a finalizer, which ignores exceptions.
+_RECHECK_S = 0.01
+_OUT_OF_MEMORY, _RESULT_TOO_LARGE = 71, 72
+_REASONS = {
+    _OUT_OF_MEMORY: f"needs more than {MEMORY_LIMIT_BYTES >> 20} MiB of memory",
+    _RESULT_TOO_LARGE: f"expands to more than {RESULT_LIMIT_BYTES >> 20} MiB",
+}
+
+
+class _Interrupted(BaseException):
+    """Not an Exception, so that the interrupted code cannot catch it by accident."""
+
+
+class ProcessSandbox:
+    """The production `skep.runtime.env.Sandbox`. It must be used from the main thread."""
+
+    def __init__(self, child_cpu_s: int = CPU_LIMIT_S) -> None:
+        self._child_cpu_s = child_cpu_s
+        # By the monotonic clock, and by the thread's CPU time.
+        self._deadlines: tuple[float, float] | None = None
+        # Small servers have no memory for several children.
+        self._child = asyncio.Lock()
+        signal.signal(signal.SIGVTALRM, self._interrupt)
+        signal.siginterrupt(signal.SIGVTALRM, False)
+
+    def run_limited(self, limit_s: float, function: Callable[[], T]) -> T:
+        """See `Sandbox.run_limited`."""
+        assert self._deadlines is None, "time limits cannot be nested"
+        cpu_s = limit_s * GUARANTEED_SHARE
+        # Not a context manager: the interrupt could escape from its `__exit__`.
+        try:
+            try:
+                self._deadlines = time.monotonic() + limit_s, time.thread_time() + cpu_s
+                signal.setitimer(signal.ITIMER_VIRTUAL, cpu_s, _RECHECK_S)
+                return function()
+            finally:
+                self._stop_timer()
+        except _Interrupted:
+            # The interrupt may have come from within the `finally` block.
+            self._stop_timer()
+            raise BudgetExceeded(f"takes longer than {limit_s:g} s") from None
+
+    def _stop_timer(self) -> None:
+        self._deadlines = None
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+    def _interrupt(self, number: int, frame: object) -> None:
+        if self._deadlines is None:
+            return
+        deadline, cpu_deadline = self._deadlines
+        # The timer also counts the CPU time of the process's other threads.
+        if time.monotonic() >= deadline and time.thread_time() >= cpu_deadline:
+            raise _Interrupted
+
+    async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
+        """See `Sandbox.run_isolated`."""
+        async with self._child:
+            output, exit_code = await _run_child(
+                pickle.dumps((function, arguments)), self._child_cpu_s
+            )
+        if exit_code == -signal.SIGXCPU:
+            raise BudgetExceeded(f"needs more than {self._child_cpu_s} s of CPU time")
+        if exit_code != 0:
+            raise BudgetExceeded(_REASONS.get(exit_code, f"failed with exit code {exit_code}"))
+        result, error = pickle.loads(output)
+        if error is not None:
+            raise error
+        return cast("T", result)
+
+
+async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
+    """Return the child's output and exit code. It is killed if the caller is canceled."""
+    child = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", __name__, str(cpu_limit_s)),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+    )
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            output, _ = await child.communicate(job)
+            return output, await child.wait()
+    except TimeoutError:
+        raise BudgetExceeded(f"takes longer than {DEADLINE_S:g} s") from None
+    finally:
+        if child.returncode is None:
+            child.kill()
+
+
+def _serve_job(cpu_limit_s: int) -> int:
+    """Run the job on stdin, and write its result or exception to stdout. Returns the exit code."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_CPU, (cpu_limit_s, cpu_limit_s + 1))
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
+    os.nice(NICENESS)
+    with contextlib.suppress(OSError):
+        # Otherwise it inherits the manager's protection from the OOM killer.
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    function, arguments = pickle.load(sys.stdin.buffer)
+    outcome: tuple[Any, Exception | None]
+    try:
+        outcome = function(*arguments), None
+        # A pickle stores a repeated object once, which would hide the real size.
+        size = len(msgspec.msgpack.encode(outcome[0]))
+    except MemoryError:
+        return _OUT_OF_MEMORY
+    except Exception as error:
+        outcome, size = (None, error), 0
+    output = pickle.dumps(outcome)
+    if max(size, len(output)) > RESULT_LIMIT_BYTES:
+        return _RESULT_TOO_LARGE
+    sys.stdout.buffer.write(output)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(_serve_job(int(sys.argv[1])))

@@ -1,0 +1,59 @@
+"""The sandbox stops real work at its limits, and the process continues afterward."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import operator
+import os
+import signal
+
+import pytest
+
+from skep.errors import BudgetExceeded
+from skep.runtime import sandbox
+from skep.runtime.sandbox import ProcessSandbox
+
+
+def test_a_function_is_interrupted_even_if_it_catches_exceptions() -> None:
+    def spin() -> None:
+        for _ in range(10**9):
+            with contextlib.suppress(Exception):
+                sum(range(1000))
+
+    box = ProcessSandbox()
+    with pytest.raises(BudgetExceeded, match=r"longer than 0\.01 s"):
+        box.run_limited(0.01, spin)
+    assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0, 0)
+    assert box.run_limited(10, lambda: "next") == "next"
+
+
+def test_the_timer_stops_when_a_function_raises() -> None:
+    with pytest.raises(ZeroDivisionError):
+        ProcessSandbox().run_limited(10, lambda: 1 / 0)
+    assert signal.getitimer(signal.ITIMER_VIRTUAL) == (0, 0)
+
+
+def test_a_child_returns_results_and_exceptions() -> None:
+    async def run() -> None:
+        box = ProcessSandbox()
+        assert await box.run_isolated(os.getppid) == os.getpid()
+        with pytest.raises(ValueError, match="canary"):
+            await box.run_isolated(int, "canary")
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("job", "reason"),
+    [
+        ((bytes, sandbox.MEMORY_LIMIT_BYTES), "more than 384 MiB of memory"),
+        # One string, which a pickle would store only once.
+        ((operator.mul, ["x" * 1024**2], 9), "expands to more than 8 MiB"),
+        ((max, range(10**12)), "more than 1 s of CPU time"),
+    ],
+    ids=["memory", "result", "cpu"],
+)
+def test_a_child_is_stopped_at_each_limit(job: tuple[object, ...], reason: str) -> None:
+    with pytest.raises(BudgetExceeded, match=reason):
+        asyncio.run(ProcessSandbox(child_cpu_s=1).run_isolated(*job))  # type: ignore[arg-type]
