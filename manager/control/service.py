@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, cast, get_type_hints
+from typing import Any, TypeVar, cast, get_type_hints
 
 from skep.api import codec
+from skep.api.methods import METHODS
 from skep.domain.base import Struct, encode, replace
 from skep.domain.checks.service import check_request_id
-from skep.domain.identity import current_caller
+from skep.domain.identity import Caller, current_caller
 from skep.domain.messages.autolock import KEY_BYTES, format_unlock_key
 from skep.domain.messages.control import DeployStackResponse
 from skep.domain.messages.files import ConfigView, RegistryView, SecretView
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
+from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code, Retryable
 from skep.manager.control.core import (
@@ -45,10 +47,12 @@ from skep.manager.control.core.find import find
 from skep.manager.control.core.planning import plan_stack
 from skep.manager.control.core.redaction import Redactor
 from skep.manager.control.core.requests import is_own_retry, once
+from skep.manager.control.core.stored import adds_no_spec
 from skep.manager.control.core.targets import check_targets
 from skep.manager.control.images import Images
 from skep.manager.control.reads import Read, Reads
-from skep.manager.identity.shares import LONGEST_WAIT_S, Pace
+from skep.manager.identity.meter import UserMeter
+from skep.manager.identity.shares import Pace
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.reconciler.index import Followed
 from skep.manager.store.core.transaction import Transaction
@@ -58,6 +62,11 @@ from skep.runtime.env import CallHandler, Env
 # Reads that are logged like changes, since a secret goes out with them.
 REVEALING = frozenset(("skep.v1.Control/GetUnlockKey",))
 PLAN = "skep.v1.Control/PlanStack"
+
+T = TypeVar("T")
+S = TypeVar("S", bound=Struct)
+_Change = Callable[[Transaction, User | None, quotas.Count | None], T]
+"""Gets a transaction and, if the caller is a limited user, that user and its usage."""
 
 MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
     "skep.v1.Control": (
@@ -104,10 +113,14 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
 give the types of request and answer, and whether it takes a source of ids or of unlock keys."""
 
 
+class _MustWait(Exception):
+    """A transaction was not run, because its user has run up debt since it was queued."""
+
+
 class Control:
     """Handlers by method name; see proto/skep/v1/control.proto and people.proto."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         env: Env,
         store: Store,
@@ -115,8 +128,10 @@ class Control:
         note: audit.Note = audit.discard,
         *,
         release: str = "",
+        meter: UserMeter | None = None,
     ) -> None:
         self._env = env
+        self._meter = meter or UserMeter(env)
         self._note = note
         self._store = store
         self._leader = leader
@@ -147,7 +162,8 @@ class Control:
                 return await handler(data)
             except CallError as error:
                 if error.code is Code.PERMISSION_DENIED:
-                    self._note(method, audit.subject_in(method, data), error.message)
+                    request = codec.decode(METHODS[method].request, data)
+                    self._note(method, audit.subject_of(request), error.message)
                 raise
 
         return self._leader.calls(method, handle)
@@ -159,27 +175,24 @@ class Control:
         has_images = images.has_specs(hints["request"])
 
         async def handle(data: bytes) -> bytes:
-            request = codec.decode(hints["request"], data)
+            request = self._decode(hints["request"], data)
             check_request_id(request)
             # Transactions of several callers run in one task, whose caller is another one.
-            caller, pace, now = current_caller.get(), self._pace, self._env.now
+            caller = current_caller.get()
             if caller is not None and caller.identity.role.is_limited:
                 size = len(data) + self._size_of(getattr(request, "ref", ""))
-                if wait_s := pace.wait_s(caller, now(), size):
+                if wait_s := self._pace.wait_s(caller, self._env.now(), size):
                     await self._env.clock.sleep(wait_s)
+                    await self._meter.wait()
 
             def authorize() -> None:
-                check_targets(self._store.tables, caller, method, request)
+                self._check_early(caller, method, request)
 
             # It may take seconds, for which no transaction could wait.
             pins = await self._images.pins(request, authorize) if has_images else {}
 
-            def run(tx: Transaction) -> Any:
-                tx.caller = caller
-
+            def run(tx: Transaction, user: User | None, had: quotas.Count | None) -> Any:
                 def write() -> Any:
-                    user = rights.limited_user(tx, caller)
-                    had = None if user is None else self._owners.at(tx).of(user.id)
                     answer = change(tx, images.pinned(tx, request, pins), **given)
                     answer = with_disk_alerts(tx, images.noted(tx, answer, pins))
                     if change is not people.renew_user:
@@ -191,41 +204,74 @@ class Control:
                         return replace(answer, stack=stackupdates.hold_back(tx, stack))
                     return answer
 
-                # Those that came at the same time may have taken too much meanwhile.
-                pace.delay_s(caller, now(), 2 * LONGEST_WAIT_S)
-                with pace.working(caller, now):
-                    if not is_own_retry(tx, request):
-                        check_targets(tx, caller, method, request)
-                    return once(tx, method, request, hints["return"], write)
+                if not is_own_retry(tx, request):
+                    quotas.check_request(tx, user, request)
+                    check_targets(tx, caller, method, request)
+                return once(tx, method, request, hints["return"], write)
 
+            return codec.encode(self._fresh(await self._commit(caller, request, run)))
+
+        return handle
+
+    def _check_early(self, caller: Caller | None, method: str, request: Struct) -> None:
+        """Check permission and quota before any image is resolved. Raises CallError."""
+        tables = self._store.tables
+        quotas.check_request(tables, rights.limited_user(tables, caller), request)
+        check_targets(tables, caller, method, request)
+
+    def _decode(self, kind: type[S], data: bytes) -> S:
+        return self._meter.run_limited(functools.partial(codec.decode, kind, data))
+
+    async def _commit(self, caller: Caller | None, request: Struct, change: _Change[T]) -> T:
+        """Commit a change in its user's turn."""
+
+        def run(tx: Transaction) -> T:
+            if self._meter.must_wait(caller):
+                raise _MustWait
+            with self._meter.time(caller):
+                return self._run_as(tx, caller, request, change)
+
+        while True:
             try:
-                answer = await self._store.update(run)
+                return await self._store.update(run)
+            except _MustWait:
+                await self._meter.wait()
             except NotLeading:
                 # Nothing was done; the client tries again, and by then there is a leader.
                 raise CallError(Code.UNAVAILABLE, "leadership has just changed") from None
             except Retryable as error:
                 details = {"retry-after-ms": "200"}
                 raise CallError(Code.RESOURCE_EXHAUSTED, str(error), details) from None
-            return codec.encode(self._fresh(answer))
 
-        return handle
+    def _run_as(
+        self, tx: Transaction, caller: Caller | None, request: Struct, change: _Change[T]
+    ) -> T:
+        """Run a change within its caller's time limit, unless it adds no spec."""
+        tx.caller = caller
+        user = rights.limited_user(tx, caller)
+        if user is None:
+            return change(tx, None, None)
+        # Updating the index must not be interrupted.
+        run = functools.partial(change, tx, user, self._owners.at(tx).of(user.id))
+        return run() if adds_no_spec(tx, request) else self._meter.run_limited_for(caller, run)
 
     async def _plan(self, data: bytes) -> bytes:
         """Answer with what a deploy would do, or why it would be refused."""
-        request = codec.decode(PlanStackRequest, data)
+        request = self._decode(PlanStackRequest, data)
         await catch_up(self._store)
-        deploy, caller = request.deploy, current_caller.get()
-        check_targets(self._store.tables, caller, PLAN, request)
-        pins = await self._images.pins(deploy, authorize=lambda: None)
+        await self._meter.wait()
+        caller = current_caller.get()
+        self._check_early(caller, PLAN, request)
+        pins = await self._images.pins(request.deploy, authorize=lambda: None)
+
+        def plan(tx: Transaction, user: User | None, had: quotas.Count | None) -> Struct:
+            pinned = replace(request, deploy=images.pinned(tx, request.deploy, pins))
+            authorize = functools.partial(authorization.check_writes, tx, user, had)
+            return plan_stack(tx, pinned, self._env.ids.new_id, authorize)
+
+        await self._meter.wait()
         tx = Transaction(self._store.tables, self._store.wall_ns)
-        deploy = images.pinned(tx, deploy, pins)
-        tx.caller = caller
-        with self._pace.working(caller, self._env.now):
-            user = rights.limited_user(tx, caller)
-            had = None if user is None else self._owners.at(tx).of(user.id)
-            answer = plan_stack(tx, replace(request, deploy=deploy), self._env.ids.new_id)
-            authorization.check_writes(tx, user, had)
-        return codec.encode(answer)
+        return codec.encode(self._run_as(tx, caller, request, plan))
 
     def _read(self, method: str, read: Read) -> dict[str, CallHandler]:
         kind = _hints(getattr(read, "__func__", read))["request"]
@@ -236,17 +282,9 @@ class Control:
                 await catch_up(self._store)
             if method in REVEALING:
                 self._note(method, "", "")
-            caller, now = current_caller.get(), self._env.now
-            # Only one of those that have waited goes on at a time.
-            while wait_s := self._pace.delay_s(caller, now()):
-                await self._env.clock.sleep(wait_s)
-            with self._pace.working(caller, now):
-                answer = read(request)
-                if isinstance(answer, Struct):
-                    return encode_for_caller(answer)
-            return encode_for_caller(await answer)
-
-        def encode_for_caller(answer: Struct) -> bytes:
+            await self._meter.wait()
+            answer = read(request)
+            answer = answer if isinstance(answer, Struct) else await answer
             return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(answer))
 
         at_leader = self._leader.calls(method, handle)

@@ -152,8 +152,9 @@ class Changes:
         name_of = partial(requests.network_name, view)
         present = None if service is None else service.spec
         body = {name: each for name, each in request.object().items() if name not in _PARAMETERS}
+        convert = partial(service_from_docker, body, present, network_name=name_of, api=request.api)
         try:
-            spec = service_from_docker(body, present, network_name=name_of, api=request.api)
+            spec = self._context.channel.meter.run_limited(convert)
         except BadValue as error:
             raise Rejected(str(error)) from None
         return requests.own_spec(view, spec, service)

@@ -24,11 +24,12 @@ class OwnChannel:
     def __init__(self, env: Env, service: Service) -> None:
         self._env = env
         self._service = service
+        self.meter = service.meter
 
-    def allow(self, method: str) -> None:
+    def allow(self, method: str, request: bytes = b"") -> None:
         """Check that the caller may make this call. Raises CallError."""
         if self._service.authorize is not None:
-            self._service.authorize(method)
+            self._service.authorize(method, request)
 
     async def call(self, method: str, request: Struct, kind: type[A]) -> A:
         """One call; `kind` is the type of its answer. Raises CallError, Rejected, Retryable."""
@@ -36,7 +37,7 @@ class OwnChannel:
 
     async def answer(self, method: str, request: bytes) -> bytes:
         """The same, as it travels."""
-        self.allow(method)
+        self.allow(method, request)
         return await self._service.calls[method](request)
 
     def open(self, method: str) -> OwnStream:

@@ -76,6 +76,7 @@ class Context:
         current. Raises CallError."""
         self.channel.allow(f"{CONTROL}{method}")
         await self.freshness.wait()
+        await self.channel.meter.wait()
 
     def check_owner(self, method: str, target: Config | Secret) -> None:
         """Authorize a request that the gateway handles without calling `method` of Skep's API.
@@ -98,7 +99,7 @@ FRESHNESS_METHOD = "skep.v1.Control/GetCluster"
 # What others have changed through another manager is seen after this time at most. Traefik makes
 # hundreds of requests in a row: one question to the leader is enough for all of them.
 FRESHNESS_AGE_S = 0.1
-# Without a majority, the next attempt is made after this time. Until then nobody waits.
+# Without a majority, the next attempt is made after this time. Callers don't wait for it.
 PAUSE_S = 1.0
 DEADLINE_S = 2.0
 
@@ -145,6 +146,8 @@ class Freshness:
 
     async def _ask(self) -> None:
         self._asked_at = began = self._env.now()
+        # All callers wait for this call, so the leader must not make it wait for one user's turn.
+        caller = current_caller.set(None)
         try:
             if self._leader.is_here:
                 await catch_up(self._store)
@@ -159,6 +162,8 @@ class Freshness:
                 why = f"this manager doesn't know the cluster's state yet: {self._why}"
                 raise CallError(Code.UNAVAILABLE, why) from None
             return
+        finally:
+            current_caller.reset(caller)
         self._current_at, self._failed_at = began, None
         self._has_been, self._why = True, ""
 

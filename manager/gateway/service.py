@@ -7,8 +7,11 @@ store; changes are calls of Skep's own API.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import replace
 
+from skep.domain.identity import current_caller
 from skep.errors import CallError, Rejected, Retryable
 from skep.manager.gateway.changes import Changes
 from skep.manager.gateway.context import CONTROL, Context
@@ -22,6 +25,8 @@ from skep.manager.gateway.reads import Reads
 from skep.manager.gateway.streams import Streams
 from skep.manager.gateway.taskjobs import TaskJobs
 from skep.manager.gateway.volumes import Volumes
+from skep.manager.identity import budgets
+from skep.manager.identity.meter import limited_name
 
 log = logging.getLogger(__name__)
 
@@ -69,18 +74,39 @@ class Gateway:
             )
             return refusal(400, why)
         path = VERSION.sub("", request.path)
-        handler, ref = self._find(request.method, path)
         try:
-            # Only some callers may use the API at all, whatever else they may do.
-            self._channel.allow(f"{CONTROL}GetCluster")
-            if handler is None:
-                return _unknown(path)
-            return await handler(request, ref)
+            size = len(request.body)
+            return await self._channel.meter.charge(self._handle(request, path), size)
         except (CallError, Rejected, Retryable) as error:
             return refusal(*status_of(error))
         except Exception:
             log.exception("docker-api=%s %s failed", request.method, path)
             return refusal(500, "the manager has failed here; its log says why")
+
+    async def _handle(self, request: Request, path: str) -> Answer | Upgrade:
+        # Only some callers may use the API at all, whatever else they may do.
+        self._channel.allow(f"{CONTROL}GetCluster")
+        handler, ref = self._find(request.method, path)
+        if handler is None:
+            return _unknown(path)
+        if not limited_name(current_caller.get()):
+            return await handler(request, ref)
+        budgets.check_json("the request body", budgets.LARGE, request.body)
+        budgets.check_size("the filter", budgets.SMALL, len(request.query.get("filters", "")))
+        response = await handler(request, ref)
+        if isinstance(response, Upgrade):
+            run = response.run
+            return replace(response, run=lambda stream: self._channel.meter.charge(run(stream)))
+        if response.chunks is None:
+            return response
+        return replace(response, chunks=self._meter_chunks(response.chunks))
+
+    async def _meter_chunks(
+        self, chunks: AsyncGenerator[bytes, None]
+    ) -> AsyncGenerator[bytes, None]:
+        async with aclosing(chunks):
+            while (chunk := await self._channel.meter.charge(anext(chunks, None))) is not None:
+                yield chunk
 
     def _find(self, method: str, path: str) -> tuple[Handler | None, str]:
         method = "GET" if method == "HEAD" else method

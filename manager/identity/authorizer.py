@@ -90,6 +90,8 @@ class Authorizer:
         except CallError as error:
             self.on_refused(caller, method, request, error.message)
             raise
+        if caller.identity.role not in permissions.ADMINS:
+            permissions.check_request(method, request)
         if (caller.identity.role.renews or caller.identity.role) is Role.WORKER:
             self._reject_duplicate(caller, method)
 

@@ -1,4 +1,5 @@
-"""Which roles may make each call that a manager serves. A method without a row is refused.
+"""The roles that may make each call of a manager, and the budget for its request. A method without
+a row is denied.
 
 What a call may touch is checked where it is carried out.
 """
@@ -9,6 +10,7 @@ from collections.abc import Mapping
 
 from skep.domain.identity import FORWARDED, Caller, Role
 from skep.errors import CallError, Code
+from skep.manager.identity.budgets import BATCH, LARGE, REPORT, SMALL, Budget, check_msgpack
 
 _Roles = frozenset[Role]
 
@@ -23,59 +25,72 @@ WORKERS: _Roles = frozenset((Role.WORKER,))
 JOINERS: _Roles = frozenset((Role.JOIN_WORKER, Role.JOIN_MANAGER))
 RENEWERS: _Roles = frozenset(Role) - JOINERS - PEOPLE
 
-_BY_ROLES: Mapping[str, tuple[tuple[_Roles, str], ...]] = {
+_BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     "skep.v1.Control": (
         (
             READERS,
+            SMALL,
             "GetCluster ListNodes GetNode GetService ListServices ListRevisions GetTask ListTasks "
             "GetStack ListStacks ListStackRevisions GetNetwork ListNetworks DiagnoseNetwork "
             "GetConfig ListConfigs GetSecret ListSecrets ListRegistries GetVolume ListVolumes "
             "ListImages GetHistory "
             "GetStorage ListManagers "
-            "Watch Logs Show "
-            # Each call on such a stream is authorized separately.
-            "Calls",
+            "Watch Show",
         ),
+        # A client that reconnects sends its position in the logs of each task.
+        (READERS, LARGE, "Logs"),
+        # Each call on this stream is authorized separately.
+        (READERS, BATCH, "Calls"),
         (
             DEPLOYERS,
-            "CreateService UpdateService RollbackService RemoveService RemoveTask RestartTask "
-            "RunJob PauseJob PlanStack DeployStack RemoveStack "
-            "CreateNetwork UpdateNetwork RemoveNetwork CreateConfig RemoveConfig "
-            "CreateSecret RemoveSecret CreateVolume RemoveVolume "
+            SMALL,
+            "RollbackService RemoveService RemoveTask RestartTask RunJob PauseJob RemoveStack "
+            "RemoveNetwork RemoveConfig RemoveSecret RemoveVolume "
             "RenewVolume SetRegistry RemoveRegistry RemoveImage",
         ),
         (
+            DEPLOYERS,
+            LARGE,
+            "CreateService UpdateService DeployStack CreateNetwork UpdateNetwork "
+            "CreateConfig CreateSecret CreateVolume",
+        ),
+        # A plan includes the stack's configs and secrets.
+        (DEPLOYERS, BATCH, "PlanStack"),
+        (
             ADMINS,
+            BATCH,
             "UpdateCluster UpdateNode RemoveNode AddManager RemoveManager "
             "AcceptDuplicate DismissDuplicate "
             "TransferLeadership Backup SetAutolock GetUnlockKey EnableStorage",
         ),
     ),
     "skep.v1.Identity": (
-        (JOINERS, "Join"),
-        (WORKERS, "BecomeManager GetOwnNode Leave CheckLeave"),
-        (RENEWERS, "Renew"),
-        (ADMINS, "GetJoinToken SetNodeRole GetAuthority RotateRoot"),
+        (JOINERS, SMALL, "Join"),
+        (WORKERS, SMALL, "BecomeManager GetOwnNode Leave CheckLeave"),
+        (RENEWERS, SMALL, "Renew"),
+        (ADMINS, BATCH, "GetJoinToken SetNodeRole GetAuthority RotateRoot"),
     ),
     "skep.v1.Execution": (
-        (READERS, "Observe"),
-        (DEPLOYERS, "Exec Copy Volume Push"),
-        (ADMINS, "Upgrade"),
+        (READERS, SMALL, "Observe"),
+        (DEPLOYERS, LARGE, "Exec Copy Volume"),
+        # One message has all the manifests of an image.
+        (DEPLOYERS, BATCH, "Push"),
+        (ADMINS, BATCH, "Upgrade"),
     ),
     "skep.v1.People": (
-        (ADMINS, "CreateUser ListUsers SetQuota RotateUser RemoveUser ListAudit"),
-        (PEOPLE, "RenewUser"),
-        (READERS, "CreatePageLink GetRights"),
-        (MANAGERS, "ReportAudit UsePageLink"),
+        (ADMINS, BATCH, "CreateUser ListUsers SetQuota RotateUser RemoveUser ListAudit"),
+        (PEOPLE, SMALL, "RenewUser"),
+        (READERS, SMALL, "CreatePageLink GetRights"),
+        (MANAGERS, REPORT, "ReportAudit UsePageLink"),
     ),
-    "skep.v1.Managers": ((MANAGERS, "Report Diagnose Figures FollowHistory"),),
-    "skep.v1.Workers": ((WORKERS, "Session PublishLogs"),),
-    "skep.v1.Images": ((WORKERS, "Locate LocatePulled CheckReader Report Needs"),),
-    "skep.v1.History": ((WORKERS, "Report"),),
-    "skep.v1.ExecutionWorkers": ((WORKERS, "RunExec"),),
-    "skep.v1.Endpoints": ((WORKERS, "Follow"),),
-    "grpc.health.v1.Health": ((READERS | WORKERS, "Check Watch List"),),
-    "grpc.reflection.v1alpha.ServerReflection": ((READERS, "ServerReflectionInfo"),),
+    "skep.v1.Managers": ((MANAGERS, REPORT, "Report Diagnose Figures FollowHistory"),),
+    "skep.v1.Workers": ((WORKERS, REPORT, "Session PublishLogs"),),
+    "skep.v1.Images": ((WORKERS, REPORT, "Locate LocatePulled CheckReader Report Needs"),),
+    "skep.v1.History": ((WORKERS, REPORT, "Report"),),
+    "skep.v1.ExecutionWorkers": ((WORKERS, REPORT, "RunExec"),),
+    "skep.v1.Endpoints": ((WORKERS, REPORT, "Follow"),),
+    "grpc.health.v1.Health": ((READERS | WORKERS, SMALL, "Check Watch List"),),
+    "grpc.reflection.v1alpha.ServerReflection": ((READERS, SMALL, "ServerReflectionInfo"),),
 }
 
 SERVICES = tuple(name for name in _BY_ROLES if name.startswith("skep."))
@@ -84,10 +99,25 @@ SERVICES = tuple(name for name in _BY_ROLES if name.startswith("skep."))
 PERMISSIONS: Mapping[str, _Roles] = {
     f"{service}/{name}": roles
     for service, rows in _BY_ROLES.items()
-    for roles, names in rows
+    for roles, _, names in rows
     for name in names.split()
 }
 """The roles that may make each call, by its full name."""
+
+
+BUDGETS: Mapping[str, Budget] = {
+    f"{service}/{name}": budget
+    for service, rows in _BY_ROLES.items()
+    for _, budget, names in rows
+    for name in names.split()
+}
+"""The budget of each call's request, by its full name. It does not apply to `ADMINS`."""
+
+
+def check_request(method: str, request: bytes) -> None:
+    """Raise CallError if the request of a permitted call exceeds that call's budget."""
+    method = method.removeprefix(FORWARDED)
+    check_msgpack(f"the {method.rpartition('/')[2]} request", BUDGETS[method], request)
 
 
 def check(method: str, caller: Caller) -> None:

@@ -8,7 +8,7 @@ Administrators, nodes and managers may take the last ones.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 from skep.domain.identity import Caller, current_caller
@@ -21,9 +21,6 @@ KEPT_SHARE = 8
 BYTES_PER_S = 1024**2
 BURST_S = 4.0
 LEAST_BYTES = 8 * 1024
-# A user's calls may take a fifth of a manager's time: to list thousands of tasks takes as long as
-# many writes.
-WORK_PARTS = 5
 # Clients wait some seconds for an answer.
 LONGEST_WAIT_S = 4.0
 
@@ -66,48 +63,24 @@ class Shares:
 
 
 class Pace:
-    """Spreads the work of users who want much, so that others' doesn't wait for it."""
+    """Limits the rate at which each user writes to the database."""
 
     def __init__(self) -> None:
-        # The time at which each user will have had enough.
+        # The time at which each user's writes so far are paid for.
         self._until: dict[str, float] = {}
 
     def wait_s(self, caller: Caller | None, now: float, size: int) -> float:
         """How long a change of `size` bytes has to wait. Raises CallError if that would take too
         long."""
-        delay_s = self.delay_s(caller, now)
-        self._spend(caller, now, max(size, LEAST_BYTES) / BYTES_PER_S)
-        return delay_s
-
-    def delay_s(
-        self, caller: Caller | None, now: float, longest_s: float = LONGEST_WAIT_S
-    ) -> float:
-        """How long a caller has to wait for earlier work. Raises CallError if that would take too
-        long."""
         if caller is None or not caller.identity.role.is_limited:
             return 0.0
         who = caller.identity.name
-        delay_s = max(self._until.get(who, 0.0) - now, 0.0)
-        if delay_s > longest_s:
+        until = max(self._until.get(who, 0.0), now - BURST_S)
+        if until - now > LONGEST_WAIT_S:
             raise CallError(
                 Code.RESOURCE_EXHAUSTED,
-                f"{who} writes more than {BYTES_PER_S // 1024} KiB a second, or takes more than a "
-                f"{WORK_PARTS}th of this manager's time; try again later",
+                f"{who} writes more than {BYTES_PER_S // 1024} KiB a second; try again later",
                 {"retry-after-ms": "1000"},
             )
-        return delay_s
-
-    @contextmanager
-    def working(self, caller: Caller | None, now: Callable[[], float]) -> Iterator[None]:
-        """Count the time for which a call holds up all others."""
-        began = now()
-        try:
-            yield
-        finally:
-            ended = now()
-            self._spend(caller, ended, (ended - began) * WORK_PARTS)
-
-    def _spend(self, caller: Caller | None, now: float, seconds: float) -> None:
-        if caller is not None and caller.identity.role.is_limited:
-            who = caller.identity.name
-            self._until[who] = max(self._until.get(who, 0.0), now - BURST_S) + seconds
+        self._until[who] = until + max(size, LEAST_BYTES) / BYTES_PER_S
+        return max(until - now, 0.0)

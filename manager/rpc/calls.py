@@ -25,7 +25,7 @@ from skep.domain.messages.calls import (
 )
 from skep.errors import CallError, Code
 from skep.rpc.errors import failure_of
-from skep.runtime.env import Authorize, CallHandler, Env, Stream
+from skep.runtime.env import Authorize, CallHandler, Env, Meter, Stream, Unmetered
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ CALLS_LIMIT = 256
 
 class CallStream:
     """One client's stream of calls. `handlers` are found by full names; each call is passed to
-    `authorize` first."""
+    `authorize` first, and charged to its caller using `meter`."""
 
     def __init__(
         self,
@@ -44,7 +44,9 @@ class CallStream:
         handlers: Mapping[str, CallHandler],
         authorize: Authorize,
         stream: Stream,
+        meter: Meter | None = None,
     ) -> None:
+        self._meter = meter or Unmetered()
         self._env = env
         self._handlers = handlers
         self._authorize = authorize
@@ -90,6 +92,9 @@ class CallStream:
     async def _read(self) -> None:
         # Spawned tasks needn't inherit it.
         current_caller.set(self._client)
+        await self._meter.charge(self._receive_calls())
+
+    async def _receive_calls(self) -> None:
         while (frame := await self._stream.receive()) is not None:
             # A stream may outlive its client's certificate. The client then opens another one, with
             # the newest.
@@ -115,13 +120,10 @@ class CallStream:
     async def _answer(self, call: Call) -> CallAnswer:
         try:
             method = full_name(call.method)
-            handler = self._handlers.get(method)
-            if handler is None:
-                raise CallError(Code.UNIMPLEMENTED, f"there is no call {call.method!r}")
             if self._client is not None:
                 current_caller.set(caller_of(method, self._client, call.caller))
-            self._authorize(method, call.data)
-            return CallAnswer(id=call.id, data=await handler(call.data))
+            data = await self._meter.charge(self._call(method, call), len(call.data))
+            return CallAnswer(id=call.id, data=data)
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -129,6 +131,13 @@ class CallStream:
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
         except Exception as error:
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
+
+    async def _call(self, method: str, call: Call) -> bytes:
+        handler = self._handlers.get(method)
+        if handler is None:
+            raise CallError(Code.UNIMPLEMENTED, f"there is no call {call.method[:100]!r}")
+        self._authorize(method, call.data)
+        return await handler(call.data)
 
 
 def _failure(method: str, error: BaseException) -> CallFailure:

@@ -38,6 +38,7 @@ from skep.manager.gateway.service import Gateway
 from skep.manager.history.core.keeping import HistoryDisk
 from skep.manager.history.service import History
 from skep.manager.identity.authorizer import Authorizer
+from skep.manager.identity.meter import UserMeter
 from skep.manager.leader.components import LeaderComponents
 from skep.manager.leader.founding import ManagerConfig
 from skep.manager.leader.status import StatusReporter
@@ -206,8 +207,9 @@ class ManagerNode:
         """All calls that this manager serves."""
         env, store, leader, config = self._env, self.store, self.leader, self.config
         note, authorize = self._audit.note, self._authorizer.authorize
+        meter, guard = UserMeter(env), self._authorizer.guard
         handlers = {
-            **Control(env, store, leader, note, release=config.release).handlers(),
+            **Control(env, store, leader, note, release=config.release, meter=meter).handlers(),
             **Managers(
                 env, store, leader, self.raft, self._sizes, note, release=config.release
             ).handlers(),
@@ -222,7 +224,7 @@ class ManagerNode:
         }
         execs = self._execs
         streams = {
-            CALLS: lambda stream: CallStream(env, handlers, authorize, stream).run(),
+            CALLS: lambda stream: CallStream(env, handlers, authorize, stream, meter).run(),
             SESSION: self.components.serve_session,
             endpoints.METHOD: self.endpoints.serve,
             watch.METHOD: Watches(env, store).serve,
@@ -235,9 +237,13 @@ class ManagerNode:
             **Pushes(env, store, execs, note).streams(leader),
         }
         return Service(
-            calls=handlers,
-            streams={method: self._authorizer.guard(serve) for method, serve in streams.items()},
+            calls={method: meter.meter_call(handle) for method, handle in handlers.items()},
+            streams={
+                method: guard(meter.meter_stream(method, serve))
+                for method, serve in streams.items()
+            },
             authorize=authorize,
             recognize=self._authorizer.recognize,
-            guard=self._authorizer.guard,
+            guard=guard,
+            meter=meter,
         )

@@ -6,7 +6,9 @@ msgpack.
 
 from __future__ import annotations
 
-from skep.api import bymessage, codec
+from collections.abc import Awaitable, Callable
+
+from skep.api import bymessage, codec, descriptors
 from skep.api.methods import METHODS
 from skep.domain.base import replace
 from skep.domain.messages.calls import METHOD as CALLS
@@ -14,6 +16,14 @@ from skep.domain.messages.calls import AnswerBatch, Call, CallAnswer, CallBatch,
 from skep.errors import Code, Rejected
 from skep.rpc.errors import failure_of
 from skep.runtime.env import Stream
+
+Convert = Callable[[Callable[[bytes], bytes], bytes], Awaitable[bytes]]
+"""Applies a conversion to a message, within the caller's limits."""
+
+
+def prepare() -> None:
+    """Build the descriptors once, so that this does not count toward a caller's time limit."""
+    descriptors.pool()
 
 
 def request(method: str, data: bytes) -> bytes:
@@ -29,7 +39,8 @@ def answer(method: str, data: bytes) -> bytes:
 class ForeignStream:
     """The stream of such a client, as handlers see it. See `skep.runtime.env.Stream`."""
 
-    def __init__(self, stream: Stream, method: str) -> None:
+    def __init__(self, stream: Stream, method: str, convert: Convert) -> None:
+        self._convert = convert
         self.peer, self.certificate = stream.peer, stream.certificate
         self._stream = stream
         self._method = method
@@ -43,8 +54,9 @@ class ForeignStream:
     async def receive(self) -> bytes | None:
         """See `Stream.receive`. Raises Rejected, too."""
         frame = await self._stream.receive()
-        if frame is None:
-            return None
+        return None if frame is None else await self._convert(self._to_msgpack, frame)
+
+    def _to_msgpack(self, frame: bytes) -> bytes:
         frame = request(self._method, frame)
         return frame if self._calls is None else self._calls.called(frame)
 

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from skep.domain.base import replace
-from skep.domain.identity import Caller, caller_of, current_caller
-from skep.errors import CallError, Rejected, StreamBroken
+from skep.domain.identity import Caller, Role, caller_of, current_caller
+from skep.errors import BudgetExceeded, CallError, Rejected, StreamBroken
 from skep.identity.adapters.credentials import Credentials, FixedCredentials
 from skep.identity.certificates import read_caller
 from skep.rpc.errors import abort, grpc
 from skep.rpc.standard import StandardServices
-from skep.runtime.env import CallHandler, Listener, Service, Stream, StreamHandler
+from skep.runtime.env import CallHandler, Listener, Meter, Service, Stream, StreamHandler
 
 # Above a chunk of an assignment set or a full stack file, below what would stall a loop.
 MESSAGE_LIMIT_BYTES = 8 * 1024 * 1024
+# The parsers of these formats cannot be interrupted. The largest config fits, even in base64.
+FOREIGN_LIMIT_BYTES = 1536 * 1024
+# A small message is converted before authorization, so that a denial is logged with its subject.
+DESCRIBED_LIMIT_BYTES = 1024
 STOP_GRACE_S = 0.5
 
 OPTIONS = (
@@ -102,19 +107,29 @@ class _Gate:
         self._authorize = service.authorize
         self._guard = service.guard
         self._is_open = is_open
+        self.meter = service.meter
 
     async def check(self, method: str, context: Any, request: bytes = b"") -> None:
         """Let a call pass, or end it with the reason."""
         if self._is_open:
             return
         try:
-            current_caller.set(_caller_of(method, context))
-            if self._recognize is not None:
-                await self._recognize()
-            if self._authorize is not None:
-                self._authorize(method, request)
+            await self.identify(method, context)
+            # Denials take time, too.
+            await self.meter.charge(self.authorize(method, request), len(request))
         except (CallError, Rejected) as error:
             await abort(method, context, error)
+
+    async def identify(self, method: str, context: Any) -> None:
+        """Set the current caller. Raises CallError, Rejected."""
+        current_caller.set(_caller_of(method, context))
+        if self._recognize is not None:
+            await self._recognize()
+
+    async def authorize(self, method: str, request: bytes = b"") -> None:
+        """Raise CallError unless the current caller may send this request."""
+        if self._authorize is not None:
+            self._authorize(method, request)
 
     def guarded(self, method: str, handler: Any) -> Any:
         """A handler of a library that serves only calls which may pass."""
@@ -194,16 +209,19 @@ class _Handler(grpc.GenericRpcHandler):
             is_json = JSON in handler_call_details.invocation_metadata
             # Importing protobuf takes as long as starting Python.
             form = importlib.import_module(f"skep.rpc.{'jsoncalls' if is_json else 'foreign'}")
+            if not is_json:
+                form.prepare()
             serve = _serve_foreign_call(method, self._service.calls[method], self._gate, form)
             return grpc.unary_unary_rpc_method_handler(serve)
         from skep.rpc import foreign
 
-        handler = self._service.streams[method]
-        return grpc.stream_stream_rpc_method_handler(
-            _serve_stream(
-                method, lambda stream: handler(foreign.ForeignStream(stream, method)), self._gate
-            )
-        )
+        foreign.prepare()
+
+        def handle(stream: Stream) -> Awaitable[None]:
+            convert = partial(_convert_request, self._gate.meter)
+            return self._service.streams[method](foreign.ForeignStream(stream, method, convert))
+
+        return grpc.stream_stream_rpc_method_handler(_serve_stream(method, handle, self._gate))
 
 
 def _serve_call(
@@ -240,19 +258,39 @@ def _serve_foreign_call(
 ) -> Callable[[bytes, Any], Awaitable[bytes]]:
     """A handler for messages that the module `form` converts."""
 
-    async def handle(request: bytes) -> bytes:
+    async def handle(data: bytes) -> bytes:
+        if len(data) > DESCRIBED_LIMIT_BYTES:
+            await gate.authorize(method)
+        try:
+            request = await _convert_request(gate.meter, partial(form.request, method), data)
+        except Rejected:
+            await gate.authorize(method)
+            raise
+        await gate.authorize(method, request)
         return bytes(form.answer(method, await handler(request)))
 
     async def serve(data: bytes, context: Any) -> bytes:
         try:
-            request = form.request(method, data)
-        except Rejected as error:
-            await gate.check(method, context)
+            await gate.identify(method, context)
+            return await gate.meter.charge(handle(data), len(data))
+        except Exception as error:
             await abort(method, context, error)
             raise AssertionError("abort returned") from error
-        return await _serve_call(method, handle, gate)(request, context)
 
     return serve
+
+
+async def _convert_request(meter: Meter, convert: Callable[[bytes], bytes], data: bytes) -> bytes:
+    """Convert a protobuf or JSON message to MessagePack, within the caller's limits."""
+    caller = current_caller.get()
+    is_trusted = caller is None or caller.identity.role in (Role.ADMIN, Role.MANAGER)
+    if not is_trusted and len(data) > FOREIGN_LIMIT_BYTES:
+        raise BudgetExceeded(
+            f"the message has {len(data)} bytes, and the limit for protobuf and JSON is "
+            f"{FOREIGN_LIMIT_BYTES}; split it into smaller requests"
+        )
+    await meter.wait()
+    return meter.run_limited(partial(convert, data))
 
 
 class _ServerStream:

@@ -19,6 +19,8 @@ from skep.manager.store.core.transaction import Transaction
 # A user who is refused again and again must not push out what others have done.
 REFUSALS_LIMIT = 1_000
 TEXT_LIMIT = 300
+# A denied request is decoded only to log its subject, which must not take long.
+DENIED_LIMIT_BYTES = 32 * 1024
 
 
 Note = Callable[[str, str, str], None]
@@ -64,8 +66,9 @@ def subject_of(request: object) -> str:
 def subject_in(method: str, request: bytes) -> str:
     """The same for a call that is refused before it is read."""
     types = METHODS.get(method.removeprefix(FORWARDED))
-    with contextlib.suppress(Rejected):
-        return "" if types is None else subject_of(codec.decode(types.request, request))
+    if types is not None and len(request) <= DENIED_LIMIT_BYTES:
+        with contextlib.suppress(Rejected):
+            return subject_of(codec.decode(types.request, request))
     return ""
 
 

@@ -33,13 +33,19 @@ from skep.manager.store.core.transaction import Transaction
 NewId = Callable[[], str]
 
 
-def plan_stack(tx: Transaction, request: PlanStackRequest, new_id: NewId) -> PlanStackResponse:
-    """Deploy a stack in a transaction that is never committed, and return what that changes. Raises
-    as `deploy_stack` does."""
+def plan_stack(
+    tx: Transaction,
+    request: PlanStackRequest,
+    new_id: NewId,
+    authorize: Callable[[], None] = lambda: None,
+) -> PlanStackResponse:
+    """Deploy a stack in a transaction that is never committed, and return what that changes.
+    `authorize` checks the transaction before tasks are placed. Raises as `deploy_stack` does."""
     before = {service.name: service for service in tx.all(Service)}
     deploy = replace(request.deploy, spec=_with_files(tx, request, new_id))
     old = tx.named(Stack, deploy.spec.name)
     answer = deploy_stack(tx, deploy, new_id)
+    authorize()
     update = None if tx.is_empty else answer.stack.update
     changes = {} if update is None else {change.name: change for change in update.services}
     planned = {

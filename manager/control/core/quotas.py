@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from skep.domain.base import Pairs, TaskId, encode, lookup, replace
+from skep.domain.messages.control import DeployStackRequest
 from skep.domain.options.types import INT64_MAX
 from skep.domain.options.values import size_bytes
 from skep.domain.rows.nodes import Node
@@ -182,6 +183,17 @@ def _after_rollback(view: View, service: Service) -> int:
 
 def _size(pairs: Pairs) -> int:
     return sum(len(key) + len(value) for key, value in pairs)
+
+
+def check_request(view: View, user: User | None, request: object) -> None:
+    """Reject a growing stack that alone exceeds its user's quota, before any work is spent on it.
+    `check_quota` does the exact count. Raises CallError."""
+    request = getattr(request, "deploy", request)
+    if user is None or not isinstance(request, DeployStackRequest):
+        return
+    spec, stack = request.spec, view.named(Stack, request.spec.name)
+    if stack is None or len(spec.services) > len(stack.spec.services):
+        _check(user, "objects", len(spec.services))
 
 
 def check_quota(tx: Transaction, user: User, had: Count) -> None:

@@ -18,6 +18,8 @@ from skep.manager.store.core.tables import View
 
 # As many digits as lists show. Fewer may be the beginning of a service's id.
 _LEAST_DIGITS = 12
+# The total length of the patterns in a filter. Each is compiled to a regular expression.
+_PATTERNS_LIMIT = 2048
 _KNOWN = frozenset(("dangling", "reference"))
 
 
@@ -30,6 +32,10 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
     if "true" in filters.get("dangling", ()):
         return []
     patterns = filters.get("reference", ("*",))
+    if sum(map(len, patterns)) > _PATTERNS_LIMIT:
+        raise Rejected(
+            f"invalid filter 'reference': longer than {_PATTERNS_LIMIT} characters", field="filters"
+        )
     return [
         {
             **_names(image),

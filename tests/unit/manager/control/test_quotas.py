@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -47,7 +46,6 @@ from skep.domain.spec.storage import ConfigSpec, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.control.core.quotas import count_of
 from skep.manager.control.service import Control
-from skep.manager.identity.shares import Pace
 from skep.manager.leader.client import LeaderClient
 from skep.manager.reconciler.index import Followed
 from skep.manager.store.core.tables import Tables
@@ -263,26 +261,6 @@ def test_small_requests_that_write_much_are_spread_too(monkeypatch: pytest.Monke
             await desk.call("dora", "PauseJob", PauseJobRequest, ref="job", is_paused=turn % 2 == 0)
         # 8 MB, of which 4 MiB need not wait.
         assert 3 < desk.now() - began < 4
-
-    at_desk(monkeypatch, body)
-
-
-def test_calls_that_take_long_are_spread(monkeypatch: pytest.MonkeyPatch) -> None:
-    working = Pace.working
-
-    def slow(pace: Pace, caller: Caller, now: Callable[[], float]) -> AbstractContextManager[None]:
-        times = iter((now(), now() + 0.2))
-        return working(pace, caller, lambda: next(times))
-
-    monkeypatch.setattr(Pace, "working", slow)
-
-    async def body(desk: Desk) -> None:
-        for user, least_s, most_s in (("admin", 0, 1), ("dora", 6, 7)):
-            began = desk.now()
-            await desk.config(user, f"of-{user}", 1)
-            for _ in range(10):
-                await desk.usage(user)
-            assert least_s <= desk.now() - began <= most_s
 
     at_desk(monkeypatch, body)
 

@@ -50,22 +50,6 @@ def test_one_user_s_changes_are_spread_over_time() -> None:
         assert pace.wait_s(caller(role, name), now, mib) == 0
 
 
-def test_one_user_s_calls_take_a_part_of_the_time() -> None:
-    pace, now = Pace(), 1000.0
-    vera, adam = caller(Role.VIEWER, "vera"), caller(Role.ADMIN, "adam")
-
-    def clock() -> float:
-        return now
-
-    worked = 0.0
-    while now < 1100.0:
-        now += pace.delay_s(vera, now)
-        with pace.working(vera, clock), pace.working(adam, clock):
-            now, worked = now + 0.05, worked + 0.05
-    assert 20 < worked < 22
-    assert pace.delay_s(adam, now) == 0
-
-
 def test_a_user_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authorizer, "REFUSAL_S", 0.0)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -26,7 +27,7 @@ from skep.manager.server.node import ManagerNode
 from skep.rpc.tcp import TcpTransport
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
-from skep.runtime.env import real_env
+from skep.runtime.env import NoSandbox, Sandbox, real_env
 from tests.support.identities import Identities
 
 DEADLINE_S = 60.0
@@ -111,15 +112,16 @@ class Stage:
 
 
 @asynccontextmanager
-async def staged(folder: Path) -> AsyncIterator[Stage]:
+async def staged(folder: Path, sandbox: Sandbox | None = None) -> AsyncIterator[Stage]:
     made = Identities(folder / "identities")
     control, raft = free_addresses(2)
     credentials = made.credentials(Role.MANAGER, "n1")
     disk = RealDisk(folder / "raft")
     problems: list[BaseException] = []
     founding = in_order((Member(1, raft, True, "n1", "m1", control),))
+    env = real_env("m1", GrpcTransport(SERVICES, credentials), disk)
     node = ManagerNode(
-        real_env("m1", GrpcTransport(SERVICES, credentials), disk),
+        dataclasses.replace(env, sandbox=sandbox or NoSandbox()),
         TcpTransport(FRAME_LIMIT_BYTES, credentials),
         ManagerConfig(
             made.cluster_id, NodeId("n1"), 200, 1, founding, authority=made.authority, release="7.8"

@@ -1,0 +1,44 @@
+"""Recognizes requests that only operate on specs that are already stored.
+
+They are exempt from the time limit: whatever runs must keep scaling, restarting and rolling back,
+and must be removable, also if an admin or an earlier release stored it.
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import Struct, replace
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    PauseJobRequest,
+    RemoveRequest,
+    RestartTaskRequest,
+    RollbackServiceRequest,
+    RunJobRequest,
+    UpdateServiceRequest,
+)
+from skep.domain.options.option import with_value
+from skep.domain.rows.objects import Service
+from skep.domain.rows.stacks import Stack
+from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.store.core.tables import View
+
+_BY_REFERENCE = (
+    RemoveRequest,
+    RollbackServiceRequest,
+    RestartTaskRequest,
+    RunJobRequest,
+    PauseJobRequest,
+)
+
+
+def adds_no_spec(view: View, request: Struct) -> bool:
+    """Whether a request removes, scales, restarts or rolls back something, and does nothing
+    else."""
+    match request:
+        case UpdateServiceRequest(spec=spec) if service := view.named(Service, spec.name):
+            restarted = with_value(service.spec, "task.force_update", spec.task.force_update)
+            return spec == replace(restarted, replicas=spec.replicas)
+        case DeployStackRequest(spec=spec, is_rollback=True, preview=None):
+            stack = view.named(Stack, spec.name)
+            return stack is not None and any(row.spec == spec for row in revisions_of(view, stack))
+    return isinstance(request, _BY_REFERENCE)

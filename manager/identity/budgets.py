@@ -1,0 +1,88 @@
+"""How large the requests of users without an admin's permissions may be.
+
+`skep.manager.identity.permissions` gives each call a budget. It is checked before a request is
+decoded, because a value of one byte can become an object of hundreds.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from skep.errors import CallError, Code
+
+# Twice what the largest range of ports needs. Counting them takes about 20 ms.
+VALUES_LIMIT = 150_000
+
+
+class Budget(NamedTuple):
+    """The limits of one request, or of each message on a stream."""
+
+    size_bytes: int
+    values: int | None = VALUES_LIMIT
+    """The number of keys and values; None if the receiver bounds them field by field."""
+
+
+SMALL = Budget(128 * 1024)
+"""Names, filters and options."""
+
+LARGE = Budget(2 * 1024**2)
+"""A spec, a config, or a chunk of a file: more than one Raft command can store."""
+
+BATCH = Budget(8 * 1024**2)
+"""Several large requests in one, up to the largest message that the transport accepts."""
+
+REPORT = Budget(BATCH.size_bytes, values=None)
+"""Reports of nodes; `skep.api.budgets` limits each of their fields."""
+
+# The MessagePack specification's formats, by their first byte: the size of those with a fixed size
+# above one byte, and for strings, binary data and extensions the size of the length and the header.
+_FIXED_SIZES = {
+    **{0xA0 + length: 1 + length for length in range(32)},
+    **dict(zip(range(0xCA, 0xD9), (5, 9, 2, 3, 5, 9, 2, 3, 5, 9, 3, 4, 6, 10, 18), strict=True)),
+    **{0xDC: 3, 0xDD: 5, 0xDE: 3, 0xDF: 5},
+}
+_PREFIXED = {
+    **{0xC4: (1, 2), 0xC5: (2, 3), 0xC6: (4, 5), 0xC7: (1, 3), 0xC8: (2, 4), 0xC9: (4, 6)},
+    **{0xD9: (1, 2), 0xDA: (2, 3), 0xDB: (4, 5)},
+}
+
+
+def check_size(name: str, budget: Budget, size_bytes: int) -> None:
+    """Raise CallError (INVALID_ARGUMENT) if the request called `name` has too many bytes."""
+    if size_bytes > budget.size_bytes:
+        raise _too_large(f"{name} has {size_bytes} bytes, and the limit is {budget.size_bytes}")
+
+
+def check_msgpack(name: str, budget: Budget, request: bytes) -> None:
+    """Raise CallError (INVALID_ARGUMENT) if a MessagePack request exceeds a budget."""
+    check_size(name, budget, len(request))
+    if budget.values is not None and has_more_values(request, budget.values):
+        raise _too_large(f"{name} has more than {budget.values} values")
+
+
+def check_json(name: str, budget: Budget, request: bytes) -> None:
+    """The same for JSON. Punctuation inside strings counts, too."""
+    check_size(name, budget, len(request))
+    if budget.values is not None and sum(map(request.count, b"[{,:")) > budget.values:
+        raise _too_large(f"{name} has more than {budget.values} values")
+
+
+def _too_large(problem: str) -> CallError:
+    return CallError(Code.INVALID_ARGUMENT, f"{problem}; split it into smaller requests")
+
+
+def has_more_values(data: bytes, limit: int) -> bool:
+    """Whether MessagePack data has more than `limit` values, counting keys, arrays and maps."""
+    if len(data) <= limit:
+        return False
+    offset = 0
+    for _ in range(limit):
+        first = data[offset]
+        if first in _PREFIXED:
+            width, header = _PREFIXED[first]
+            offset += header + int.from_bytes(data[offset + 1 : offset + 1 + width])
+        else:
+            offset += _FIXED_SIZES.get(first, 1)
+        if offset >= len(data):
+            return False
+    return True

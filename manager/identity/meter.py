@@ -1,0 +1,201 @@
+"""Charges limited users for the time during which their requests occupy a manager's event loop.
+
+Every entry point (gRPC, the Docker API and the web UI) runs its handlers through `charge`, which
+times each step of the coroutine. A handler therefore needs no code to be accounted for.
+
+A user in debt waits before a request starts, and where a handler calls `Meter.wait`. The meter
+never pauses a handler elsewhere, because the handler might hold a lock that other users need.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import types
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Generator, Iterator
+from typing import Any, TypeVar
+
+from skep.domain.identity import Caller, current_caller
+from skep.errors import BudgetExceeded, CallError, Code
+from skep.manager.identity.permissions import check_request
+from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# A user gets a fifth of the time, and may save up this much of its share.
+TIME_FACTOR = 5
+BURST_S = 4.0
+# Half of Raft's shortest election timeout.
+TIME_LIMIT_S = 0.25
+# After a long step, all limited users pause, so that heartbeats are sent before the next one.
+LONG_STEP_S = 0.05
+PAUSE_S = 0.02
+# The requests of one user that a manager holds at a time. Small ones count as the minimum.
+PENDING_LIMIT_BYTES = 32 * 1024**2
+REQUEST_MINIMUM_BYTES = 32 * 1024
+
+
+def limited_name(caller: Caller | None) -> str:
+    """Return the name of a deployer or viewer, and "" for any other caller."""
+    return caller.identity.name if caller is not None and caller.identity.role.is_limited else ""
+
+
+class UserMeter:
+    """The accounts of one manager; implements `skep.runtime.env.Meter`."""
+
+    def __init__(self, env: Env) -> None:
+        self._env = env
+        self._debt_ends_at: dict[str, float] = {}
+        self._pause_ends_at = 0.0
+        self._pending_bytes: Counter[str] = Counter()
+        self._queues: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._children: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._is_timing = False
+
+    def meter_call(self, handler: CallHandler) -> CallHandler:
+        """Return a handler that charges its callers."""
+        return lambda request: self.charge(handler(request), len(request))
+
+    def meter_stream(self, method: str, handler: StreamHandler) -> StreamHandler:
+        """Return a handler that charges its callers, and checks each message against the budget."""
+
+        async def serve(stream: Stream) -> None:
+            if limited_name(current_caller.get()):
+                stream = _MeteredStream(stream, method, self)
+            await self.charge(handler(stream))
+
+        return serve
+
+    async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
+        """See `Meter.charge`."""
+        user = limited_name(current_caller.get())
+        # A call that a handler makes within its own step is already being timed.
+        if not user or self._is_timing:
+            return await work
+        with contextlib.closing(work.__await__()) as steps, self._hold_request(user, size):
+            await self.wait()
+            return await self._time_steps(user, steps)
+
+    async def wait(self) -> None:
+        """See `Meter.wait`."""
+        user = limited_name(current_caller.get())
+        if self._delay_s(user) > 0:
+            # Only the first in line has a timer, however many requests wait.
+            async with self._queues[user]:
+                while (delay_s := self._delay_s(user)) > 0:
+                    await self._env.clock.sleep(delay_s)
+
+    def run_limited(self, function: Callable[[], T]) -> T:
+        """See `Meter.run_limited`."""
+        return self.run_limited_for(current_caller.get(), function)
+
+    def run_limited_for(self, caller: Caller | None, function: Callable[[], T]) -> T:
+        """Like `run_limited`, for code that does not run in the caller's task."""
+        if not limited_name(caller):
+            return function()
+        try:
+            return self._env.sandbox.run_limited(TIME_LIMIT_S, function)
+        except BudgetExceeded as error:
+            raise BudgetExceeded(
+                f"the request {error}, which is the limit for deployers and viewers; nothing was "
+                "changed. Split it into smaller stacks or services, or ask an admin to send it"
+            ) from None
+
+    async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
+        """See `Meter.run_isolated`."""
+        # Each user has one job in the sandbox's queue, so that users take turns.
+        async with self._children[limited_name(current_caller.get())]:
+            return await self._env.sandbox.run_isolated(function, *arguments)
+
+    def must_wait(self, caller: Caller | None) -> bool:
+        """Whether a caller that has passed `wait` has run up so much debt since that it has to wait
+        again. Requests that are queued elsewhere, such as transactions, check this in their
+        turn."""
+        user = limited_name(caller)
+        is_paused = bool(user) and self._env.now() < self._pause_ends_at
+        return is_paused or self._delay_s(user) > TIME_FACTOR * LONG_STEP_S
+
+    def time(self, caller: Caller | None) -> contextlib.AbstractContextManager[None]:
+        """Charge a caller for a block that runs in another task, such as a transaction."""
+        user = limited_name(caller)
+        return self._time(user) if user else contextlib.nullcontext()
+
+    def _delay_s(self, user: str) -> float:
+        if not user:
+            return 0.0
+        return max(self._debt_ends_at.get(user, 0.0), self._pause_ends_at) - self._env.now()
+
+    @contextlib.contextmanager
+    def _hold_request(self, user: str, size: int | None) -> Iterator[None]:
+        weight = 0 if size is None else max(size, REQUEST_MINIMUM_BYTES)
+        if self._pending_bytes[user] + weight > PENDING_LIMIT_BYTES:
+            raise CallError(
+                Code.RESOURCE_EXHAUSTED,
+                f"{user} has too many requests waiting at this manager; try again later",
+                {"retry-after-ms": "1000"},
+            )
+        self._pending_bytes[user] += weight
+        try:
+            yield
+        finally:
+            self._pending_bytes[user] -= weight
+
+    @contextlib.contextmanager
+    def _time(self, user: str) -> Iterator[None]:
+        started_at, self._is_timing = self._env.now(), True
+        try:
+            yield
+        finally:
+            now, self._is_timing = self._env.now(), False
+            debt_ends_at = max(self._debt_ends_at.get(user, 0.0), now - BURST_S)
+            self._debt_ends_at[user] = debt_ends_at + TIME_FACTOR * (now - started_at)
+            if now - started_at > LONG_STEP_S:
+                self._pause_ends_at = now + PAUSE_S
+            if now - started_at > TIME_LIMIT_S:
+                log.warning("user=%s blocked the event loop for %.2f s", user, now - started_at)
+
+    @types.coroutine
+    def _time_steps(self, user: str, work: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
+        """Equivalent to `yield from work` (PEP 380), with each step timed."""
+        resume: Callable[[Any], Any] = work.send
+        value: Any = None
+        while True:
+            try:
+                with self._time(user):
+                    awaited = resume(value)
+            except StopIteration as finished:
+                return finished.value  # type: ignore[no-any-return]
+            try:
+                resume, value = work.send, (yield awaited)
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                resume, value = work.throw, error
+
+
+class _MeteredStream:
+    """A limited user's stream. While that user is in debt, it looks like a slow client."""
+
+    def __init__(self, stream: Stream, method: str, meter: UserMeter) -> None:
+        self.peer, self.certificate = stream.peer, stream.certificate
+        self._stream = stream
+        self._method = method
+        self._meter = meter
+
+    async def send(self, frame: bytes) -> None:
+        await self._stream.send(frame)
+        await self._meter.wait()
+
+    async def receive(self) -> bytes | None:
+        frame = await self._stream.receive()
+        if frame is not None:
+            await self._meter.wait()
+            check_request(self._method, frame)
+        return frame
+
+    async def close(self) -> None:
+        await self._stream.close()

@@ -1,0 +1,111 @@
+"""Limited users pay for each step of their requests, whichever handler runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from skep.domain.identity import Role, current_caller
+from skep.errors import CallError, Code
+from skep.manager.identity import meter
+from skep.manager.identity.meter import UserMeter
+from skep.runtime.env import Clock, Env, Monotonic
+from tests.support.simulated import in_simulation
+from tests.unit.manager.identity.test_permissions import caller
+
+
+class BusyClock(Clock):
+    """Virtual time that also passes while a handler works."""
+
+    def __init__(self) -> None:
+        self.worked_s = 0.0
+
+    def now(self) -> Monotonic:
+        return Monotonic(super().now() + self.worked_s)
+
+    async def sleep(self, delay_s: float) -> None:
+        """Like a real timer, this is never early."""
+        await super().sleep(delay_s and delay_s + 0.001)
+
+    async def work(self, *steps_s: float) -> str:
+        for step_s in steps_s:
+            self.worked_s += step_s
+            await self.sleep(0)
+        return "done"
+
+
+def with_meter(body: Callable[[Env, BusyClock, UserMeter], Awaitable[None]]) -> None:
+    async def run(env: Env) -> None:
+        clock = BusyClock()
+        current_caller.set(caller(Role.VIEWER, "vera"))
+        await body(env, clock, UserMeter(dataclasses.replace(env, clock=clock)))
+
+    in_simulation(run, (0,))
+
+
+@pytest.mark.parametrize(("role", "least", "most"), [(Role.VIEWER, 0.2, 0.23), (Role.ADMIN, 1, 1)])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_user_gets_a_fifth_of_the_time(
+    role: Role, least: float, most: float, is_nested: bool
+) -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        async def request() -> None:
+            current_caller.set(caller(role, "vera"))
+            for _ in range(50):
+                work = clock.work(0.01, 0.03)
+                assert await accounts.charge(accounts.charge(work) if is_nested else work) == "done"
+
+        started_at = clock.now()
+        await asyncio.wait([env.spawn("request", request()) for _ in range(10)])
+        assert least <= round(clock.worked_s / (clock.now() - started_at), 3) <= most
+
+    with_meter(body)
+
+
+def test_other_users_only_pause_for_a_heartbeat() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        await accounts.charge(clock.work(10))
+        current_caller.set(caller(Role.DEPLOYER, "eve"))
+        started_at = clock.now()
+        await accounts.charge(clock.work())
+        assert meter.PAUSE_S <= clock.now() - started_at < 2 * meter.PAUSE_S
+        assert accounts.must_wait(caller(Role.VIEWER, "vera"))
+        assert not accounts.must_wait(caller(Role.DEPLOYER, "eve"))
+
+    with_meter(body)
+
+
+def test_errors_timeouts_and_cancellation_reach_the_handler() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        async def handle() -> None:
+            with pytest.raises(TimeoutError):
+                await clock.within(1, asyncio.Event().wait())
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                raise LookupError from None
+
+        with pytest.raises(LookupError):
+            await clock.within(2, accounts.charge(handle(), meter.PENDING_LIMIT_BYTES))
+        assert await accounts.charge(clock.work(), meter.PENDING_LIMIT_BYTES) == "done"
+
+    with_meter(body)
+
+
+def test_a_user_cannot_fill_the_memory_with_waiting_requests() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        async def hold() -> None:
+            current_caller.set(caller(Role.VIEWER, "vera"))
+            await accounts.charge(clock.sleep(2), meter.PENDING_LIMIT_BYTES)
+
+        holding = env.spawn("hold", hold())
+        await clock.sleep(1)
+        with pytest.raises(CallError) as caught:
+            await accounts.charge(clock.work(), 0)
+        assert caught.value.code is Code.RESOURCE_EXHAUSTED
+        await holding
+
+    with_meter(body)
