@@ -64,6 +64,8 @@ class _CallerChannel:
                 raise as_call_error(error) from None
         # Thousands of tasks take long to encode, and as long to decode: heartbeats go between.
         await self.env.clock.sleep(0)
+        with calling_as(self.caller):
+            await self.own.meter.wait()
         return answer
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:

@@ -19,6 +19,7 @@ from skep.domain.rows.people import FIRST_ADMIN, PageLogin, UsePageLinkRequest, 
 from skep.errors import CallError, Code
 from skep.manager.control.pagelinks import USE
 from skep.manager.gateway.channel import OwnChannel
+from skep.manager.page.accounts import ManagerAccount
 from skep.manager.page.client import calling_as, connect
 from skep.manager.page.context import PageContext
 from skep.ui.users import User
@@ -77,6 +78,11 @@ class PageDoor:
         """A client that calls this manager as the user."""
         assert user.caller is not None
         return connect(self._context.env, self._context.service, user.caller)
+
+    def account_for(self, user: User) -> ManagerAccount:
+        """Return an account with the same limits as the user's API calls."""
+        assert user.caller is not None
+        return ManagerAccount(self._context, user.caller)
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         """Raises CallError when the user loses access, or when keys are signed with another

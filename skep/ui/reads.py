@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 
 import msgspec
 
@@ -20,6 +21,7 @@ from skep.explain.services import Finding
 from skep.explain.stacks import partial_note
 from skep.explain.stackstories import StackStory
 from skep.ui import output, past, stacks
+from skep.ui.accounts import compute
 from skep.ui.calls import Calls, Given, Wrong, number, text
 from skep.ui.core import shown
 from skep.ui.users import allowed_with
@@ -82,7 +84,7 @@ class ServiceStory(Struct, frozen=True, kw_only=True):
 async def service(cluster: Cluster, given: Given) -> ServiceStory:
     """A service: why it is as it is, its tasks, and its revisions."""
     scene = await cluster.services.scene(text(given, "ref"), at=str(given.get("at", "")))
-    service, story = scene.service, explain_any(scene)
+    service, story = scene.service, await compute(explain_any, scene)
     rights = await cluster.people.rights(service=service.id)
     names = {str(node.id): node.name for node in scene.nodes}
     newest = sorted(scene.tasks, key=lambda task: (task.is_terminal, task.slot, -task.created_ns))
@@ -94,9 +96,9 @@ async def service(cluster: Cluster, given: Given) -> ServiceStory:
         may=allowed_with(service, rights),
         findings=story.findings,
         tasks=tuple(_task(task, names, rights) for task in newest[:TASKS_SHOWN]),
-        revisions=_revisions(scene.revisions, service.revision, rights),
+        revisions=await compute(_revisions, scene.revisions, service.revision, rights),
         spec=msgspec.to_builtins(service.spec),
-        settings=stacks.settings(service.spec),
+        settings=await compute(stacks.settings, service.spec),
     )
 
 
@@ -150,7 +152,8 @@ async def diff(cluster: Cluster, given: Given) -> dict[str, object]:
     for each in (old, new):
         if each not in specs:
             raise Wrong(f"revision {each} isn't kept; there are {', '.join(map(str, specs))}")
-    return {"old": old, "new": new, "lines": differ.lines(differ.changes(specs[old], specs[new]))}
+    changes = await compute(differ.changes, specs[old], specs[new])
+    return {"old": old, "new": new, "lines": tuple(differ.lines(changes))}
 
 
 class StackPage(Struct, frozen=True, kw_only=True):
@@ -171,7 +174,6 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
     found = await cluster.stacks.get(text(given, "ref"))
     rights = await cluster.people.rights(stack=found.name)
     kept = await cluster.stacks.history(found.id)
-    older = dict(zip((row.number for row in kept), kept[1:], strict=False))
     return StackPage(
         name=found.name,
         revision=found.revision,
@@ -181,16 +183,21 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
                 number=row.number,
                 created=shown.seconds(row.created_ns),
                 image="",
-                what=_describe(older.get(row.number), row),
+                what=what,
                 is_present=row.number == found.revision,
                 can_return=row.number != found.revision and not rights.refusal,
             )
-            for row in kept
+            for row, what in zip(kept, await compute(_describe_all, kept), strict=True)
         ),
-        file=stacks.write(found.spec),
+        file=await compute(stacks.write, found.spec),
         can_deploy=not rights.refusal,
         can_read_output=rights.can_read_output,
     )
+
+
+def _describe_all(revisions: Sequence[StackRevision]) -> list[str]:
+    """Summarize the changes of each revision, given the latest first."""
+    return [_describe(before, after) for after, before in zip_longest(revisions, revisions[1:])]
 
 
 def _describe(before: StackRevision | None, after: StackRevision) -> str:

@@ -11,6 +11,7 @@ from skep.domain.releases import needs_steps
 from skep.domain.spec.service import ServiceSpec
 from skep.explain import diff as differ
 from skep.explain.text import counted
+from skep.ui.accounts import compute
 from skep.ui.calls import Given, Plan, Wrong, number, text
 
 
@@ -105,7 +106,7 @@ async def edit(cluster: Cluster, given: Given) -> Plan:
         changed = replace(spec.task.run, image=image, image_digest=digest, env=pairs(env))
         return replace(spec, task=replace(spec.task, run=changed))
 
-    found = differ.changes(service.spec, change(service.spec))
+    found = await compute(differ.changes, service.spec, change(service.spec))
     if not found:
         raise Wrong("this is what the service has already")
     before = dict(run.env)

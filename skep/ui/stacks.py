@@ -17,6 +17,8 @@ from skep.domain.base import Struct, replace
 from skep.domain.checks.service import check_stack
 from skep.domain.fencing import with_default_fencing
 from skep.domain.releases import with_kept
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Volume
 from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import FileReference
@@ -27,6 +29,7 @@ from skep.explain.stacks import downgrade_warning
 from skep.explain.storage import anonymous_volume_notes, placement_notes
 from skep.explain.text import counted, listed
 from skep.stackfile import Reading, ReadStack, StackFileError, StackText
+from skep.ui.accounts import compute, parse
 from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
 
 FILE = "stack.yml"
@@ -53,7 +56,7 @@ class Difference(Struct, frozen=True, kw_only=True):
 
 
 def read(
-    given: Given, engine: str, *, has_containers: bool = True
+    given: Given, engine: str, has_containers: bool = True
 ) -> tuple[ReadStack, tuple[Problem, ...]]:
     """The stack in `file`, with warnings. `files` are others beside it, in base64 by their paths;
     variables come from `.env` among them, and never from this process. `engine` runs services that
@@ -178,7 +181,7 @@ async def difference(cluster: Cluster, stack: ReadStack, *, is_prune: bool) -> D
     present = {view.service.name: view.service.spec for view in views}
     renewed = await _renewed_configs(cluster, stack, present.values()) if present else frozenset()
     specs, notes = await _with_storage(cluster, stack, present)
-    services = [_compare(stack, renewed, present.get(spec.name), spec) for spec in specs]
+    services = await compute(_compare_all, stack.spec, renewed, present, specs)
     gone = sorted(present.keys() - {spec.name for spec in stack.spec.services})
     services += [ServiceChange(name=at, what="removed" if is_prune else "kept") for at in gone]
     return Difference(
@@ -196,8 +199,17 @@ async def _with_storage(
         return stack.spec.services, []
     nodes = await cluster.nodes.list()
     volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
-    kept = stack.spec.replicas_kept
-    scaled = (with_kept(new, present.get(new.name, new), kept) for new in stack.spec.services)
+    return await compute(_plan_storage, stack.spec, present, nodes, volumes)
+
+
+def _plan_storage(
+    stack: StackSpec,
+    present: Mapping[str, ServiceSpec],
+    nodes: Sequence[Node],
+    volumes: Sequence[Volume],
+) -> tuple[Sequence[ServiceSpec], list[str]]:
+    kept = stack.replicas_kept
+    scaled = (with_kept(new, present.get(new.name, new), kept) for new in stack.services)
     specs = [with_default_fencing(spec, nodes) for spec in scaled]
     return specs, [
         *placement_notes(specs, specs, volumes, nodes),
@@ -247,8 +259,17 @@ async def _renewed_configs(
     return frozenset(found)
 
 
+def _compare_all(
+    stack: StackSpec,
+    renewed: frozenset[str],
+    present: Mapping[str, ServiceSpec],
+    specs: Sequence[ServiceSpec],
+) -> list[ServiceChange]:
+    return [_compare(stack, renewed, present.get(spec.name), spec) for spec in specs]
+
+
 def _compare(
-    stack: ReadStack, renewed: frozenset[str], old: ServiceSpec | None, new: ServiceSpec
+    stack: StackSpec, renewed: frozenset[str], old: ServiceSpec | None, new: ServiceSpec
 ) -> ServiceChange:
     if old is None:
         return ServiceChange(name=new.name, what="new")
@@ -258,7 +279,7 @@ def _compare(
 
 
 def _completed(
-    stack: ReadStack, renewed: frozenset[str], old: ServiceSpec, new: ServiceSpec
+    stack: StackSpec, renewed: frozenset[str], old: ServiceSpec, new: ServiceSpec
 ) -> ServiceSpec:
     """The new spec with what managers will add to it, as far as that is known."""
     run, before = new.task.run, old.task.run
@@ -269,7 +290,7 @@ def _completed(
         secrets=tuple(_known(use, before.secrets, frozenset()) for use in run.secrets),
     )
     new = replace(new, task=replace(new.task, run=run))
-    return with_kept(new, old, stack.spec.replicas_kept)
+    return with_kept(new, old, stack.replicas_kept)
 
 
 def _known(
@@ -286,13 +307,20 @@ def _known(
     return use if found is None else replace(use, name=found.name, id=found.id, target=found.target)
 
 
+async def _check_permission(cluster: Cluster, stack: str) -> None:
+    if refusal := (await cluster.people.rights(stack=stack)).refusal:
+        raise Wrong(refusal)
+
+
 async def deploy(cluster: Cluster, given: Given) -> Plan:
     """Deploy a stack file."""
     engine = (await cluster.info()).cluster.default_engine
     has_containers = engine == DOCKER or DOCKER in await cluster.nodes.engines()
-    stack, warnings = read(given, engine, has_containers=has_containers)
-    if refusal := (await cluster.people.rights(stack=stack.spec.name)).refusal:
-        raise Wrong(refusal)
+    # Otherwise the file names the stack.
+    if name := str(given.get("name") or ""):
+        await _check_permission(cluster, name)
+    stack, warnings = await parse(read, given, engine, has_containers)
+    await _check_permission(cluster, stack.spec.name)
     is_prune = bool(given.get("is_prune"))
     found = await difference(cluster, stack, is_prune=is_prune)
 
@@ -317,8 +345,7 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
 async def rollback(cluster: Cluster, given: Given) -> Plan:
     """Return a stack to an earlier revision, all services together."""
     stack = await cluster.stacks.get(text(given, "ref"))
-    if refusal := (await cluster.people.rights(stack=stack.name)).refusal:
-        raise Wrong(refusal)
+    await _check_permission(cluster, stack.name)
     history = await cluster.stacks.history(stack.id)
     kept = {row.number: row.spec for row in history}
     revision = number(given, "revision") or (default_rollback_target(history[0]) if history else 0)
@@ -327,7 +354,7 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
         raise Wrong(f"revision {revision} isn't kept; there are {', '.join(map(str, kept))}")
     present = {view.service.name: view.service.spec for view in await cluster.services.list()}
     own = {each.name for each in stack.spec.services}
-    services = [_return(spec, present.get(each.name), each) for each in spec.services]
+    services = await compute(_return_all, spec, present)
     gone = sorted((own & present.keys()) - {each.name for each in spec.services})
     services += [ServiceChange(name=at, what="removed") for at in gone]
     networks = {view.network.name for view in await cluster.networks.list()}
@@ -360,6 +387,10 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
         is_dangerous=True,
         act=lambda: cluster.stacks.remove(stack.id),
     )
+
+
+def _return_all(stack: StackSpec, present: Mapping[str, ServiceSpec]) -> list[ServiceChange]:
+    return [_return(stack, present.get(spec.name), spec) for spec in stack.services]
 
 
 def _return(stack: StackSpec, old: ServiceSpec | None, new: ServiceSpec) -> ServiceChange:

@@ -10,6 +10,7 @@ from skep.domain.base import Struct
 from skep.domain.identity import Caller
 from skep.domain.rows.objects import Service
 from skep.domain.rows.people import Rights, UserRole
+from skep.ui.accounts import Account
 
 
 class User(Struct, frozen=True, kw_only=True):
@@ -43,6 +44,9 @@ class Door(Protocol):
     def cluster_for(self, user: User) -> Cluster:
         """A client whose calls are the user's, so that the managers refuse what the user may not
         do."""
+
+    def account_for(self, user: User) -> Account:
+        """Return the account that limits and charges the user's requests."""
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         """Do what lasts while a page is open, but only until its user loses access."""

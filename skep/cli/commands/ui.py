@@ -33,6 +33,7 @@ from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.people import FIRST_ADMIN, UserRole
 from skep.explain.text import counted
 from skep.identity.adapters.credentials import Credentials, read_note
+from skep.ui.accounts import Account
 from skep.ui.users import User
 
 if TYPE_CHECKING:
@@ -93,6 +94,9 @@ class _OwnDoor:
 
     def cluster_for(self, user: User) -> Cluster:
         return self._cluster
+
+    def account_for(self, user: User) -> Account:
+        return Account()
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         await work

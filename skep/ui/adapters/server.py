@@ -18,10 +18,13 @@ from aiohttp.http import HttpProcessingError
 
 from skep import client
 from skep.client.env import ClientEnv
+from skep.client.errors import from_call
 from skep.domain.digest import strip_digests
 from skep.domain.rows.people import UserRole
-from skep.errors import CallError
+from skep.errors import BudgetExceeded, CallError
 from skep.runtime.rejections import create_rejection_log
+from skep.ui.accounts import current_account
+from skep.ui.actions import ACTIONS
 from skep.ui.adapters import terminals
 from skep.ui.adapters.connections import Connections
 from skep.ui.calls import Wrong
@@ -38,8 +41,6 @@ KINDS = {
     ".svg": "image/svg+xml",
     ".yaml": "text/plain; charset=utf-8",
 }
-# A stack file with its configs.
-BODY_LIMIT_BYTES = 2 * 1024 * 1024
 LOGIN_LIMIT_BYTES = 1024
 BACKLOG = 128
 PING_PERIOD_S = 20.0
@@ -82,11 +83,14 @@ class Server:
         @web.middleware
         async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
             try:
-                return self._refusal(request) or await handler(request)
-            except msgspec.DecodeError as error:
+                return self._refusal(request) or await self._serve(request, handler)
+            except (msgspec.DecodeError, RecursionError, ConnectionError) as error:
                 return _problem(400, str(error))
+            except CallError as error:
+                return _client_problem(from_call(error))
 
-        app = web.Application(middlewares=[guard], client_max_size=BODY_LIMIT_BYTES)
+        body_limit = max(action.limit_bytes for action in ACTIONS.values())
+        app = web.Application(middlewares=[guard], client_max_size=body_limit)
         app.router.add_post("/login", self._login)
         app.router.add_get("/me", self._me)
         app.router.add_get("/live", self._live)
@@ -98,7 +102,9 @@ class Server:
         app.router.add_get("/library/{name}", self._library)
         app.router.add_get("/{path:.*}", self._page)
         errors = create_rejection_log(__name__, HttpProcessingError, web.RequestPayloadError)
-        self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.5, logger=errors)
+        self._runner = web.AppRunner(
+            app, access_log=None, shutdown_timeout=0.5, logger=errors, auto_decompress=False
+        )
         await self._runner.setup()
         server: Any = self._runner.server
         self._connections = Connections(server, self._env.clock)
@@ -130,13 +136,39 @@ class Server:
         if user is not None:
             request[USER] = user
             self._connections.is_of_user(request.protocol)
-        elif request.match_info.handler not in (self._login, self._file, self._library, self._page):
+        elif not self._is_public(request):
             return self._logged_out("Open the link that this prints")
         return None
 
+    def _is_public(self, request: web.Request) -> bool:
+        return request.match_info.handler in (self._login, self._file, self._library, self._page)
+
+    async def _serve(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Authorize a request, check its size, and charge it to its user. Raises CallError."""
+        if self._is_public(request):
+            return await handler(request)
+        action = ACTIONS.get(request.path)
+        if action is None:
+            return _problem(404, "there is no such action")
+        account = self._door.account_for(request[USER])
+        size = request.content_length
+
+        async def serve() -> web.StreamResponse:
+            account.authorize(action.call)
+            if request.body_exists and (size is None or size > action.limit_bytes):
+                return _problem(413, f"the request may have at most {action.limit_bytes} bytes")
+            return await handler(request)
+
+        current_account.set(account)
+        # WebSockets count toward the quota of streams instead.
+        is_socket = request.match_info.handler in (self._live, self._output, self._exec)
+        return await account.charge(
+            serve(), None if is_socket else min(size or 0, action.limit_bytes)
+        )
+
     async def _login(self, request: web.Request) -> web.StreamResponse:
         # From strangers, nothing is taken that could be large.
-        if (request.content_length or BODY_LIMIT_BYTES) > LOGIN_LIMIT_BYTES:
+        if request.content_length is None or request.content_length > LOGIN_LIMIT_BYTES:
             return _problem(413, "this is no login")
         given = _decode(await request.read()).get("token")
         try:
@@ -228,7 +260,10 @@ class Server:
     ) -> web.WebSocketResponse:
         """Open a WebSocket and do this work with it, as long as its user has access."""
         sock = web.WebSocketResponse(
-            heartbeat=PING_PERIOD_S, compress=True, protocols=(SUBPROTOCOL,)
+            heartbeat=PING_PERIOD_S,
+            compress=True,
+            protocols=(SUBPROTOCOL,),
+            max_msg_size=ACTIONS[request.path].limit_bytes,
         )
         await sock.prepare(request)
         try:
@@ -240,7 +275,7 @@ class Server:
     async def _send_while_open(
         self, sock: web.WebSocketResponse, sending: Coroutine[Any, Any, None]
     ) -> None:
-        task = self._env.tasks.spawn("ui/viewer", sending)
+        task = self._env.tasks.spawn("ui/viewer", current_account.get().charge(sending))
         try:
             async for _ in sock:
                 pass
@@ -249,9 +284,7 @@ class Server:
 
     async def _ask(self, request: web.Request) -> web.StreamResponse:
         """Answer a read."""
-        read = (await _loaded("reads")).READS.get(request.match_info["what"])
-        if read is None:
-            return _problem(404, "there is no such read")
+        read = (await _loaded("reads")).READS[request.match_info["what"]]
         cluster = self._door.cluster_for(request[USER])
         return await _answered(read(cluster, {**request.query, "at": self._door.at}))
 
@@ -285,9 +318,17 @@ async def _answered(work: Awaitable[object]) -> web.Response:
     except Wrong as error:
         answer = {"problem": str(error), "problems": error.problems}
         return web.Response(status=400, body=_encode(answer), content_type="application/json")
+    except BudgetExceeded as error:
+        return _problem(
+            413, f"this request {error}; use the 'skep' command, which has no such limit"
+        )
     except client.ClientError as error:
-        return _problem(_STATUS.get(type(error), 409), str(error))
+        return _client_problem(error)
     return web.Response(body=_encode(answer), content_type="application/json")
+
+
+def _client_problem(error: client.ClientError) -> web.Response:
+    return _problem(_STATUS.get(type(error), 409), str(error))
 
 
 def _file(path: Path) -> tuple[bytes, str]:

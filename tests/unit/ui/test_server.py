@@ -14,6 +14,7 @@ from skep import client
 from skep.client import Cluster
 from skep.domain.rows.people import UserRole
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
+from skep.ui.accounts import Account
 from skep.ui.adapters import terminals
 from skep.ui.adapters.server import SUBPROTOCOL, Server
 from skep.ui.follower import Follower
@@ -42,6 +43,9 @@ class Door:
 
     def cluster_for(self, user: User) -> Cluster:
         return self._cluster
+
+    def account_for(self, user: User) -> Account:
+        return Account()
 
     async def attend(self, user: User, work: Awaitable[None]) -> None:
         await work
@@ -206,7 +210,7 @@ def test_wrong_requests_are_answered_in_words() -> None:
         assert (await page.get("/ask/service?ref=nothing"))[0] == 404
         status, answer = await page.get("/ask/service")
         assert (status, json.loads(answer)["problem"]) == (400, "'ref' is missing")
-        assert (await page.post("/do/nothing", {}))[0] == 400
+        assert (await page.post("/do/nothing", {}))[0] == 404
         assert (await page.post("/do/scale", {"ref": "web", "replicas": "x"}))[0] == 400
         assert (await page.post("/do/scale", []))[0] == 400
 

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import aiohttp
+import pytest
 import uvloop
 
 from skep.api import codec
@@ -34,7 +35,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import browser_context
 from skep.manager.gateway.adapters.tls import ServerCertificate
 from skep.manager.page.adapters.listener import OwnCertificates, PageListener
-from skep.runtime.env import Env
+from skep.runtime.env import Env, Sandbox
 from skep.ui.adapters.server import LOGGED_OUT, SUBPROTOCOL
 from tests.support.identities import Identities
 from tests.support.local_cluster import ROOT
@@ -82,11 +83,13 @@ class Browser:
             yield live
 
 
-def visit(folder: Path, script: Callable[[Browser], Awaitable[None]]) -> None:
+def visit(
+    folder: Path, script: Callable[[Browser], Awaitable[None]], sandbox: Sandbox | None = None
+) -> None:
     """Run a script with a browser and a manager that has one service, "web"."""
 
     async def run() -> None:
-        async with staged(folder) as stage:
+        async with staged(folder, sandbox) as stage:
             create = CreateServiceRequest(request_id="1", spec=service_spec(name="web"))
             await stage.call(stage.admin, "skep.v1.Control/CreateService", create)
             own = stage.made.credentials(Role.MANAGER, "n1")
@@ -123,10 +126,12 @@ def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
         assert status == 403
         assert "and not for viewer vera" in why
         protocols = (SUBPROTOCOL, browser.key)
-        async with browser.http.ws_connect(
-            f"{browser.base}/exec?ref=web.1&command=sh", protocols=protocols, origin=browser.base
-        ) as terminal:
-            assert "Exec is for" in json.loads(await terminal.receive_str())["problem"]
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await browser.http.ws_connect(
+                f"{browser.base}/exec?ref=web.1&command=sh",
+                protocols=protocols,
+                origin=browser.base,
+            )
         assert await browser.log_in(await browser.link(browser.stage.admin)) == 200
         assert (await browser.post("/do/scale", scaled, "http://evil.example"))[0] == 403
         assert (await browser.post("/do/scale", scaled))[0] == 200
