@@ -1,9 +1,11 @@
 """Measures a deployer's writes while another deployer does the worst that an account allows, and
 counts how often the leader changes.
 
-The other one creates tasks that fit nowhere, watches, follows logs, runs programs and writes
-configs, all at once and as much as managers accept. With `--beside COMMIT`, an earlier commit takes
-the same afterwards. All of it runs on one machine, where the attack has the lowest priority.
+In the first attack, the other deployer creates tasks that fit nowhere, watches, follows logs, runs
+programs and writes configs, all at once and as much as managers accept. In the second, that
+deployer and a viewer send requests that are small but expensive, to the API and the web UI of every
+manager. With `--beside COMMIT`, an earlier commit takes the same afterwards. All of it runs on one
+machine, where the attack has the lowest priority.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import select
@@ -18,11 +21,15 @@ import subprocess
 import sys
 import tempfile
 import time
+from base64 import b64encode
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import aiohttp
 
 from bench import report
 from bench.leader import first_of
@@ -31,15 +38,16 @@ from bench.report import Row, at_most, percentile, run
 from skep.cli.context import userfile
 from skep.client import ClientError, Cluster, connect
 from skep.client.errors import AlreadyExists, NotFound, OutcomeUnknown, Unavailable
+from skep.domain.address import page_url
 from skep.identity import certificates
 from tests.support.local_cluster import LocalCluster, eventually, local_cluster
 
 ExecSpec = first_of("skep.domain.messages.execution:ExecSpec", "skep.domain.execution:ExecSpec")
 UserRole = first_of("skep.domain.rows.people:UserRole", "skep.domain.people:UserRole")
 ConfigSpec = first_of("skep.domain.spec.storage:ConfigSpec", "skep.domain.storage:ConfigSpec")
-Placement, RunSpec, ServiceSpec, TaskSpec = (
+Placement, RunSpec, ServiceSpec, StackSpec, TaskSpec = (
     first_of(f"skep.domain.spec.service:{name}", f"skep.domain.spec:{name}")
-    for name in ("Placement", "RunSpec", "ServiceSpec", "TaskSpec")
+    for name in ("Placement", "RunSpec", "ServiceSpec", "StackSpec", "TaskSpec")
 )
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -48,7 +56,7 @@ QUIET_S = 15.0
 SETUP_S = 60.0
 # Times of writes that fail count as this.
 DEADLINE_S = 10.0
-VICTIM, ATTACKER = "eve", "dora"
+VICTIM, ATTACKER, VIEWER = "eve", "dora", "vera"
 LABELS = (("com.docker.stack.namespace", ATTACKER),)
 SLEEPER = f"{ATTACKER}_sleeper"
 
@@ -58,6 +66,10 @@ PROGRAMS = 150
 REPLICAS = 10_000
 CONFIG_BYTES = 500_000
 CONFIG_WRITERS = 8
+# Of each kind of expensive request, at each manager.
+REQUESTERS = 2
+ATTACKS = {"usage": "", "requests": "expensive requests: "}
+"""The prefix of each attack's rows."""
 
 
 @dataclass(frozen=True)
@@ -83,11 +95,14 @@ def main() -> None:
 def measure(commit: str | None, effort: report.Effort) -> Iterator[Row]:
     """The present build, and the earlier one if there is any."""
     size = effort.of((SPAN_S, 3, 1), (15.0, 3, 1), (0.1, 1, 100))
-    yield from _rows("", _figures(ROOT, size), has_aims=True)
+    for kind, prefix in ATTACKS.items():
+        yield from _rows(prefix, _figures(ROOT, kind, size), has_aims=True)
     if commit is not None:
         with tempfile.TemporaryDirectory() as folder:
             earlier = checked_out(commit, Path(folder))
-            yield from _rows(f"{commit}: ", _figures(earlier, size), has_aims=False)
+            for kind, prefix in ATTACKS.items():
+                figures = _figures(earlier, kind, size)
+                yield from _rows(f"{commit}: {prefix}", figures, has_aims=False)
 
 
 def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
@@ -96,17 +111,17 @@ def _rows(name: str, found: Figures, *, has_aims: bool) -> Iterator[Row]:
     yield Row(f"{name}p90 of these", "ms", 1000 * found.p90_s)
     ratio = found.median_s / found.quiet_s
     if has_aims:
-        yield at_most("median write, beside before", "", ratio, 2.0)
-        yield at_most("elections", "", found.elections, 0)
+        yield at_most(f"{name}median write, beside before", "", ratio, 2.0)
+        yield at_most(f"{name}elections", "", found.elections, 0)
     else:
         yield Row(f"{name}median write, beside before", "", ratio)
         yield Row(f"{name}elections", "", found.elections)
 
 
-def _figures(source: Path, size: tuple[float, int, int]) -> Figures:
+def _figures(source: Path, kind: str, size: tuple[float, int, int]) -> Figures:
     """Measure with the packages in a folder; `size` has the arguments of `attacked`."""
     done = subprocess.run(
-        (sys.executable, "-P", __file__, "victim", *map(str, size)),
+        (sys.executable, "-P", __file__, "victim", kind, *map(str, size)),
         env={**os.environ, "PYTHONPATH": str(source)},
         cwd=source,
         stdout=subprocess.PIPE,
@@ -118,7 +133,7 @@ def _figures(source: Path, size: tuple[float, int, int]) -> Figures:
 # ------------------------------------------------------------------------------------- victim
 
 
-def attacked(span_s: float, nodes: int, divisor: int) -> None:
+def attacked(kind: str, span_s: float, nodes: int, divisor: int) -> None:
     """Start a cluster with so many managers and workers, attack it, and print the figures as JSON.
     The attack's numbers are divided by `divisor`."""
     flags = ("--managers", str(nodes), "--workers", str(nodes))
@@ -128,18 +143,19 @@ def attacked(span_s: float, nodes: int, divisor: int) -> None:
     ):
         managers = cluster.sdk.info().managers
         folders = {}
-        for name in (VICTIM, ATTACKER):
+        for name in (VICTIM, ATTACKER, VIEWER):
             key = certificates.new_key()
             patterns = (f"{name}*",)
             public = certificates.public_key(key)
-            made = cluster.sdk.people.create(name, UserRole.DEPLOYER, public, stacks=patterns)
+            role = UserRole.VIEWER if name == VIEWER else UserRole.DEPLOYER
+            made = cluster.sdk.people.create(name, role, public, stacks=patterns)
             folders[name] = Path(home) / name
             userfile.put(folders[name], userfile.of_issued(managers, made.issued(), key))
         eventually(lambda: len(cluster.workers()) == nodes, within_s=60.0)
         address = ",".join(managers)
         found = asyncio.run(_victim(managers, str(folders[VICTIM]), min(QUIET_S, span_s)))
         term = _term(cluster)
-        words = ("attack", address, str(folders[ATTACKER]), str(divisor))
+        words = (kind, address, home, str(divisor))
         command = (sys.executable, "-P", __file__, *words)
         attack = subprocess.Popen(command, stdout=subprocess.PIPE)
         try:
@@ -148,6 +164,7 @@ def attacked(span_s: float, nodes: int, divisor: int) -> None:
             if select.select([attack.stdout], [], [], SETUP_S)[0]:
                 print(attack.stdout.readline().decode().strip(), file=sys.stderr)
             during = asyncio.run(_victim(managers, str(folders[VICTIM]), span_s))
+            assert attack.poll() is None, "the attack has stopped"
             elections = eventually(lambda: _term(cluster), within_s=SETUP_S) - term
         finally:
             attack.kill()
@@ -289,11 +306,91 @@ async def _configs(cluster: Cluster, number: int) -> None:
                     await cluster.configs.remove(names.pop(0))
 
 
+# ------------------------------------------------------------------------- expensive requests
+
+
+Send = Callable[[], Awaitable[object]]
+
+
+async def send_expensive_requests(managers: tuple[str, ...], home: str, divisor: int) -> None:
+    """Repeat all requests until killed. A line counts the outcomes of the first round."""
+    os.nice(19)
+    sends: list[Send] = []
+    async with contextlib.AsyncExitStack() as stack:
+        for manager, user in itertools.product(managers, (ATTACKER, VIEWER)):
+            client = connect([manager], identity=f"{home}/{user}", deadline_s=DEADLINE_S)
+            cluster = await stack.enter_async_context(client)
+            base = page_url(manager.rpartition(":")[0])
+            http = await stack.enter_async_context(aiohttp.ClientSession(base))
+            http.headers["Origin"] = base
+            token = (await cluster.people.page_link()).token
+            async with http.post("/login", json={"token": token}) as response:
+                http.headers["Authorization"] = f"Bearer {(await response.json())['key']}"
+            sends += [partial(_upload, http, body) for body in _uploads(divisor)]
+            for spec in _stacks(divisor):
+                sends += [partial(cluster.stacks.plan, spec), partial(cluster.stacks.deploy, spec)]
+        outcomes = await asyncio.gather(*map(_attempt, sends))
+        print(f"first round: {dict(Counter(outcomes))}", flush=True)
+        await asyncio.gather(*map(_repeat, sends * REQUESTERS))
+
+
+def _uploads(divisor: int) -> Iterator[dict[str, object]]:
+    """Stack files that grow when they are parsed: by variables, and by aliases."""
+    service = f"name: {ATTACKER}\nservices:\n  web: {{image: web, x-engine: docker}}\n"
+    variables = "V0=0123456789abcdef\n" + "".join(
+        f"V{level + 1}=${{V{level}}}${{V{level}}}\n" for level in range(24 // divisor)
+    )
+    yield {"file": service, "files": {".env": b64encode(variables.encode()).decode()}}
+    aliases = "x-0: &a0 [a, a]\n" + "".join(
+        f"x-{level + 1}: &a{level + 1} [*a{level}, *a{level}]\n" for level in range(16 // divisor)
+    )
+    yield {"file": service + aliases}
+
+
+def _stacks(divisor: int) -> Iterator[Any]:
+    """Stacks with many services, many tasks, and many values."""
+    task = TaskSpec(run=RunSpec(command=("x",), user="nobody"))
+    templates = TaskSpec(run=RunSpec(command=("{{.Task.ID}}" * 20_000,), user="nobody"))
+    words = TaskSpec(run=RunSpec(command=("x",) * 100_000, user="nobody"))
+    for count, replicas, of_each in (
+        (900, 0, task),
+        (20, REPLICAS, task),
+        (8, 0, templates),
+        (8, 0, words),
+    ):
+        names = (f"{ATTACKER}_{number}" for number in range(count // divisor))
+        services = (ServiceSpec(name=name, task=of_each, replicas=replicas) for name in names)
+        yield StackSpec(name=ATTACKER, services=tuple(services))
+
+
+async def _upload(http: aiohttp.ClientSession, body: dict[str, object]) -> None:
+    timeout = aiohttp.ClientTimeout(DEADLINE_S)
+    async with http.post("/do/deploy", json=body, timeout=timeout) as response:
+        response.raise_for_status()
+
+
+async def _attempt(send: Send) -> str:
+    try:
+        await send()
+    except aiohttp.ClientResponseError as error:
+        return f"HTTP {error.status}"
+    except (ClientError, aiohttp.ClientError, TimeoutError) as error:
+        return type(error).__name__
+    return "accepted"
+
+
+async def _repeat(send: Send) -> None:
+    while True:
+        await _attempt(send)
+
+
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case ["victim", span_s, nodes, divisor]:
-            attacked(float(span_s), int(nodes), int(divisor))
-        case ["attack", managers, identity, divisor]:
-            asyncio.run(attack(tuple(managers.split(",")), identity, int(divisor)))
+        case ["victim", kind, span_s, nodes, divisor]:
+            attacked(kind, float(span_s), int(nodes), int(divisor))
+        case ["usage", managers, home, divisor]:
+            asyncio.run(attack(tuple(managers.split(",")), f"{home}/{ATTACKER}", int(divisor)))
+        case ["requests", managers, home, divisor]:
+            asyncio.run(send_expensive_requests(tuple(managers.split(",")), home, int(divisor)))
         case _:
             main()
