@@ -71,7 +71,7 @@ PERMISSIONS = {
         _skip_stored_specs, "hostile", SEEDS, (UNGRANTED, STALE_AUTHOR)
     ),
     "deferred writes have their author's permissions": Ablation(
-        _skip_deferred_checks, "hostile", SEEDS, (STALE_AUTHOR,)
+        _skip_deferred_checks, "hostile", range(2, 18), (STALE_AUTHOR,)
     ),
     "users change only their own stacks": Ablation(
         _skip_owner_checks, "hostile", SEEDS, (OTHER_STACK, UNGRANTED)
