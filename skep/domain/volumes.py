@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from skep.domain.base import Pairs, lookup, replace
-from skep.domain.options.templates import TemplateValues, expand
+from skep.domain.options.templates import TemplateValues, expand_name
 from skep.domain.rows.nodes import Node, NodeDescription
 from skep.domain.rows.objects import Task
 from skep.domain.spec.service import RunSpec, ServiceSpec
@@ -106,8 +106,8 @@ def slot_name_of(
         else _on_node(elsewhere, node.id, node.description)
     )
     try:
-        name = expand(source, values, "source")
-        return name if expand(source, elsewhere, "source") == name else ""
+        name = expand_name(source, values)
+        return name if expand_name(source, elsewhere) == name else ""
     except Rejected:
         # The node that runs the task reports the error.
         return ""

@@ -41,14 +41,16 @@ def changes(old: ServiceSpec, new: ServiceSpec) -> list[Change]:
     """The differences, in the order of a stack file."""
     before, after = dict(_fields(old)), dict(_fields(new))
     # What only the older one has comes behind its neighbour there, not at the end.
-    names = list(after)
-    place = 0
+    following: dict[str | None, list[str]] = {}
+    neighbor = None
     for name in before:
         if name in after:
-            place = names.index(name) + 1
+            neighbor = name
         else:
-            names.insert(place, name)
-            place += 1
+            following.setdefault(neighbor, []).append(name)
+    names = following.get(None, [])
+    for name in after:
+        names += (name, *following.get(name, ()))
     return [
         Change(field=name, old=before.get(name), new=after.get(name))
         for name in names

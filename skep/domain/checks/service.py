@@ -26,6 +26,7 @@ from skep.domain.spec.service import (
     ENGINES,
     PROCESS,
     EndpointMode,
+    ExposedPort,
     NetworkSpec,
     NetworkUse,
     Port,
@@ -104,7 +105,7 @@ def check_service(spec: ServiceSpec, field: str = "spec") -> None:
             raise refuse(f"{field}.written_defaults", f"{each[:80]!r} is no default; leave it out")
     check_mode(spec, field)
     check_ports(spec, field)
-    _check_run(spec.task.run, f"{field}.task.run", spec.task.engine)
+    _check_run(spec.task.run, f"{field}.task.run", spec.task.engine, spec.labels)
     for name in ("cpu_nano", "memory_bytes"):
         limit, reserved = getattr(spec.task.limits, name), getattr(spec.task.reservations, name)
         if limit is not None and reserved is not None and reserved > limit:
@@ -282,14 +283,14 @@ def _check_words(run: RunSpec, field: str, engine: str) -> None:
             raise refuse(f"{field}.command[{place}]", "holds a NUL character")
 
 
-def _check_run(run: RunSpec, field: str, engine: str) -> None:
+def _check_run(run: RunSpec, field: str, engine: str, labels: Pairs) -> None:
     _check_words(run, field, engine)
     size = sum(len(f"{key}={value}".encode()) + 1 for key, value in run.env)
     if size > ENVIRONMENT_LIMIT_BYTES:
         limit = ENVIRONMENT_LIMIT_BYTES
         raise refuse(f"{field}.env", f"the environment has {size} bytes, the limit is {limit}")
     check_hooks(run, field, engine)
-    check_templates(run, field)
+    check_templates(run, field, labels)
     # A container without a signal uses its image's.
     if not run.stop_signal and engine == PROCESS:
         raise refuse(f"{field}.stop_signal", "unknown signal ''; SIGTERM is one")
@@ -310,20 +311,22 @@ def check_request_id(request: Struct) -> None:
 # conflict.
 def check_ports(spec: ServiceSpec, field: str) -> None:
     """Refuse ports of a service that conflict. Raises Rejected."""
-    published: dict[tuple[int, Protocol], list[Port]] = {}
+    published: dict[tuple[int, Protocol], set[str]] = {}
     for place, port in enumerate(spec.ports):
         if port.published is None:
             continue
         _check_own(port, f"{field}.ports[{place}].published")
-        before = published.setdefault((port.published, port.protocol), [])
-        if any(overlap(port, other) for other in before):
+        addresses = published.setdefault((port.published, port.protocol), set())
+        if addresses and (not port.host_ip or "" in addresses or port.host_ip in addresses):
             text = f"port {port.published}/{port.protocol.value} is published twice"
             raise refuse(f"{field}.ports[{place}].published", text)
-        before.append(port)
+        addresses.add(port.host_ip)
+    seen: set[ExposedPort] = set()
     for place, exposed in enumerate(spec.exposed):
-        if exposed in spec.exposed[:place]:
+        if exposed in seen:
             text = f"port {exposed.target}/{exposed.protocol.value} is exposed twice"
             raise refuse(f"{field}.exposed[{place}].target", text)
+        seen.add(exposed)
     # As in Swarm. Ports published on every node are balanced already.
     is_published = any(port.mode is PortMode.INGRESS for port in spec.ports)
     if spec.endpoint_mode is EndpointMode.DNSRR and is_published:
@@ -356,14 +359,16 @@ def check_shared_ports(
 ) -> None:
     """Refuse a port that another service of the stack publishes. `published` has the ports of
     the services before this one, and this one's are added. Raises Rejected."""
-    for port in service.ports:
-        if port.published is None:
-            continue
-        before = published.setdefault((port.published, port.protocol.value), [])
-        for name, other in before:
+    fixed = [
+        ((port.published, port.protocol.value), port)
+        for port in service.ports
+        if port.published is not None
+    ]
+    for key, port in fixed:
+        for name, other in published.get(key, ()):
             if name != service.name and collide(port, other):
                 raise refuse(
-                    f"{where}.ports",
-                    f"port {port.published}/{port.protocol.value} is published by {name!r} too",
+                    f"{where}.ports", f"port {key[0]}/{key[1]} is published by {name!r} too"
                 )
-        before.append((service.name, port))
+    for key, port in fixed:
+        published.setdefault(key, []).append((service.name, port))

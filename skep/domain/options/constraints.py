@@ -10,8 +10,9 @@ from __future__ import annotations
 import functools
 import ipaddress
 import re
+from collections.abc import Callable
 
-from skep.domain.base import Pairs, Struct, lookup
+from skep.domain.base import Struct, lookup
 from skep.domain.rows.nodes import Node, NodeDescription
 from skep.domain.spec.service import Platform
 from skep.errors import Rejected
@@ -35,6 +36,16 @@ KEYS = (
     "node.labels.NAME",
     "engine.labels.NAME",
 )
+
+
+_NODE_VALUES: dict[str, Callable[[Node], str]] = {
+    "node.hostname": lambda node: node.description.hostname or node.name,
+    "node.id": lambda node: node.id,
+    "node.ip": lambda node: node.description.address,
+    "node.platform.arch": lambda node: node.description.arch,
+    "node.platform.os": lambda node: node.description.os,
+    "node.role": lambda node: node.role.value,
+}
 
 
 class Constraint(Struct, frozen=True, kw_only=True):
@@ -114,26 +125,22 @@ def branch_of(preference: str, node: Node) -> str:
     return lookup(node.labels, preference[len(_LABELS) :]) or ""
 
 
+_parse_address = functools.lru_cache(maxsize=4096)(ipaddress.ip_address)
+_parse_network = functools.lru_cache(maxsize=4096)(ipaddress.ip_network)
+
+
 def _is_within(address: str, network: str) -> bool:
     try:
-        return ipaddress.ip_address(address) in ipaddress.ip_network(network, strict=False)
+        return _parse_address(address) in _parse_network(network, strict=False)
     except ValueError:
         return False
 
 
 def _value_on(key: str, node: Node) -> str:
-    values: Pairs = (
-        ("node.hostname", node.description.hostname or node.name),
-        ("node.id", node.id),
-        ("node.ip", node.description.address),
-        ("node.platform.arch", node.description.arch),
-        ("node.platform.os", node.description.os),
-        ("node.role", node.role.value),
-    )
     if key.lower().startswith(_LABELS):
         # The label's own name is compared exactly, as everywhere else.
         return branch_of(key, node)
     if key.lower().startswith(ENGINE_LABELS):
         note = ENGINE_LABELS + key[len(ENGINE_LABELS) :]
         return lookup(node.description.notes, note) or ""
-    return lookup(values, key.lower()) or ""
+    return _NODE_VALUES[key.lower()](node)

@@ -203,6 +203,10 @@ def written(of: Struct, options: Iterable[Option], plain: Struct | None = None) 
 
 def check(of: Struct, options: Iterable[Option], field: str, plain: Struct | None = None) -> None:
     """Validate the values. Raises Rejected with the path of the invalid one."""
+    if plain is not None:
+        # A spec sets few of its 200 options.
+        paths = set(_list_differences(of, plain))
+        options = [option for option in options if option.field in paths]
     for option, value in said(of, options, plain):
         where = f"{field}.{option.field}"
         for place, item in _items(option, value):
@@ -210,6 +214,16 @@ def check(of: Struct, options: Iterable[Option], field: str, plain: Struct | Non
                 check(item, option.type.options, f"{where}{place}")
             if problem := option.type.problem(item):
                 raise refuse(f"{where}{place}", problem)
+
+
+def _list_differences(struct: Struct, plain: Struct | None) -> Iterator[str]:
+    """Yield the paths of all values that differ from those of `plain`, including structs."""
+    for name in struct.__struct_fields__:
+        value, default = getattr(struct, name), getattr(plain, name, None)
+        if value != default:
+            yield name
+            if isinstance(value, Struct):
+                yield from (f"{name}.{path}" for path in _list_differences(value, default))
 
 
 def _items(option: Option, value: Any) -> Iterator[tuple[str, Any]]:
@@ -235,6 +249,8 @@ def reserved(
             if option.reserved is None:
                 yield name, f"the option {option.key or option.field!r}"
                 continue
+            if option.reserved is _fine and _has_only_open_fields(option.type):
+                continue  # A range of ports has thousands of items.
             for place, item in _items(option, value):
                 if isinstance(item, Struct):
                     for path, what in reserved(item, option.type.options):
@@ -243,15 +259,26 @@ def reserved(
                     yield f"{name}{place}", what
 
 
+def _has_only_open_fields(of: Type) -> bool:
+    """Whether this is a list of structs in which deployers may set every field to any value."""
+    return (
+        of.kind is not None
+        and {option.field for option in of.options} == set(of.kind.__struct_fields__)
+        and all(option.reserved is _fine and option.type.kind is None for option in of.options)
+    )
+
+
 def _changed(of: Struct, plain: Struct | None) -> Iterator[tuple[str, Any]]:
     """The values that differ from the defaults, or from those of `plain`, with their paths."""
     usual = defaults(type(of))
     for name in of.__struct_fields__:
         value, default = getattr(of, name), getattr(plain, name, usual.get(name, msgspec.UNSET))
+        if value == default:
+            continue
         if isinstance(value, Struct):
             inner = default if isinstance(default, Struct) else None
             yield from ((f"{name}.{path}", each) for path, each in _changed(value, inner))
-        elif value is not None and value != default:
+        elif value is not None:
             yield name, value
 
 

@@ -6,6 +6,7 @@ What stands between `{{` and `}}` becomes a value, and what isn't known is refus
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -60,10 +61,12 @@ class _Token(NamedTuple):
     text: str
 
 
-def parse(text: str, is_known: Callable[[Value], bool]) -> tuple[Part, ...]:
+def parse(
+    text: str, is_known: Callable[[Value], bool], on_token: Callable[[], None] = lambda: None
+) -> tuple[Part, ...]:
     """The parts of a text: texts, values, and branches. Raises BadTemplate, also for a field or a
-    call that isn't known."""
-    parser = _Parser(text, is_known)
+    call that isn't known. `on_token` is called for each token, and may raise to stop the parser."""
+    parser = _Parser(text, is_known, on_token)
     parts, closer = parser.parts(0)
     if closer:
         raise BadTemplate(parser.action)
@@ -81,7 +84,10 @@ def calls_in(parts: tuple[Part, ...]) -> Iterator[Call]:
 
 
 class _Parser:
-    def __init__(self, text: str, is_known: Callable[[Value], bool]) -> None:
+    def __init__(
+        self, text: str, is_known: Callable[[Value], bool], on_token: Callable[[], None]
+    ) -> None:
+        self._on_token = on_token
         self.action = ""
         self._text = text
         self._is_known = is_known
@@ -122,6 +128,7 @@ class _Parser:
                     raise BadTemplate(self._text[start : start + 40], is_open=True)
                 raise BadTemplate(self._text[start : close + 2])
             assert token.lastgroup, token
+            self._on_token()
             found.append(_Token(token.lastgroup, token[token.lastgroup]))
             position = token.end()
         self.action = self._text[start : end.end()]
@@ -147,35 +154,32 @@ class _Parser:
         return Branch(value, then, otherwise)
 
     def _value(self, tokens: tuple[_Token, ...]) -> Value:
-        value, rest = self._expression(tokens, 0)
+        rest = deque(tokens)
+        value = self._expression(rest, 0)
         if rest or not self._is_known(value):
             raise BadTemplate(self.action)
         return value
 
-    def _expression(
-        self, tokens: tuple[_Token, ...], depth: int
-    ) -> tuple[Value, tuple[_Token, ...]]:
-        """A call or a single term, and what follows it."""
+    def _expression(self, tokens: deque[_Token], depth: int) -> Value:
+        """Take a call or a single term from the front of `tokens`."""
         if tokens and tokens[0].kind == "word":
+            function = tokens.popleft().text
             arguments: list[Value] = []
-            rest = tokens[1:]
-            while rest and rest[0] != _Token("mark", ")"):
-                argument, rest = self._term(rest, depth)
-                arguments.append(argument)
-            return Call(tokens[0].text, tuple(arguments)), rest
+            while tokens and tokens[0] != _Token("mark", ")"):
+                arguments.append(self._term(tokens, depth))
+            return Call(function, tuple(arguments))
         return self._term(tokens, depth)
 
-    def _term(self, tokens: tuple[_Token, ...], depth: int) -> tuple[Value, tuple[_Token, ...]]:
+    def _term(self, tokens: deque[_Token], depth: int) -> Value:
         if not tokens or depth > DEPTH_LIMIT:
             raise BadTemplate(self.action)
-        first, *more = tokens
-        rest = tuple(more)
+        first = tokens.popleft()
         if first.kind in ("text", "raw", "number"):
-            return first.text, rest
+            return first.text
         if first.kind == "field":
-            return Field(first.text), rest
+            return Field(first.text)
         if first == _Token("mark", "("):
-            value, rest = self._expression(rest, depth + 1)
-            if rest and rest[0] == _Token("mark", ")"):
-                return value, rest[1:]
+            value = self._expression(tokens, depth + 1)
+            if tokens and tokens.popleft() == _Token("mark", ")"):
+                return value
         raise BadTemplate(self.action)

@@ -13,8 +13,15 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from skep.domain.base import Pairs, Struct, lookup, pairs, replace
+from skep.domain.base import Pairs, Struct, encode, lookup, pairs, replace
 from skep.domain.options.option import value_at, with_value
+from skep.domain.options.template_budget import (
+    FILES_LIMIT,
+    NAME_LIMIT,
+    SPEC_LIMIT,
+    TOKEN_COST,
+    TemplateBudget,
+)
 from skep.domain.options.template_parser import (
     BadTemplate,
     Branch,
@@ -96,10 +103,26 @@ Lookup = Callable[[str, str], str]
 """A function of files: it returns the value of a variable, or the content of a file."""
 
 
-def expand(text: str, values: TemplateValues, field: str) -> str:
-    """The text with its templates replaced; raises Rejected for a template that isn't known, and
-    for a service whose virtual address isn't among the values."""
-    return _Scope(values, field).joined(_parse(text, field)) if "{{" in text else text
+def expand(
+    text: str, values: TemplateValues, field: str, budget: TemplateBudget | None = None
+) -> str:
+    """The text with its templates replaced; raises Rejected for a template that isn't known, for a
+    service whose virtual address isn't among the values, and if the `budget` is exceeded. By
+    default the text has the budget of a whole spec."""
+    if "{{" not in text:
+        return text
+    budget = budget or TemplateBudget(SPEC_LIMIT)
+    return _Scope(values, field, budget).joined(_parse(text, field, budget))
+
+
+def expand_name(text: str, values: TemplateValues) -> str:
+    """Expand a hostname or the source of a mount, at a cost that managers can afford for each task.
+    Raises Rejected like `expand`."""
+    return _Scope(values, "name", TemplateBudget(NAME_LIMIT)).joined(_parse_name(text))
+
+
+def _parse_name(text: str) -> tuple[Part, ...]:
+    return (_parse_cached if len(text) <= _CACHED_LENGTH else _parse)(text, "name")
 
 
 def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
@@ -108,7 +131,7 @@ def may_become(text: str, result: str, *, is_prefix: bool = False) -> bool:
     if "{{" not in text:
         return text.startswith(result) if is_prefix else text == result
     try:
-        parts = _parse(text, "text")
+        parts = _parse_name(text)
     except Rejected:
         return True
     return len(result) in _ends(parts, result, {0}, is_prefix=is_prefix)
@@ -133,20 +156,28 @@ def _ends(parts: Iterable[Part], result: str, places: set[int], *, is_prefix: bo
     return places
 
 
-def expand_file(text: str, values: TemplateValues, look_up: Lookup, field: str) -> str:
+def expand_file(
+    text: str, values: TemplateValues, look_up: Lookup, field: str, budget: TemplateBudget
+) -> str:
     """The same for the content of a config or a secret, which may also call `env`, `config` and
-    `secret`; `look_up` is asked for what they name."""
-    return _Scope(values, field, look_up).joined(_parse(text, field, _IN_FILES))
+    `secret`; `look_up` is asked for what they name. All files of a task share one `budget`."""
+    return _Scope(values, field, budget, look_up).joined(_parse(text, field, budget, _IN_FILES))
 
 
 def check_file(text: str, field: str) -> None:
     """Raise Rejected for templates in the content of a file that would be refused on any node."""
-    _parse(text, field, _IN_FILES)
+    _parse(text, field, TemplateBudget(FILES_LIMIT), _IN_FILES)
 
 
-def _parse(text: str, field: str, functions: tuple[str, ...] = _IN_SPECS) -> tuple[Part, ...]:
+def _parse(
+    text: str,
+    field: str,
+    budget: TemplateBudget | None = None,
+    functions: tuple[str, ...] = _IN_SPECS,
+) -> tuple[Part, ...]:
+    charge = functools.partial((budget or TemplateBudget(SPEC_LIMIT)).spend, TOKEN_COST, field)
     try:
-        return parse(text, functools.partial(_is_known, functions))
+        return parse(text, functools.partial(_is_known, functions), charge)
     except BadTemplate as error:
         if error.is_open:
             raise Rejected(
@@ -160,6 +191,10 @@ def _parse(text: str, field: str, functions: tuple[str, ...] = _IN_SPECS) -> tup
             'write {{"{{"}} for two braces that are not a template',
             field=field,
         ) from None
+
+
+_CACHED_LENGTH = 1024
+_parse_cached = functools.lru_cache(maxsize=4096)(_parse)
 
 
 def _is_known(functions: tuple[str, ...], value: Value) -> bool:
@@ -187,6 +222,7 @@ class _Scope(NamedTuple):
 
     values: TemplateValues
     field: str
+    budget: TemplateBudget
     look_up: Lookup | None = None
 
     def joined(self, parts: Iterable[Part]) -> str:
@@ -209,11 +245,13 @@ class _Scope(NamedTuple):
         if isinstance(value, str):
             return value
         if isinstance(value, Call):
-            return self._result(value.function, value.arguments)
-        label = _label_in(value.path)
-        if label is None:
-            return FIELDS[value.path](self.values)
-        return lookup(self.values.service_labels, label) or ""
+            text = self._result(value.function, value.arguments)
+        elif (label := _label_in(value.path)) is None:
+            text = FIELDS[value.path](self.values)
+        else:
+            text = lookup(self.values.service_labels, label) or ""
+        self.budget.spend(len(text), self.field)
+        return text
 
     def _result(self, function: str, arguments: tuple[Value, ...]) -> str:
         if function == "eq":
@@ -272,17 +310,20 @@ def _changed(value: Any, change: Change, field: str) -> Any:
 
 
 def expand_run(run: RunSpec, values: TemplateValues, field: str = "spec.task.run") -> RunSpec:
-    """The spec with its templates replaced. Raises Rejected for an unknown template."""
-    return with_texts(run, lambda text, at: expand(text, values, f"{field}.{at}"))
+    """The spec with its templates replaced. Raises Rejected for an unknown template, and if all
+    of them together produce too much."""
+    budget = TemplateBudget(SPEC_LIMIT)
+    return with_texts(run, lambda text, at: expand(text, values, f"{field}.{at}", budget))
 
 
 def wanted_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
     """The services whose virtual addresses `expand_run` needs, by the names that the templates have
     for them, each once. Raises Rejected for a template that isn't closed."""
     found: dict[str, None] = {}
+    budget = TemplateBudget(SPEC_LIMIT)
 
     def note(text: str, _: str) -> str:
-        for call in calls_in(_parse(text, field)) if "{{" in text else ():
+        for call in calls_in(_parse(text, field, budget)) if "{{" in text else ():
             if call.function == "vip":
                 found[str(call.arguments[0])] = None
         return text
@@ -291,10 +332,13 @@ def wanted_vips(run: RunSpec, field: str = "spec.task.run") -> tuple[str, ...]:
     return tuple(found)
 
 
-def check_templates(run: RunSpec, field: str = "spec.task.run") -> None:
-    """Raise Rejected for templates that would be refused on any node."""
+def check_templates(run: RunSpec, field: str = "spec.task.run", labels: Pairs = ()) -> None:
+    """Raise Rejected for templates that would be refused on any node. `labels` are the
+    service's."""
+    if b"{{" not in encode(run):
+        return
     any_vips = pairs((name, _ANY_VIP) for name in _names_in(run))
-    expand_run(run, TemplateValues(vips=any_vips), field)
+    expand_run(run, TemplateValues(service_labels=labels, vips=any_vips), field)
 
 
 def _names_in(run: RunSpec) -> tuple[str, ...]:
@@ -329,7 +373,7 @@ def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -
         stack_name=stack,
     )
     try:
-        return expand(hostname, values, "hostname")
+        return expand_name(hostname, values)
     except Rejected:
-        # It has a virtual address, which only the node knows.
+        # It has a virtual address, which only the node knows, or is too long to be a hostname.
         return ""

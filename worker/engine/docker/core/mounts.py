@@ -6,8 +6,9 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any
 
-from skep.domain.base import Pairs, Struct, lookup, pairs, replace
+from skep.domain.base import Pairs, Struct, pairs, replace
 from skep.domain.options.items import MOUNTS, VOLUME_NAME
+from skep.domain.options.template_budget import FILES_LIMIT, TemplateBudget
 from skep.domain.options.templates import TemplateValues, expand_file
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected
@@ -117,7 +118,8 @@ class TaskFile(Struct, frozen=True, kw_only=True):
 def expanded(files: Sequence[TaskFile], values: TemplateValues, env: Pairs) -> list[TaskFile]:
     """The files with their templates expanded. Templates may name variables of the task's
     environment, and the unexpanded content of other files. A config that contains a secret becomes
-    one. Raises Rejected."""
+    one. Raises Rejected, also if the files together expand to too much."""
+    budget, variables = TemplateBudget(FILES_LIMIT), dict(env)
 
     def one(file: TaskFile) -> TaskFile:
         if not file.is_template:
@@ -126,7 +128,7 @@ def expanded(files: Sequence[TaskFile], values: TemplateValues, env: Pairs) -> l
 
         def look_up(function: str, name: str) -> str:
             if function == "env":
-                return lookup(env, name) or ""
+                return variables.get(name, "")
             asked.append(function)
             is_secret = function == "secret"
             for other in files:
@@ -134,7 +136,7 @@ def expanded(files: Sequence[TaskFile], values: TemplateValues, env: Pairs) -> l
                     return other.data.decode("utf-8", "surrogateescape")
             raise Rejected(f"{file.name}: the service has no {function} {name!r}")
 
-        text = expand_file(file.data.decode(), values, look_up, file.name)
+        text = expand_file(file.data.decode(), values, look_up, file.name, budget)
         return replace(
             file,
             data=text.encode("utf-8", "surrogateescape"),

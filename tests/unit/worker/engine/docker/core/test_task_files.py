@@ -47,3 +47,11 @@ def test_a_config_with_a_secret_in_it_is_kept_off_the_disk() -> None:
 def test_a_file_that_the_service_lacks(text: str) -> None:
     with pytest.raises(Rejected, match="site: the service has no"):
         expanded([PLAIN, WORD, config(text)], VALUES, ())
+
+
+@pytest.mark.parametrize("template", ['{{env "BIG"}}', '{{if env "BIG"}}{{end}}'])
+def test_all_files_of_a_task_share_one_budget(template: str) -> None:
+    file, env = config(template * 50), (("BIG", "a" * 100_000),)
+    expanded([file], VALUES, env)
+    with pytest.raises(Rejected, match="expand to more than"):
+        expanded([file, file], VALUES, env)
