@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from skep.domain.base import Pairs, ServiceId, pairs
 from skep.domain.rows.objects import Service
-from skep.domain.spec.routing import TO_HTTPS, routing_of
+from skep.domain.spec.routing import TO_HTTPS, Routing, routing_of
 from skep.domain.spec.rules import Claim, Requests, alternatives, key_of, rule_of
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labelled_stack
@@ -30,6 +30,8 @@ _REMEMBERED = 4096
 # Traefik resolves escapes, of which anything else may have some.
 _HOST = re.compile(r"Host\(`([a-z0-9._-]+)`\)")
 ALL_HOSTS = "*"
+# Traefik's priorities have 64 bits, and `int` raises ValueError for thousands of digits.
+_DIGITS_LIMIT = 20
 
 
 class Claimant(NamedTuple):
@@ -82,7 +84,18 @@ def claims_after(service: Service, spec: ServiceSpec, now_ns: int) -> tuple[Clai
 def hosts_of(spec: ServiceSpec) -> frozenset[str]:
     """The hosts whose requests or certificates a service wants; `ALL_HOSTS` if a rule doesn't name
     them."""
+    return _hosts_of(routing_of(spec))
+
+
+def count_routes(spec: ServiceSpec) -> int:
+    """Count the alternatives of a service's rules, or its host names if those are more. A route
+    has one alternative, and another with TLS."""
     routing = routing_of(spec)
+    return max(len(routing.hosts), sum(len(router.requests) for router in _routers(routing.labels)))
+
+
+@functools.lru_cache(_REMEMBERED)
+def _hosts_of(routing: Routing) -> frozenset[str]:
     return frozenset(routing.hosts) | {
         next((found[1] for key in requests if (found := _HOST.fullmatch(key))), ALL_HOSTS)
         for router in _routers(routing.labels)
@@ -128,7 +141,7 @@ def _ranked(
 
     def rank(of: tuple[Claimant, _Router]) -> tuple[int, int]:
         priority = of[1].priority
-        number = int(priority) if priority.isdecimal() else 0
+        number = int(priority) if priority.isdecimal() and len(priority) <= _DIGITS_LIMIT else 0
         return places[_owner(of[0])], -(number or len(key))
 
     return sorted(by_age, key=rank)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
+from skep.domain.claims import hosts_of
 from skep.domain.options.templates import may_become
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import (
@@ -78,6 +80,15 @@ class Owners:
             and not user.covers(stack)
         )
         return next(found, "")
+
+    @cached_property
+    def services_by_host(self) -> Mapping[str, Sequence[Service]]:
+        """The services that want each host name, as of the first call."""
+        services: dict[str, list[Service]] = {}
+        for service in self._view.all(Service):
+            for host in hosts_of(service.spec):
+                services.setdefault(host, []).append(service)
+        return services
 
     @cached_property
     def _stacks(self) -> list[str]:

@@ -98,7 +98,7 @@ def check_service(
     if before is None:
         check_name(user, after, owners)
     check_spec(view, user, before, after, owners)
-    check_hosts(view, user, before, after, owners)
+    check_hosts(user, before, after, owners)
     check_ports(view, user, before, after)
 
 

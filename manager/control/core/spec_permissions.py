@@ -63,9 +63,7 @@ def check_spec(
             )
 
 
-def check_hosts(
-    view: View, user: User, before: Object | None, after: Service, owners: Owners
-) -> None:
+def check_hosts(user: User, before: Object | None, after: Service, owners: Owners) -> None:
     """Refuse host names that others' stacks have. Those that the service has already may stay: an
     admin may have let it share them."""
     if user.covers(""):
@@ -75,13 +73,14 @@ def check_hosts(
         raise denied(
             f"{describe_limits(user)}; service {after.name!r} asks for requests of all hosts"
         )
-    for other in view.all(Service) if new else ():
-        taken, stack = new & hosts_of(other.spec), owners.of(other)
-        if taken and (stack is None or not user.covers(stack)):
-            raise denied(
-                f"{describe_limits(user)}; service {after.name!r} asks for the host {min(taken)}, "
-                f"which {describe_row(other, stack)} has: use another name, or ask an admin"
-            )
+    for host in sorted(new):
+        for other in owners.services_by_host.get(host, ()):
+            stack = owners.of(other)
+            if stack is None or not user.covers(stack):
+                raise denied(
+                    f"{describe_limits(user)}; service {after.name!r} asks for the host {host}, "
+                    f"which {describe_row(other, stack)} has: use another name, or ask an admin"
+                )
 
 
 def given_by_admins(view: View, service_id: str, task_revision: int) -> str:
@@ -130,10 +129,11 @@ def _used(view: View, of: Service, owners: Owners) -> Iterator[Object]:
     yield from (network for network in networks if network is not None)
     images = (view.get(Image, image_id(each.repository, each.digest)) for each in own_images(spec))
     yield from (image for image in images if image is not None)
-    if sources := _volumes(of, owners.of(of)):
-        for volume in view.all(Volume):
-            if any(may_become(source, volume.name) for source in sources):
-                yield volume
+    for source in _volumes(of, owners.of(of)):
+        if "{{" in source:
+            yield from (volume for volume in view.all(Volume) if may_become(source, volume.name))
+        elif (named := view.named(Volume, source)) is not None:
+            yield named
 
 
 def _volumes(of: Service, stack: str | None) -> list[str]:

@@ -33,7 +33,7 @@ _QUOTED = re.compile(r"[`\"]([^`\"]+)[`\"]")
 # Matchers with several values, placeholders in braces, and names that Traefik 2 had.
 _OLD_RULE = re.compile(
     r"\b(?:Host|HostHeader|Path|PathPrefix|Method|ClientIP)\(\s*[`\"][^`\"]*[`\"]\s*,"
-    r"|\b(?:HostRegexp|Path|PathPrefix)\([^)]*\{|\bHeaders(?:Regexp)?\("
+    r"|\b(?:HostRegexp|Path|PathPrefix)\([^){]{0,512}\{|\bHeaders(?:Regexp)?\("
 )
 _OLD_REFERENCE = re.compile(r"@docker\b")
 
@@ -78,7 +78,9 @@ def _routing(name: str, labels: Pairs, routes: tuple[HttpRoute, ...], port: int)
 def is_on_ingress(spec: ServiceSpec) -> bool:
     """Whether a service's tasks are on the ingress network, by which nodes reach them. Ports in
     host mode need it too: it is the way from a node's own namespace to those of its tasks."""
-    return bool(spec.ports or routing_of(spec).ports)
+    # Routes always have a port. This is asked before their number is checked, so do not read them.
+    has_routes = bool(spec.routes) and not spec.task.run.container.network_mode
+    return bool(spec.ports or has_routes or routing_of(spec).ports)
 
 
 class _Router:
@@ -192,7 +194,12 @@ class _Reader:
         found = set()
         for name, fields in self._services.items():
             port = fields.setdefault(_PORT, self._port)
-            if port.isascii() and port.isdigit() and 0 < int(port) < 65536:
+            if (
+                port.isascii()
+                and port.isdigit()
+                and len(port) <= _PORT_DIGITS
+                and 0 < int(port) < 65536
+            ):
                 found.add(int(port))
             else:
                 self._note(f"{port[:40]!r}, the port of {name}, is no port")
@@ -209,6 +216,8 @@ class _Reader:
 
 
 _PORT = "loadbalancer.server.port"
+# `int` raises ValueError for thousands of digits. This leaves room for leading zeros.
+_PORT_DIGITS = 20
 
 
 def default_port(spec: ServiceSpec) -> int:
@@ -234,11 +243,10 @@ def _rewritten(router: _Router) -> Iterator[tuple[str, str]]:
 def _hosts(router: _Router) -> Iterator[str]:
     """The names that a router serves: those that its TLS settings list, or those of its rule."""
     listed = [value for name, value in router.fields.items() if name.startswith("tls.domains[")]
-    texts = listed or [
-        name
-        for matched in _HOST.findall(router.fields.get("rule", ""))
-        for name in _QUOTED.findall(matched)
-    ]
+    rule = router.fields.get("rule", "")
+    # Each unclosed matcher would be searched to the end of the rule.
+    matchers = _HOST.findall(rule[: rule.rfind(")") + 1])
+    texts = listed or [name for matched in matchers for name in _QUOTED.findall(matched)]
     for text in texts:
         for name in text.split(","):
             if name := name.strip().lower().rstrip("."):

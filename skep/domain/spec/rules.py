@@ -30,6 +30,9 @@ _ALTERNATIVE = {
 } | {"hostheader": _HOST}
 # Beyond this, a rule is compared as a whole.
 _DEPTH_LIMIT, _ALTERNATIVES_LIMIT = 50, 1000
+# The same applies beyond this many conditions, in all alternatives and intermediate results, for
+# each token of the rule. It keeps the work proportional to the rule's length.
+_CONDITIONS_PER_TOKEN = 32
 _REMEMBERED = 4096
 
 
@@ -81,6 +84,8 @@ class _Reader:
         if sum(token["sign"] in ("(", "!") for token in self._tokens) > _DEPTH_LIMIT:
             raise ValueError(rule)
         self._tokens.reverse()
+        values = sum(token[0].count(",") for token in self._tokens)
+        self._conditions_left = _CONDITIONS_PER_TOKEN * (len(self._tokens) + values)
 
     def whole(self) -> list[Requests]:
         found = self._any()
@@ -91,20 +96,20 @@ class _Reader:
     def _any(self) -> list[Requests]:
         found = self._all()
         while self._takes("||"):
-            found = found + self._all()
+            found += self._all()
         return found
 
     def _all(self) -> list[Requests]:
         found = self._one()
         while self._takes("&&"):
-            found = _both(found, self._one())
+            found = self._both(found, self._one())
         return found
 
     def _one(self) -> list[Requests]:
         if self._takes("!"):
             found: list[Requests] = [{}]
             for requests in self._one():
-                found = _both(found, [_opposite(*each) for each in requests.items()])
+                found = self._both(found, [_opposite(*each) for each in requests.items()])
             return found
         if self._takes("("):
             found = self._any()
@@ -120,6 +125,13 @@ class _Reader:
             text = f"{name}({', '.join(values)})"
             return [{text: text}]
         return [_condition(known, value) for value in values]
+
+    def _both(self, some: list[Requests], others: list[Requests]) -> list[Requests]:
+        self._conditions_left -= len(others) * sum(map(len, some))
+        self._conditions_left -= len(some) * sum(map(len, others))
+        if len(some) * len(others) > _ALTERNATIVES_LIMIT or self._conditions_left < 0:
+            raise ValueError("too many alternatives")
+        return [one | other for one in some for other in others]
 
     def _takes(self, sign: str) -> bool:
         is_next = bool(self._tokens) and self._tokens[-1]["sign"] == sign
@@ -139,9 +151,3 @@ def _condition(name: str, value: str) -> Requests:
 
 def _opposite(key: str, text: str) -> Requests:
     return {key[1:]: text[1:]} if key.startswith("!") else {f"!{key}": f"!{text}"}
-
-
-def _both(some: list[Requests], others: list[Requests]) -> list[Requests]:
-    if len(some) * len(others) > _ALTERNATIVES_LIMIT:
-        raise ValueError("too many alternatives")
-    return [one | other for one in some for other in others]
