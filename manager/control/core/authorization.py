@@ -16,7 +16,7 @@ from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.errors import CallError, Code
-from skep.manager.control.core import previews, quotas, rights
+from skep.manager.control.core import previews, quotas, rights, spec_limits
 from skep.manager.control.core.audit import TEXT_LIMIT
 from skep.manager.control.core.removal import go_on
 from skep.manager.control.core.stack_changes import StackTransaction
@@ -39,10 +39,13 @@ def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None)
         CallError: A write is not allowed.
     """
     rights.check_processes(tx)
+    # This comes first, because the other checks take longer for larger specs.
+    spec_limits.check_sizes(tx, user)
     if user is not None:
         assert usage is not None, user.id
         rights.check_writes(tx, user)
         quotas.check_quota(tx, user, usage)
+        spec_limits.check_totals(tx, user)
     previews.check_writes(tx, user)
 
 
