@@ -5,18 +5,19 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable
 
 from skep.domain.base import SECOND_NS, NodeId, ServiceId, TaskId, VolumeId, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.rows.nodes import Node
-from skep.domain.rows.objects import Service, Task, Volume
+from skep.domain.rows.objects import Service, Task, Volume, VolumePlace
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import is_named_late, slot_volumes
 from skep.manager.reconciler.index import Followed
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
+from skep.manager.scheduler.core.budget import PassBudget
 from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import Demand, RunSlot
 from skep.manager.scheduler.core.place import (
@@ -29,7 +30,7 @@ from skep.manager.scheduler.core.place import (
 )
 from skep.manager.scheduler.core.storage import write_places
 from skep.manager.scheduler.core.usage import Usage, likeness
-from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.scheduler.core.volumes import VolumePlaces, measure_places
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change, task_weight
 from skep.manager.store.core.transaction import Transaction
@@ -49,6 +50,8 @@ CORRECTED_LIMIT = 100
 # Where services have tasks on all suitable nodes, each ranks all nodes: so many in a pass.
 RANKED_LIMIT = 20_000
 REST_NS = SECOND_NS // 10
+# With rows of this size, a full pass leaves room in its command for the volumes of its last task.
+_ROW_BYTES = 900
 
 
 class Scheduler(Reconciler):
@@ -122,17 +125,19 @@ def place_pending(
     pending = usage.take(tx, LOOKED_AT_LIMIT)
     loads, left = usage.loads, {task.id: task for task in pending}
     places = VolumePlaces(tx.all(Volume), loads)
-    demand_of = Demands(tx).of
-    hopeless = _hopeless(pending, usage, demand_of)
+    demands = Demands(tx)
+    demand_of, budget = demands.of, PassBudget(demands, places, len(loads))
+    hopeless = _hopeless(pending, usage, demands)
     if hopeless:
         pending = [task for task in pending if task.id not in hopeless]
     written: list[Placement] = []
+    volumes: dict[str, tuple[VolumePlace, ...]] = {}
     changes = corrected = 0
     refused: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
     order = usage.index.emptiest_first
     ranked_limit = order.looked_at + RANKED_LIMIT
-    decided = place(pending, loads, demand_of, places, usage.index)
+    decided = place(pending, loads, budget.admit, places, usage.index)
     for placement in itertools.chain(decided, hopeless.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
             others = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
@@ -155,20 +160,28 @@ def place_pending(
             tx.update(task)
             followed.written(task)
             written.append(placement)
-            changes += task_weight(task) + len(placement.volumes)
+            changes += task_weight(task) + _weigh_volumes(placement, volumes)
+            # Several slots may be new in one volume; its last locations include all of them.
+            volumes.update(placement.volumes)
         is_long = len(refused) * len(loads) >= REFUSALS_LIMIT or order.looked_at >= ranked_limit
         if changes >= CHANGES_LIMIT or is_long:
             usage.put_back(left.values())
             break
+    usage.put_back(budget.postponed)
     if usage.again and all(each.node_id is None for each in written):
         usage.rests_until_ns = max(usage.rests_until_ns, tx.now_ns + REST_NS)
-    # Several slots may be new in one volume; its last locations include all of them.
-    places_after = {name: where for each in written for name, where in each.volumes.items()}
-    write_places(tx, places_after, new_id)
+    write_places(tx, volumes, new_id)
     return written
 
 
-def _hopeless(pending: list[Task], usage: Usage, demand_of: DemandOf) -> dict[TaskId, Placement]:
+def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
+    """The number of rows that a placement's volumes count as. A row that lists thousands of slots
+    takes the room of many tasks, unless the command has it already."""
+    added = (places for name, places in placement.volumes.items() if name not in written)
+    return len(placement.volumes) + sum(map(measure_places, added)) // _ROW_BYTES
+
+
+def _hopeless(pending: list[Task], usage: Usage, demands: Demands) -> dict[TaskId, Placement]:
     """The tasks that fit nowhere because others like them didn't. Thousands of services may wait
     for a node that they all need."""
     found: dict[TaskId, Placement] = {}
@@ -178,7 +191,9 @@ def _hopeless(pending: list[Task], usage: Usage, demand_of: DemandOf) -> dict[Ta
             continue  # It may fit in the place of another one of its slot.
         kind = task.service_id, task.revision
         if kind not in known:
-            demand = demand_of(task)
+            demand = demands.without_storage(task)
+            if demand is not None and likeness(demand) in usage.fits_nowhere:
+                demand = demands.of(task)
             known[kind] = None if demand is None else usage.fits_nowhere.get(likeness(demand))
         why = known[kind]
         if why is not None:

@@ -5,7 +5,7 @@ These rules decide which changes make running tasks outdated, and when an update
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from skep.domain.base import replace
 from skep.domain.checks.service import collide
@@ -212,11 +212,23 @@ def published_clash(
 ) -> tuple[int, str] | None:
     """The first port of a spec that another service publishes, but for those in `besides`: its
     place, and the problem in words."""
-    wanted = {(port.published, port.protocol) for port in spec.ports if port.published is not None}
+    return find_clash(spec, find_publishers(tx, (spec,), besides))
+
+
+Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
+"""Published ports by number and protocol, each with the name of its service."""
+
+
+def find_publishers(
+    tx: Transaction, specs: Collection[ServiceSpec], besides: Iterable[str] = ()
+) -> Publishers:
+    """Find the ports with numbers that the specs publish, among services other than theirs and
+    those named in `besides`."""
+    wanted = {port.published for spec in specs for port in spec.ports} - {None}
     if not wanted:
-        return None
-    named = {spec.name, *besides}
-    taken: dict[tuple[int | None, Protocol], dict[Port, str]] = {}
+        return {}
+    named = {spec.name for spec in specs}.union(besides)
+    taken: Publishers = {}
     for other in tx.all(Service):
         if other.name in named:
             continue
@@ -224,10 +236,14 @@ def published_clash(
         numbers = ports_of(other.spec) if is_router(other.spec) else ()
         of_router = (Port(target=number, published=number) for number in numbers)
         for port in (*(other.ports or ()), *other.spec.ports, *of_router):
-            key = (port.published, port.protocol)
-            if key in wanted:
-                taken.setdefault(key, {})[port] = other.name
-    for place, port in enumerate(spec.ports):
+            if port.published in wanted:
+                taken.setdefault((port.published, port.protocol), {})[port] = other.name
+    return taken
+
+
+def find_clash(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
+    """Return the index of the spec's first port that is taken, and the problem in words."""
+    for place, port in enumerate(spec.ports if taken else ()):
         for other_port, owner in taken.get((port.published, port.protocol), {}).items():
             if collide(port, other_port):
                 name = f"{port.published}/{port.protocol.value}"

@@ -52,15 +52,24 @@ def previous_writers(view: View, service: Service) -> list[Task]:
             other.name in namesakes or other.name in targets or _is_changing(other)
         ):
             target = targets.get(other.name, other.spec)
+            # Comparing mounts is slow, and gives the same result for all tasks of a revision.
+            is_handing_over: dict[int, bool] = {}
             for task, spec in _live_tasks(view, other):
-                is_leaving = other.is_removing or not write_same_storage(spec, target)
-                is_shared = is_leaving and write_same_storage(spec, service.spec)
+                if task.revision not in is_handing_over:
+                    is_handing_over[task.revision] = (
+                        write_same_storage(spec, service.spec)
+                        and (other.is_removing or not write_same_storage(spec, target))
+                        and not _has_written(view, own, spec)
+                    )
                 has_volume = any(name in retained for _, name in task.volumes)
                 is_heir = other.is_removing and (
                     other.name in namesakes
-                    or writes_to_any(service.spec, (name for _, name in task.volumes))
+                    or (
+                        bool(task.volumes)
+                        and writes_to_any(service.spec, (name for _, name in task.volumes))
+                    )
                 )
-                if has_volume or is_heir or (is_shared and not _has_written(view, own, spec)):
+                if has_volume or is_heir or is_handing_over[task.revision]:
                     writers.append(task)
     return writers
 
@@ -92,9 +101,10 @@ def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpe
 
 def _has_written(view: View, tasks: tuple[Task, ...], other: ServiceSpec) -> bool:
     """Whether one of the tasks has already run alongside a writer with the `other` spec."""
-    return any(
-        (task.healthy_ns is not None or task.desired_state is DesiredState.RUNNING)
-        and (spec := spec_of(view, task.service_id, task.revision)) is not None
-        and write_same_storage(spec, other)
+    started = {
+        (task.service_id, task.revision)
         for task in tasks
-    )
+        if task.healthy_ns is not None or task.desired_state is DesiredState.RUNNING
+    }
+    specs = (spec_of(view, *revision) for revision in started)
+    return any(spec is not None and write_same_storage(spec, other) for spec in specs)

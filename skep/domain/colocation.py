@@ -5,12 +5,14 @@ The scheduler places tasks by these groups, and clients use them to say what a d
 
 from __future__ import annotations
 
+import functools
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 
 from skep.domain.filesystems import is_network_path
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import PortMode, ServiceSpec
-from skep.domain.storage import Storage, StorageKind, storage_of
+from skep.domain.storage import Storage, StorageKind, normalize_path, storage_of
 
 
 def local_storage_of(spec: ServiceSpec, nodes: Sequence[Node]) -> list[Storage]:
@@ -21,8 +23,12 @@ def local_storage_of(spec: ServiceSpec, nodes: Sequence[Node]) -> list[Storage]:
         if storage.is_local
         and storage.name
         and "{{" not in storage.name
-        and not (storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name))
+        and not _is_on_network(storage, nodes)
     ]
+
+
+def _is_on_network(storage: Storage, nodes: Sequence[Node]) -> bool:
+    return storage.kind is StorageKind.BIND and is_network_path(nodes, storage.name)
 
 
 def shares_files(first: Storage, second: Storage) -> bool:
@@ -51,16 +57,54 @@ def colocated_with(
     `must_spread` belong to no group."""
     if must_spread(spec) or not (own := local_storage_of(spec, nodes)):
         return []
-    remaining = {
-        other.name: (other, local_storage_of(other, nodes))
-        for other in stack
-        if other.name != spec.name and not must_spread(other)
-    }
+    specs = tuple(stack)
+    index = _index_storage(specs)
+    joined, searched = {spec.name}, set[tuple[str, bool]]()
     group: list[ServiceSpec] = []
     for reached in own:
-        for other, mounts in tuple(remaining.values()):
-            if any(shares_files(reached, storage) for storage in mounts):
-                del remaining[other.name]
+        search = _locate(reached), reached.is_writable
+        if search in searched:
+            continue
+        searched.add(search)
+        for position, storage in index.find_nested(search[0]):
+            other = specs[position]
+            if other.name in joined or not shares_files(reached, storage):
+                continue
+            if not _is_on_network(storage, nodes):
+                joined.add(other.name)
                 group.append(other)
-                own.extend(mounts)
+                own.extend(at for at in index.storage[position] if not _is_on_network(at, nodes))
     return group
+
+
+def _locate(storage: Storage) -> str:
+    """A path that ends with "/". Local storage overlaps only if one path starts with the other."""
+    is_whole = storage.kind is StorageKind.BIND or not storage.mount.subpath
+    return f"{storage.name}{'' if is_whole else normalize_path(storage.mount.subpath)}/"
+
+
+class _StorageIndex:
+    """The local storage of a stack by `_locate`, each with the position of its service."""
+
+    def __init__(self, stack: Sequence[ServiceSpec]) -> None:
+        self._by_path: dict[str, list[tuple[int, Storage]]] = {}
+        self.storage = [[] if must_spread(spec) else local_storage_of(spec, ()) for spec in stack]
+        for position, mounts in enumerate(self.storage):
+            for storage in mounts:
+                self._by_path.setdefault(_locate(storage), []).append((position, storage))
+        self._paths = sorted(self._by_path)
+        self._lengths = {len(path) for path in self._paths}
+
+    def find_nested(self, path: str) -> list[tuple[int, Storage]]:
+        """Return the storage at, above and below a path, in the order of the stack."""
+        above = [path[:n] for n in self._lengths if n < len(path) and path[n - 1] == "/"]
+        # "0" is the character after "/".
+        below = self._paths[
+            bisect_left(self._paths, path) : bisect_left(self._paths, f"{path[:-1]}0")
+        ]
+        users = (user for nested in (*above, *below) for user in self._by_path.get(nested, ()))
+        return sorted(users, key=lambda user: user[0])
+
+
+# Callers ask about one service of a stack after the other. Specs cache their hashes.
+_index_storage = functools.lru_cache(maxsize=16)(_StorageIndex)

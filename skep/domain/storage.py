@@ -127,8 +127,30 @@ def has_writable_storage(spec: ServiceSpec, tasks: Iterable[Task] = ()) -> bool:
 
 def write_same_storage(first: ServiceSpec, second: ServiceSpec) -> bool:
     """Whether tasks of both specs can write to the same named volume or host path."""
-    theirs = writable_storage_of(second)
-    return any(mine.overlaps(other) for mine in writable_storage_of(first) for other in theirs)
+    # Comparing all pairs in full would take too long for services with a hundred mounts.
+    theirs: dict[object, list[tuple[str, Storage]]] = {}
+    for other in writable_storage_of(second):
+        roots, path = _locate(other)
+        for root in roots:
+            theirs.setdefault(root, []).append((path, other))
+    for mine in writable_storage_of(first) if theirs else ():
+        roots, path = _locate(mine)
+        for other_path, other in (pair for root in roots for pair in theirs.get(root, ())):
+            if (path.startswith(other_path) or other_path.startswith(path)) and mine.overlaps(
+                other
+            ):
+                return True
+    return False
+
+
+def _locate(storage: Storage) -> tuple[tuple[object, ...], str]:
+    """Return the names of the file system that a mount is in, and its path there. Mounts overlap
+    only if they share such a name, and one path starts with the other."""
+    if storage.kind is StorageKind.BIND:
+        return (StorageKind.BIND,), f"{normalize_path(storage.name)}/"
+    export, subpath = _export_of(storage.mount), storage.mount.subpath
+    roots = (storage.name,) if export is None else (storage.name, export)
+    return roots, f"{normalize_path(subpath)}/" if subpath else ""
 
 
 def writes_to_any(spec: ServiceSpec, names: Iterable[str]) -> bool:

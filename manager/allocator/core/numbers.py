@@ -6,6 +6,7 @@ pass, so that a number that was given back rests for as long as possible.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import partial
 from typing import Generic, TypeVar
@@ -261,12 +262,21 @@ def ports_for(service: Service, services: Iterable[Service]) -> tuple[Port, ...]
     for port in service.ports or ():
         if port.published is not None:
             before.setdefault(_kind(port), []).append(port.published)
+    # A number that is taken stays taken, so no search has to start over.
+    earlier = {kind: iter(numbers) for kind, numbers in before.items()}
+    dynamic = {
+        protocol: iter(range(DYNAMIC_PORT_FIRST, DYNAMIC_PORT_LAST + 1)) for protocol in Protocol
+    }
     filled = []
     for port in service.spec.ports:
         number = port.published
         if number is None:
-            kept = (n for n in before.get(_kind(port), ()) if (n, port.protocol) not in taken)
-            number = next(kept, None) or _free_port(port.protocol, taken)
+            candidates = itertools.chain(earlier.get(_kind(port), ()), dynamic[port.protocol])
+            number = next((n for n in candidates if (n, port.protocol) not in taken), None)
+            if number is None:
+                raise LookupError(
+                    f"no port from {DYNAMIC_PORT_FIRST} to {DYNAMIC_PORT_LAST} is free"
+                )
             taken.add((number, port.protocol))
         filled.append(replace(port, published=number))
     return tuple(filled)
@@ -274,10 +284,3 @@ def ports_for(service: Service, services: Iterable[Service]) -> tuple[Port, ...]
 
 def _kind(port: Port) -> tuple[int, Protocol, str, PortMode]:
     return port.target, port.protocol, port.name, port.mode
-
-
-def _free_port(protocol: Protocol, taken: set[tuple[int, Protocol]]) -> int:
-    for number in range(DYNAMIC_PORT_FIRST, DYNAMIC_PORT_LAST + 1):
-        if (number, protocol) not in taken:
-            return number
-    raise LookupError(f"no port from {DYNAMIC_PORT_FIRST} to {DYNAMIC_PORT_LAST} is free")

@@ -42,11 +42,18 @@ class Progress:
         self._view = view
         self._now_ns = now_ns
         self._update = update
-        self._dependencies = stack.spec.dependencies
-        self._optional = optional(self._dependencies)
+        self._optional = optional(stack.spec.dependencies)
+        self._needs: dict[str, list[Dependency]] = {}
+        self._needed_by: dict[str, list[Dependency]] = {}
+        for dependency in stack.spec.dependencies:
+            self._needs.setdefault(dependency.service, []).append(dependency)
+            self._needed_by.setdefault(dependency.on, []).append(dependency)
         self.specs: Mapping[str, ServiceSpec] = {each.name: each for each in stack.spec.services}
         self._changes = {change.name: change for change in update.services}
         self._seen: dict[str, ServiceView | None] = {}
+        # These read all tasks of a service, on which hundreds of others may depend.
+        self._closed_gates: dict[tuple[str, Condition, bool], str] = {}
+        self._proven: dict[str, int] = {}
 
     def service(self, name: str) -> ServiceView | None:
         """A service of the stack; None while it doesn't exist."""
@@ -58,6 +65,8 @@ class Progress:
     def forget(self, name: str) -> None:
         """Read a service again, since it was changed."""
         self._seen.pop(name, None)
+        self._closed_gates.clear()
+        self._proven.pop(name, None)
 
     # ---------------------------------------------------------------------------- one change
 
@@ -94,9 +103,12 @@ class Progress:
         """When a new service has run for long enough to count as well; 0 for others."""
         if change.before is not None or found.service.spec.mode.is_job:
             return 0
-        tasks = self._view.tasks_of_service(found.service.id)
-        since_ns = [task.healthy_ns or 0 for task in tasks if not task.is_terminal]
-        return max(since_ns) + NEW_SERVICE_NS if since_ns else 0
+        name = found.service.name
+        if name not in self._proven:
+            tasks = self._view.tasks_of_service(found.service.id)
+            since_ns = [task.healthy_ns or 0 for task in tasks if not task.is_terminal]
+            self._proven[name] = max(since_ns) + NEW_SERVICE_NS if since_ns else 0
+        return self._proven[name]
 
     def failure(self) -> tuple[str, str] | None:
         """The service that the update fails with, and why; None while it may succeed. Services that
@@ -133,8 +145,8 @@ class Progress:
         """Whether the tasks of a new service have ended again and again for long enough. One for
         which others wait, or that has a health check, has until its deadline."""
         is_awaited = any(
-            each.on == change.name and each.is_required and self._is_waiting(each.service)
-            for each in self._dependencies
+            each.is_required and self._is_waiting(each.service)
+            for each in self._needed_by.get(change.name, ())
         )
         has_restarts = any(problem.restarts for problem in found.problems)
         is_free = found.service.spec.task.run.health is None and not is_awaited
@@ -184,10 +196,16 @@ class Progress:
     # ---------------------------------------------------------------------------- one gate
 
     def _of(self, name: str) -> list[Dependency]:
-        return [each for each in self._dependencies if each.service == name]
+        return self._needs.get(name, [])
 
     def _closed(self, dependency: Dependency) -> str:
         """The reason why a dependency is closed; "" once it is met, or can be done without."""
+        gate = dependency.on, dependency.condition, dependency.is_required
+        if gate not in self._closed_gates:
+            self._closed_gates[gate] = self._explain_gate(dependency)
+        return self._closed_gates[gate]
+
+    def _explain_gate(self, dependency: Dependency) -> str:
         on, condition = dependency.on, dependency.condition
         words = f"waits for {on} {_NEEDS[condition]}"
         change, found = self._changes.get(on), self.service(on)

@@ -169,7 +169,7 @@ def _unplaced(tx: Transaction, names: Sequence[str]) -> Mapping[str, dict[str, i
     loads = loads_by_node({node.id: node for node in tx.all(Node)})
     demands = Demands(tx)
     staying = (task for task in tx.all(Task) if task.service_id not in changing)
-    count_loads(loads, staying, demands.of, tx.now_ns)
+    count_loads(loads, staying, demands.without_storage, tx.now_ns)
     tasks = [task for service in services for task in _wanted(tx, service)]
     found: dict[str, dict[str, int | str]] = {
         service.name: {"tasks": 0, "unplaced": 0} for service in services

@@ -214,9 +214,9 @@ def check_published(
 ) -> None:
     """Refuse specs, by the field they come in, that publish a port of another service, but for
     those in `besides`. Specs in one request may pass ports on to each other. Raises CallError."""
-    named = {spec.name for spec in specs.values()} | set(besides)
+    taken = revisions.find_publishers(tx, specs.values(), besides)
     for field, spec in specs.items():
-        clash = revisions.published_clash(tx, spec, named)
+        clash = revisions.find_clash(spec, taken)
         if clash is not None:
             where = f"{field}.ports[{clash[0]}].published"
             raise already_exists(f"{where}: {clash[1]}", where)

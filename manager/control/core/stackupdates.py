@@ -30,6 +30,10 @@ from skep.manager.services.authors import author_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
+# Services that one step releases, since the leader does nothing else meanwhile. The step's own
+# write causes the next one.
+RELEASES_LIMIT = 25
+
 
 def begun(
     tx: Transaction,
@@ -164,7 +168,8 @@ def hold_back(tx: Transaction, stack: Stack) -> Stack:
         replace(change, is_waiting=True, message=why)
         for change in changes.values()
         if not change.is_waiting
-        and change.name in old.keys() & progress.specs.keys()
+        and change.name in old
+        and change.name in progress.specs
         and (why := progress.obstacle(change, old[change.name]))
     ]:
         for change in waiting:
@@ -213,8 +218,9 @@ def _continue_update(
         fail_update(tx, stack, update, *failure)
         return None
     changes: list[ServiceChange] = []
+    released = 0
     for change in update.services:
-        if change.is_waiting:
+        if change.is_waiting and released < RELEASES_LIMIT:
             present = tx.named(Service, change.name)
             why = progress.obstacle(change, None if present is None else present.spec)
             change = replace(change, message=why)
@@ -224,6 +230,7 @@ def _continue_update(
                     return None
                 change = replace(change, is_waiting=False, since_ns=tx.now_ns)
                 progress.forget(change.name)
+                released += 1
         changes.append(change)
     changed = replace(update, services=tuple(changes))
     hand_over(tx, changed)

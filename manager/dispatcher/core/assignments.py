@@ -118,9 +118,7 @@ class SentAssignments:
         self._volumes.update((task.id, task.volumes) for task in changed if task.volumes)
         self.tasks.update((task.id, task.desired_state) for task in changed)
         found = [each for task in changed if (each := source.assignment(task)) is not None]
-        for each in found:
-            if (needs := needs_of(each.spec.task, each.stack)) != Needs():
-                self._needs[each.task.id] = needs
+        self._note_needs(found)
         files, files_removed, logins = self._dependencies(now, source)
         is_unchanged = logins == self.logins
         self.logins = logins
@@ -144,6 +142,15 @@ class SentAssignments:
         )
         return [*(replace(each, is_partial=True) for each in frames[:-1]), frames[-1]]
 
+    def _note_needs(self, assignments: Iterable[Assignment]) -> None:
+        by_spec: dict[SpecKey, Needs] = {}
+        for assignment in assignments:
+            key = _spec_key(assignment.task)
+            if key not in by_spec:
+                by_spec[key] = needs_of(assignment.spec.task, assignment.stack)
+            if by_spec[key] != Needs():
+                self._needs[assignment.task.id] = by_spec[key]
+
     def _with_new_policies(
         self, now: Mapping[TaskId, Task], source: Dependencies
     ) -> Iterator[Task]:
@@ -164,9 +171,12 @@ class SentAssignments:
         needed."""
         used: dict[str, FileKind] = {}
         servers: set[tuple[str, str]] = set()
+        seen: set[tuple[SpecKey, str]] = set()
         for task_id, needs in self._needs.items():
             task = now[task_id]
-            if task.is_wanted and not task.is_terminal:
+            key = _spec_key(task), needs.stack
+            if task.is_wanted and not task.is_terminal and key not in seen:
+                seen.add(key)
                 used.update(needs.files)
                 servers.update((server, needs.stack) for server in needs.servers)
         lacking = [source.file(kind, id_) for id_, kind in used.items() if id_ not in self.files]

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from skep.domain.base import replace
+from skep.domain.base import ServiceId, replace
 from skep.domain.messages.session import Assignment, FileDependency, FileKind, RegistryLogin
 from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service, Task, revision_id
 from skep.domain.rows.stacks import Stack
@@ -17,12 +17,20 @@ from skep.manager.store.core.tables import View
 @dataclass
 class Dependencies:
     """The content of assignments in a view of the database. Methods return None for deleted
-    objects."""
+    objects. Assignments are cached, so an instance must not outlive a change of the view."""
 
     view: View
+    _by_revision: dict[tuple[ServiceId, int], Assignment | None] = field(default_factory=dict)
 
     def assignment(self, task: Task) -> Assignment | None:
         """A task with the spec of its revision and the newest stop policy."""
+        key = task.service_id, task.revision
+        if key not in self._by_revision:
+            self._by_revision[key] = self._read_assignment(task)
+        known = self._by_revision[key]
+        return None if known is None else replace(known, task=task)
+
+    def _read_assignment(self, task: Task) -> Assignment | None:
         revision = self.view.get(Revision, revision_id(task.service_id, task.revision))
         if revision is None:
             return None

@@ -153,14 +153,9 @@ def _unplaced_update(snapshot: Snapshot, slot: Slot) -> SlotUpdate:
 
 def _reassigned_ns(snapshot: Snapshot, slot: Slot) -> int:
     """When the scheduler has certainly reassigned what the service's leaving tasks free."""
-    leaving = [
-        task.updated_ns
-        + (snapshot.stop_bound_ns(task) if snapshot.is_stopping(task) else SCHEDULING_NS)
-        for task in snapshot.tasks
-        if snapshot.is_stopping(task)
-        or (task.is_terminal and task.updated_ns > slot.current.updated_ns)
-    ]
-    return max(leaving, default=0)
+    ended_ns = snapshot.last_ended_ns
+    reassigned_ns = ended_ns + SCHEDULING_NS if ended_ns > slot.current.updated_ns else 0
+    return max(snapshot.all_stopped_ns, reassigned_ns)
 
 
 def is_held_back(snapshot: Snapshot, slot: Slot) -> bool:

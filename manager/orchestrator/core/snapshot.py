@@ -19,7 +19,7 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.orchestrator.core.downgrades import protected_task_revision
-from skep.manager.scheduler.core.demands import Demands, has_room, is_pinned
+from skep.manager.scheduler.core.demands import Demands, RoomFinder, is_pinned
 from skep.manager.scheduler.core.filters import Demand, excludes_successor, incompatibility
 from skep.manager.services.revisions import spec_of
 from skep.manager.services.writers import previous_writers
@@ -150,6 +150,17 @@ class Snapshot:
         """Whether an unwanted task may still be running on a node that can report its end."""
         return not task.is_wanted and self.is_alive(task)
 
+    @functools.cached_property
+    def all_stopped_ns(self) -> int:
+        """When all tasks that are stopping have had their time to do so; 0 if there are none."""
+        stopping = filter(self.is_stopping, self.tasks)
+        return max((task.updated_ns + self.stop_bound_ns(task) for task in stopping), default=0)
+
+    @functools.cached_property
+    def last_ended_ns(self) -> int:
+        """When the row of an ended task last changed; 0 if none has ended."""
+        return max((task.updated_ns for task in self.tasks if task.is_terminal), default=0)
+
     def is_alive(self, task: Task) -> bool:
         """Whether a task may still be running, and managers will learn when it ends. Lost nodes
         can't report that, but the end of an exclusive task is known even then."""
@@ -189,13 +200,12 @@ class Snapshot:
     def _fit_nodes(self) -> frozenset[NodeId]:
         """The nodes that are up and may run tasks of the service's revision."""
         revision = self.service.task_revision
-        constraints = (self.spec_of(revision) or self.spec).task.placement.constraints
         return frozenset(
             node.id
             for node in self.nodes.values()
             if node.state is not NodeState.DOWN
             and node.availability is not Availability.DRAIN
-            and (not constraints or are_met(constraints, node))
+            and self._meets_constraints(node, revision)
         )
 
     def is_draining(self, task: Task) -> bool:
@@ -213,10 +223,21 @@ class Snapshot:
         there only has to meet the constraints; a new task also needs a compatible node."""
         if node.availability is Availability.DRAIN:
             return "node drained"
-        spec = self.spec_of(revision) or self.spec
-        if not are_met(spec.task.placement.constraints, node):
+        if not self._meets_constraints(node, revision):
             return "node no longer meets the constraints"
         return None if is_placed else self.incompatibility(node, revision)
+
+    @functools.cached_property
+    def _constraint_results(self) -> dict[tuple[NodeId, int], bool]:
+        return {}
+
+    def _meets_constraints(self, node: Node, revision: int) -> bool:
+        """Evaluated once for each node, which may have thousands of the service's tasks."""
+        results, key = self._constraint_results, (node.id, revision)
+        if key not in results:
+            spec = self.spec_of(revision) or self.spec
+            results[key] = are_met(spec.task.placement.constraints, node)
+        return results[key]
 
     def node_changed_ns(self, task: Task) -> int:
         """When a task's node last changed. If the task must leave it, that was known no later
@@ -282,7 +303,7 @@ def read_snapshot(
 
     @functools.cache
     def demand_of(revision: int) -> Demand | None:
-        return demands.of(
+        return demands.without_storage(
             Task(
                 id=TaskId(""),
                 service_id=service.id,
@@ -301,10 +322,11 @@ def read_snapshot(
         return demand is not None and excludes_successor(demand)
 
     room_checks: list[NodeId] = []
+    rooms = RoomFinder(view, demands)
 
     def has_room_now(node_id: NodeId, task: Task) -> bool:
         room_checks.append(node_id)
-        return has_room(view, node_id, task)
+        return rooms.has_room(node_id, task)
 
     return Snapshot(
         service=service,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable
 
 from skep.domain.base import NodeId, ServiceId, replace
@@ -12,6 +13,8 @@ from skep.domain.storage import StorageKind
 from skep.manager.scheduler.core.filters import (
     Demand,
     HostPort,
+    NodeLoad,
+    RunSlot,
     first_refusal,
     loads_by_node,
 )
@@ -29,21 +32,29 @@ class Demands:
     def __init__(self, view: View) -> None:
         self._view = view
         self._known: dict[tuple[ServiceId, int], Demand | None] = {}
-        self._storage: dict[tuple[ServiceId, int], ServiceStorage] = {}
+        self._storage: dict[tuple[ServiceId, int], ServiceStorage | None] = {}
         self._reader = StorageReader(view)
 
     def of(self, task: Task) -> Demand | None:
         """The demand of one task; None if its revision was deleted."""
+        demand, kind = self.without_storage(task), (task.service_id, task.revision)
+        if demand is None:
+            return None
+        if kind not in self._storage:
+            service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *kind)
+            self._storage[kind] = self._reader.read(service, spec) if service and spec else None
+        storage = self._storage[kind]
+        # Storage depends on the slot.
+        return demand if storage is None else storage.add_to(demand)
+
+    def without_storage(self, task: Task) -> Demand | None:
+        """Like `of`, but without volumes, which take longest to read. This is enough to count what
+        a task uses on its node, and for `incompatibility`."""
         kind = (task.service_id, task.revision)
         if kind not in self._known:
             self._known[kind] = self._look_up(task)
         known = self._known[kind]
-        if known is None:
-            return None
-        if kind in self._storage:
-            # Storage depends on the slot.
-            return self._storage[kind].add_to(replace(known, task=task))
-        return replace(known, task=task)
+        return None if known is None else replace(known, task=task)
 
     def _look_up(self, task: Task) -> Demand | None:
         spec = spec_of(self._view, task.service_id, task.revision)
@@ -57,17 +68,18 @@ class Demands:
                 numbers.add(port.published)
         host_ports: list[HostPort] = []
         lacks_port = False
+        seen: set[tuple[int, Protocol, str]] = set()
         for port in spec.ports:
+            kind = port.target, port.protocol, port.name
             if port.mode is PortMode.HOST and port.published is not None:
                 host_ports.append((port.published, port.protocol))
-            elif port.mode is PortMode.HOST:
-                numbers = filled.get((port.target, port.protocol, port.name), set())
+            elif port.mode is PortMode.HOST and kind not in seen:
+                seen.add(kind)
+                numbers = filled.get(kind, set())
                 host_ports += [(number, port.protocol) for number in sorted(numbers)]
                 lacks_port |= not numbers
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
-        if service is not None and (storage := self._reader.read(service, spec)) is not None:
-            self._storage[task.service_id, task.revision] = storage
         return Demand(task, spec.task, tuple(host_ports), lacks_port, is_encrypted)
 
 
@@ -76,7 +88,7 @@ def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
     they still have restrict the nodes."""
     demands = Demands(view)
     loads = loads_by_node({node.id: node for node in view.all(Node)})
-    count_loads(loads, view.all(Task), demands.of, 0)
+    count_loads(loads, view.all(Task), demands.without_storage, 0)
     places = VolumePlaces((replace(volume, lost=()) for volume in view.all(Volume)), loads)
     wanted = [places.pinned(demand) for task in tasks if (demand := demands.of(task)) is not None]
     return frozenset(
@@ -107,21 +119,49 @@ def has_room(view: View, node_id: NodeId, task: Task, instead_of: ServiceId | No
     """Whether a node could run a task in place of the other tasks of its slot, and of the tasks of
     the service `instead_of`. The orchestrator checks this before it stops a serving task, because
     the successor is scheduled only afterwards."""
-    demands = Demands(view)
-    demand, node = demands.of(task), view.get(Node, node_id)
-    if demand is None or node is None or not node.runs_tasks:
-        return False
-    if demand.volumes:
-        every = loads_by_node({node.id: node for node in view.all(Node)})
-        demand = VolumePlaces(view.all(Volume), every).pinned(demand)
-        if demand.nodes is not None and node_id not in demand.nodes:
+    return RoomFinder(view, Demands(view), instead_of).has_room(node_id, task)
+
+
+class RoomFinder:
+    """Answers `has_room` for many tasks in one unchanging view, and counts each node only once."""
+
+    def __init__(self, view: View, demands: Demands, instead_of: ServiceId | None = None) -> None:
+        self._view = view
+        self._demands = demands
+        self._instead_of = instead_of
+        self._loads: dict[NodeId, NodeLoad] = {}
+        self._by_slot: dict[tuple[NodeId, ServiceId, RunSlot], list[Demand]] = {}
+
+    def has_room(self, node_id: NodeId, task: Task) -> bool:
+        """See the function `has_room`."""
+        demand, node = self._demands.of(task), self._view.get(Node, node_id)
+        if demand is None or node is None or not node.runs_tasks:
             return False
-    slot = (task.service_id, task.run_slot)
-    others = (
-        other
-        for other in view.tasks_of_node(node_id)
-        if (other.service_id, other.run_slot) != slot and other.service_id != instead_of
-    )
-    loads = loads_by_node({node_id: node})
-    count_loads(loads, others, demands.of, 0)
-    return first_refusal(loads[node_id], demand) is None
+        if demand.volumes:
+            demand = self._places.pinned(demand)
+            if demand.nodes is not None and node_id not in demand.nodes:
+                return False
+        load = self._count_node(node)
+        replaced = self._by_slot.get((node_id, task.service_id, task.run_slot), ())
+        for old in replaced:
+            load.count(old, old.task, -1)
+        is_fit = first_refusal(load, demand) is None
+        for old in replaced:
+            load.add(old)
+        return is_fit
+
+    @functools.cached_property
+    def _places(self) -> VolumePlaces:
+        loads = loads_by_node({node.id: node for node in self._view.all(Node)})
+        return VolumePlaces(self._view.all(Volume), loads)
+
+    def _count_node(self, node: Node) -> NodeLoad:
+        if node.id not in self._loads:
+            self._loads |= loads_by_node({node.id: node})
+            for task in self._view.tasks_of_node(node.id):
+                is_counted = not task.is_terminal and task.service_id != self._instead_of
+                if is_counted and (demand := self._demands.without_storage(task)) is not None:
+                    self._loads[node.id].add(demand)
+                    slot = node.id, task.service_id, task.run_slot
+                    self._by_slot.setdefault(slot, []).append(demand)
+        return self._loads[node.id]

@@ -30,6 +30,8 @@ from skep.manager.scheduler.core.loadindex import EmptiestFirst
 FAULTY_NODE_FAILURES = 5
 # A node that may be lost comes after all others.
 _SUSPICIOUS = 1 << 30
+# The tree is walked recursively. Further preferences of a spec are ignored.
+DEPTH_LIMIT = 16
 
 Rank = tuple[int, int, int, str, NodeId]
 
@@ -70,7 +72,8 @@ class NodeGroup:
         self.loads = loads
         self.preference = preferences[0] if preferences else None
         self.parts = {
-            value: NodeGroup(part, preferences[1:]) for value, part in self.split(loads).items()
+            value: NodeGroup(part, preferences[1:DEPTH_LIMIT])
+            for value, part in self.split(loads).items()
         }
         self.emptiest_first = emptiest_first or EmptiestFirst(loads)
 

@@ -115,6 +115,7 @@ class StorageReader:
 
     def __init__(self, view: View) -> None:
         self._view = view
+        self._local: dict[ServiceSpec, list[Storage]] = {}
 
     def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
         """Return the storage of tasks with this spec; None if they can have none."""
@@ -128,7 +129,7 @@ class StorageReader:
         # The number of replicas may have changed since this revision.
         scaled = replace(spec, replicas=service.spec.replicas)
         peers = colocated_with(scaled, self._stack_of(service), self._nodes) if named else []
-        shared = [storage for peer in peers for storage in local_storage_of(peer, self._nodes)]
+        shared = [storage for peer in peers for storage in self._local_storage(peer)]
         mounts = tuple(
             (storage, not must_spread(scaled) and self._is_common(storage, service))
             for storage in named
@@ -141,6 +142,11 @@ class StorageReader:
             group = StorageGroup((scaled, *peers), names)
         stack = stack_name(self._view, service)
         return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group, self._view)
+
+    def _local_storage(self, spec: ServiceSpec) -> list[Storage]:
+        if spec not in self._local:
+            self._local[spec] = local_storage_of(spec, self._nodes)
+        return self._local[spec]
 
     def _is_common(self, storage: Storage, service: Service) -> bool:
         """Whether another service has filled a named volume or uses it now."""

@@ -217,7 +217,7 @@ class Usage:
         """A service has changed. If that concerns what its tasks hold, count their nodes again."""
         known = self._demands.pop(service_id)
         renewed = {
-            revision: Demands(view).of(was.task)
+            revision: Demands(view).without_storage(was.task)
             for revision, was in known.items()
             if was is not None
         }
@@ -233,13 +233,13 @@ class Usage:
     def _demand(self, view: View, task: Task) -> Demand | None:
         of_service = self._demands.setdefault(task.service_id, {})
         if task.revision not in of_service:
-            of_service[task.revision] = Demands(view).of(task)
+            of_service[task.revision] = Demands(view).without_storage(task)
         return of_service[task.revision]
 
     def check(self, view: View) -> None:
         """Compare with the loads counted from all rows. For tests and the simulator."""
         loads = loads_by_node({node.id: node for node in view.all(Node)})
-        count_loads(loads, view.all(Task), Demands(view).of, self._began_ns)
+        count_loads(loads, view.all(Task), Demands(view).without_storage, self._began_ns)
         assert self.loads.keys() == loads.keys()
         for node_id, load in loads.items():
             mine = self.loads[node_id]

@@ -13,8 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+import msgspec
+
 from skep.domain.base import NodeId, replace
 from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.options.templates import may_become
 from skep.domain.rows.objects import LostPlace, Task, Volume, VolumePlace
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind, are_nested
@@ -30,20 +33,30 @@ from skep.manager.services.restores import why_unusable
 
 # The most nodes to name in an explanation.
 _SHOWN_NODES = 3
+# Evaluating a filter or matching a template takes about as long as examining this many locations.
+_FILTER_EFFORT, _TEMPLATE_EFFORT = 8, 128
+# This many fit in a command even for each of a task's mounts.
+_FEW_PLACES = 16
+# A task's volumes are written with it. If they did not fit in one command, no task could be placed.
+PLACES_LIMIT_BYTES = 512 * 1024
+FULL = "its volumes have been used by too many slots: use fewer replicas or volumes, or new volumes"
 
 Pin = tuple[frozenset[NodeId], str]
 """The nodes that a task is restricted to, and the reason."""
 
 
 class VolumePlaces:
-    """The locations of all volumes during one pass, updated with each decision."""
+    """The locations of all volumes during one pass, updated with each decision. `effort`
+    counts the locations, paths and nodes that were examined."""
 
     def __init__(self, volumes: Iterable[Volume], loads: Mapping[NodeId, NodeLoad]) -> None:
         volumes = tuple(volumes)
+        self.effort = 0
         self._loads = loads
         self._places: dict[str, tuple[VolumePlace, ...]] = {
             volume.name: volume.places for volume in volumes
         }
+        self._by_slot: dict[str, dict[tuple[str, int], list[VolumePlace]]] = {}
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
         self._locked = {volume.name: why for volume in volumes if (why := why_unusable(volume))}
@@ -55,9 +68,15 @@ class VolumePlaces:
         if not demand.volumes and task.pinned_node_id is None:
             return demand
         pins = [pin for use in demand.volumes if (pin := self._pin(use, demand)) is not None]
-        has_place = any(self._own_places(use, demand) for use in demand.volumes)
-        if demand.group is not None and not has_place:
+        placed = [bool(self._own_places(use, demand)) for use in demand.volumes]
+        if demand.group is not None and not any(placed):
             pins += filter(None, [self._group_pin(demand.group, demand, pins)])
+        is_new = any(
+            use.kind is not StorageKind.SHARED and not has_place
+            for use, has_place in zip(demand.volumes, placed, strict=True)
+        )
+        if is_new and sum(map(self._measure_row, demand.volumes)) > PLACES_LIMIT_BYTES:
+            pins.append((frozenset(), FULL))
         allowed = [nodes for nodes, _ in pins]
         if task.pinned_node_id is not None:
             allowed.append(frozenset(self._loads.keys() & {task.pinned_node_id}))
@@ -75,6 +94,7 @@ class VolumePlaces:
             if use.kind is StorageKind.SHARED or not name:
                 continue
             before = self._places.get(name, ())
+            self.effort += len(before)
             has_written = any(
                 is_of_slot(at, task) and at.node_id == node_id and not at.is_read_only
                 for at in before
@@ -99,7 +119,22 @@ class VolumePlaces:
                 # It belongs to one slot at a time.
                 others = tuple(at for at in others if at.service_name != task.service_name)
             changed[name] = self._places[name] = (*others, here)
+            if name in self._by_slot and len(others) == len(before):
+                self._by_slot[name].setdefault((here.service_name, here.slot), []).append(here)
+            else:
+                self._by_slot.pop(name, None)
         return changed
+
+    def _measure_row(self, use: VolumeUse) -> int:
+        """The bytes of a volume's locations; the most on any node if its name depends on that."""
+        rows = [self._places.get(use.name, ())]
+        if use.name_on is not None and "{{" in use.name:
+            large = [name for name, places in self._places.items() if len(places) > _FEW_PLACES]
+            self.effort += len(self._places) + _TEMPLATE_EFFORT * len(large)
+            rows += (self._places[name] for name in large if may_become(use.name, name))
+        largest = max(rows, key=len)
+        self.effort += len(largest)
+        return measure_places(largest)
 
     def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
         """The restriction by one volume or bind mount; None if there is none."""
@@ -143,21 +178,35 @@ class VolumePlaces:
         return lost[0] if follows_others and not has_copy else None
 
     def _live_places(self, name: str) -> list[VolumePlace]:
-        return [place for place in self._places.get(name, ()) if place.node_id in self._loads]
+        places = self._places.get(name, ())
+        self.effort += 1 + len(places)
+        return [place for place in places if place.node_id in self._loads]
 
     def _own_places(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
         """Where the task's slot has its data. For a new host path, that may be where the slot had a
         directory above or below it."""
         names, task = [use.name], demand.task
         if use.kind is StorageKind.BIND:
+            self.effort += _FILTER_EFFORT * len(self._paths)
             names += (path for path in self._paths if are_nested(path, use.name))
-        for places in map(self._live_places, names):
-            own = [place for place in places if is_of_slot(place, task)]
+        for name in names:
+            own = self._find_slot(name, task)
             if not own and _inherits(use, demand):
+                places = self._live_places(name)
                 own = [place for place in places if place.service_name == task.service_name][-1:]
             if own:
                 return own
         return []
+
+    def _find_slot(self, name: str, task: Task) -> list[VolumePlace]:
+        """The live places of a task's slot in one volume."""
+        if task.pinned_node_id is not None:
+            return [place for place in self._live_places(name) if is_of_slot(place, task)]
+        if name not in self._by_slot:
+            by_slot = self._by_slot[name] = {}
+            for place in self._live_places(name):
+                by_slot.setdefault((place.service_name, place.slot), []).append(place)
+        return self._by_slot[name].get((task.service_name, task.slot), [])
 
     def _places_to_follow(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
         """The places that a slot goes to when it first uses the storage."""
@@ -213,12 +262,19 @@ class VolumePlaces:
         return {load.node.id for load in with_capacity or able}
 
     def _can_run(self, demand: Demand, node_id: NodeId) -> bool:
+        placement = demand.spec.placement
+        self.effort += _FILTER_EFFORT * (1 + len(placement.constraints) + len(placement.platforms))
         return incompatibility(self._loads[node_id].node, demand) is None
 
     def _names_of(self, nodes: frozenset[NodeId]) -> str:
         names = sorted(self._loads[node_id].node.name for node_id in nodes)
         shown = ", ".join(names[:_SHOWN_NODES]) + (", ..." if len(names) > _SHOWN_NODES else "")
         return f"node{'s' if len(names) > 1 else ''} {shown}" if names else "no node"
+
+
+def measure_places(places: Sequence[VolumePlace]) -> int:
+    """Return the bytes that these locations take in a volume's row."""
+    return len(msgspec.msgpack.encode(places))
 
 
 def _inherits(use: VolumeUse, demand: Demand) -> bool:

@@ -339,7 +339,7 @@ class TaskSpec(Struct, frozen=True, kw_only=True):
         return self.stop_after_disconnect_ns is not None
 
 
-class ServiceSpec(Struct, frozen=True, kw_only=True):
+class ServiceSpec(Struct, frozen=True, kw_only=True, cache_hash=True):
     """The desired state of a service. `update` and `rollback` say how tasks are replaced when the
     spec changes, and when a failed update is rolled back. `replicas` is the number of tasks in
     modes that count them; for a job, it is how many must complete, at most `max_concurrent` at a
