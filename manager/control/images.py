@@ -43,17 +43,20 @@ class Images:
         self._slots = asyncio.Semaphore(QUESTIONS_LIMIT)
         self._turn = 0
 
-    async def pins(self, request: Struct, authorize: Callable[[], None]) -> Mapping[str, Pin]:
+    async def pins(
+        self, request: Struct, authorize: Callable[[], None]
+    ) -> Mapping[str, Pin] | None:
         """The digests and problems to write for a request's images, by the services' names. Each
-        image is resolved once, all at the same time, within `ANSWER_DEADLINE_S`. A request that was
-        answered before needs nothing. `authorize` is called on up-to-date state before any image is
-        looked up. Raises CallError without a quorum, and whatever `authorize` raises."""
+        image is resolved once, all at the same time, within `ANSWER_DEADLINE_S`. None for a request
+        whose id was used before, which must not run again. `authorize` is called on up-to-date
+        state before any image is looked up. Raises CallError without a quorum, and whatever
+        `authorize` raises."""
         if not any(map(image_of, specs_of(request))):
             return {spec.name: Pin() for spec in specs_of(request)}
         # A leader that is new may not have seen yet what the services were.
         await catch_up(self._store)
         if self._store.tables.get(Request, getattr(request, "request_id", "")) is not None:
-            return {}
+            return None
         authorize()
         found = image_lookups(self._store.tables, request)
         images = dict.fromkeys((each.image, each.stack) for each in found if each.is_asked)

@@ -193,6 +193,9 @@ class Control:
 
             def run(tx: Transaction, user: User | None, had: quotas.Count | None) -> Any:
                 def write() -> Any:
+                    if pins is None:
+                        # Its images have not been checked.
+                        raise CallError(Code.UNAVAILABLE, "the request id has expired; try again")
                     answer = change(tx, images.pinned(tx, request, pins), **given)
                     answer = with_disk_alerts(tx, images.noted(tx, answer, pins))
                     if change is not people.renew_user:
@@ -262,10 +265,12 @@ class Control:
         await self._meter.wait()
         caller = current_caller.get()
         self._check_early(caller, PLAN, request)
-        pins = await self._images.pins(request.deploy, authorize=lambda: None)
+        # A plan is never a retry.
+        deploy = replace(request.deploy, request_id="")
+        pins = await self._images.pins(deploy, authorize=lambda: None) or {}
 
         def plan(tx: Transaction, user: User | None, had: quotas.Count | None) -> Struct:
-            pinned = replace(request, deploy=images.pinned(tx, request.deploy, pins))
+            pinned = replace(request, deploy=images.pinned(tx, deploy, pins))
             authorize = functools.partial(authorization.check_writes, tx, user, had)
             return plan_stack(tx, pinned, self._env.ids.new_id, authorize)
 

@@ -21,7 +21,7 @@ from skep.domain.messages.control import (
 )
 from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryLogin
 from skep.domain.rows.nodes import Node, NodeState
-from skep.domain.rows.objects import Object, Registry, Service
+from skep.domain.rows.objects import Object, Registry, Request, Service
 from skep.domain.spec.container import ContainerSpec, PullPolicy
 from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Retryable
@@ -261,6 +261,24 @@ def test_a_retry_gets_the_same_answer_without_asking_a_node() -> None:
         setup.images()
         assert await setup.deploy(web(), request_id="r") == first
         assert setup.images() == []
+
+    with_setup(body)
+
+
+def test_a_request_never_runs_with_unchecked_images() -> None:
+    """The record of its id is evicted between the lookup of images and the transaction."""
+
+    async def body(setup: Setup) -> None:
+        await setup.deploy(web(), request_id="r")
+        update = setup.store.update
+
+        async def evict_first(function: Any) -> Any:
+            await update(lambda tx: tx.remove(Request, "r"))
+            return await update(function)
+
+        cast(Any, setup.store).update = evict_first
+        with pytest.raises(CallError, match="try again"):
+            await setup.deploy(web(image_digest="sha256:chosen"), request_id="r")
 
     with_setup(body)
 
