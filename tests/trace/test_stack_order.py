@@ -17,6 +17,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import (
     FailureAction,
     HealthCheck,
+    Port,
     Resources,
     RestartCondition,
     RestartPolicy,
@@ -389,6 +390,16 @@ def test_what_the_stack_no_longer_names_goes_last(stage: Stage) -> None:
         stage.run()
         stage.advance(10.0)
     assert not exists(stage, "cache")
+
+
+def test_a_pruned_service_stays_if_its_port_is_not_taken_over(stage: Stage) -> None:
+    def publishing(name: str, port: int) -> ServiceSpec:
+        return replace(service(name), ports=(Port(target=80, published=port),))
+
+    stage.deploy(shop(1, publishing("cache", 8001)))
+    stage.run()
+    stage.deploy(shop(2, publishing("admin", 8002)), is_prune=True)
+    assert not stage.service("cache").is_removing
 
 
 def test_a_stack_is_removed_from_its_end(stage: Stage) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from skep.domain.base import ServiceId, replace
 from skep.domain.checks.service import collide
@@ -10,7 +10,7 @@ from skep.domain.releases import with_kept
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
-from skep.domain.spec.service import NAMESPACE, Port, ServiceSpec
+from skep.domain.spec.service import NAMESPACE, Port, Protocol, ServiceSpec
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.services import revisions
 from skep.manager.store.core.tables import View
@@ -74,19 +74,20 @@ def pass_ports_on(tx: Transaction, spec: ServiceSpec, removed: Iterable[str]) ->
     """Remove those services now whose published ports another one takes over, for instance since
     the service has a new name. The others go at the end of the update, or, if the other service
     also takes over their storage, once it is prepared (`hand_over`)."""
-    wanted = _drop_similar(spec.ports)
+    wanted: dict[tuple[int | None, Protocol], list[Port]] = {}
+    for port in spec.ports:
+        if port.published is not None:
+            wanted.setdefault((port.published, port.protocol), []).append(port)
     for name in removed if wanted else ():
         old = tx.named(Service, name)
         if old is None or spec.name in old.successors:
             continue
-        held = _drop_similar(old.shown_ports)
-        if any(collide(mine, theirs) for mine in wanted for theirs in held):
+        if any(
+            collide(port, held)
+            for held in old.shown_ports
+            for port in wanted.get((held.published, held.protocol), ())
+        ):
             mark_removed(tx, old)
-
-
-def _drop_similar(ports: Iterable[Port]) -> Collection[Port]:
-    """Keep one port for each mode and address, which is all that `collide` compares."""
-    return {(port.mode, port.host_ip): port for port in ports}.values()
 
 
 def obstacle(view: Transaction, spec: ServiceSpec) -> str:
