@@ -98,6 +98,7 @@ class Gateway:
             run = response.run
             return replace(response, run=lambda stream: self._channel.meter.charge(run(stream)))
         if response.chunks is None:
+            self._channel.meter.hold_response_in_task(len(response.body))
             return response
         return replace(response, chunks=self._meter_chunks(response.chunks))
 

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 from skep.domain.identity import Caller, current_caller
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.manager.identity.permissions import check_request
-from skep.runtime.env import CallHandler, Env, Stream, StreamHandler
+from skep.runtime.env import CallHandler, Env, Meter, Stream, StreamHandler
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +37,10 @@ PAUSE_S = 0.02
 # The requests of one user that a manager holds at a time. Small ones count as the minimum.
 PENDING_LIMIT_BYTES = 32 * 1024**2
 REQUEST_MINIMUM_BYTES = 32 * 1024
+# The responses that one user has not read yet. Those below the minimum are always sent.
+UNSENT_LIMIT_BYTES = 32 * 1024**2
+# By then the client has given up, and the request must not take effect much later.
+WAIT_LIMIT_S = 8.0
 
 
 def limited_name(caller: Caller | None) -> str:
@@ -44,14 +48,15 @@ def limited_name(caller: Caller | None) -> str:
     return caller.identity.name if caller is not None and caller.identity.role.is_limited else ""
 
 
-class UserMeter:
-    """The accounts of one manager; implements `skep.runtime.env.Meter`."""
+class UserMeter(Meter):
+    """The accounts of one manager's users."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
         self._debt_ends_at: dict[str, float] = {}
         self._pause_ends_at = 0.0
         self._pending_bytes: Counter[str] = Counter()
+        self._unsent_bytes: Counter[str] = Counter()
         self._queues: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._children: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._is_timing = False
@@ -77,17 +82,36 @@ class UserMeter:
         if not user or self._is_timing:
             return await work
         with contextlib.closing(work.__await__()) as steps, self._hold_request(user, size):
-            await self.wait()
+            await (self.wait_indefinitely() if size is None else self.wait())
             return await self._time_steps(user, steps)
 
     async def wait(self) -> None:
         """See `Meter.wait`."""
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
+            try:
+                await self._env.clock.within(WAIT_LIMIT_S, self.wait_indefinitely())
+            except TimeoutError:
+                raise _exhausted(f"{user} takes more than a fifth of this manager's time") from None
+
+    async def wait_indefinitely(self) -> None:
+        """Like `wait`, for streams."""
+        user = limited_name(current_caller.get())
+        if self._delay_s(user) > 0:
             # Only the first in line has a timer, however many requests wait.
             async with self._queues[user]:
                 while (delay_s := self._delay_s(user)) > 0:
                     await self._env.clock.sleep(delay_s)
+
+    def hold_response(self, size: int) -> Callable[[], None] | None:
+        """See `Meter.hold_response`."""
+        user = limited_name(current_caller.get())
+        if not user or size < REQUEST_MINIMUM_BYTES:
+            return None
+        if self._unsent_bytes[user] >= UNSENT_LIMIT_BYTES:
+            raise CallError(Code.UNKNOWN, f"{user} has too many unread responses at this manager")
+        self._unsent_bytes[user] += size
+        return lambda: self._unsent_bytes.subtract({user: size})
 
     def run_limited(self, function: Callable[[], T]) -> T:
         """See `Meter.run_limited`."""
@@ -133,11 +157,7 @@ class UserMeter:
     def _hold_request(self, user: str, size: int | None) -> Iterator[None]:
         weight = 0 if size is None else max(size, REQUEST_MINIMUM_BYTES)
         if self._pending_bytes[user] + weight > PENDING_LIMIT_BYTES:
-            raise CallError(
-                Code.RESOURCE_EXHAUSTED,
-                f"{user} has too many requests waiting at this manager; try again later",
-                {"retry-after-ms": "1000"},
-            )
+            raise _exhausted(f"{user} has too many requests waiting at this manager")
         self._pending_bytes[user] += weight
         try:
             yield
@@ -177,6 +197,11 @@ class UserMeter:
                 resume, value = work.throw, error
 
 
+def _exhausted(problem: str) -> CallError:
+    details = {"retry-after-ms": "1000"}
+    return CallError(Code.RESOURCE_EXHAUSTED, f"{problem}; try again later", details)
+
+
 class _MeteredStream:
     """A limited user's stream. While that user is in debt, it looks like a slow client."""
 
@@ -188,12 +213,12 @@ class _MeteredStream:
 
     async def send(self, frame: bytes) -> None:
         await self._stream.send(frame)
-        await self._meter.wait()
+        await self._meter.wait_indefinitely()
 
     async def receive(self) -> bytes | None:
         frame = await self._stream.receive()
         if frame is not None:
-            await self._meter.wait()
+            await self._meter.wait_indefinitely()
             check_request(self._method, frame)
         return frame
 

@@ -7,14 +7,12 @@ busy leader would accept them one by one, and need much longer for it.
 
 from __future__ import annotations
 
-import asyncio
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 
 from skep.domain.base import NodeId
-from skep.domain.identity import FORWARDED, current_caller
+from skep.domain.identity import FORWARDED
 from skep.errors import CallError, Code, Retryable, StreamBroken
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.store.store import Store
@@ -24,9 +22,6 @@ from skep.runtime.env import CallHandler, Channel, Env, Stream, StreamHandler, T
 READ_DEADLINE_S = 5.0
 CONNECT_DEADLINE_S = 5.0
 FORWARD_DEADLINE_S = 10.0
-# All users share the calls that may be open on the connection to the leader, and a call keeps its
-# slot while its user waits there. One user gets an eighth of the slots.
-USER_CALLS_LIMIT = 32
 
 Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
 """Connects a client's stream with one to the leader, and sends the client's first frame to it."""
@@ -56,9 +51,6 @@ class LeaderClient:
         self.links: Transport | None = None
         self._env = env
         self._channels: dict[str, Channel] = {}
-        self._user_calls: defaultdict[str, asyncio.Semaphore] = defaultdict(
-            lambda: asyncio.Semaphore(USER_CALLS_LIMIT)
-        )
         self._pipelined = Pipelined(env.transport, env.clock, env.tasks)
 
     async def close(self) -> None:
@@ -102,11 +94,7 @@ class LeaderClient:
         async def called(request: bytes) -> bytes:
             if self.is_here:
                 return await handle(request)
-            caller = current_caller.get()
-            if caller is None or not caller.identity.role.is_limited:
-                return await self.forward(method, request, deadline_s=deadline_s)
-            async with self._user_calls[caller.identity.name]:
-                return await self.forward(method, request, deadline_s=deadline_s)
+            return await self.forward(method, request, deadline_s=deadline_s)
 
         return {method: called, FORWARDED + method: forwarded}
 

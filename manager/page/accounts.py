@@ -38,6 +38,11 @@ class ManagerAccount(Account):
         with calling_as(self._caller):
             return await self._service.meter.charge(work, size)
 
+    def hold_response(self, size: int) -> None:
+        """Unread responses count together with those of the API."""
+        with calling_as(self._caller):
+            self._service.meter.hold_response_in_task(size)
+
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
         """Always use a child process: a time limit would not bound the memory."""
         with calling_as(self._caller):

@@ -4,7 +4,7 @@ user makes from outside."""
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from skep import client
@@ -64,7 +64,8 @@ class _CallerChannel:
                 raise as_call_error(error) from None
         # Thousands of tasks take long to encode, and as long to decode: heartbeats go between.
         await self.env.clock.sleep(0)
-        with calling_as(self.caller):
+        # The call has taken effect, so it must not fail now.
+        with calling_as(self.caller), suppress(CallError):
             await self.own.meter.wait()
         return answer
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from skep.api import codec
 from skep.domain.identity import caller_of, current_caller
@@ -54,6 +54,10 @@ class CallStream:
         self._client = current_caller.get()
         # Calls that the client has no answer to yet.
         self._open = 0
+        # Those of them that a manager forwards for limited users. They may wait for their user's
+        # turn, so they must not take the room of others. The meter limits their number.
+        self._on_behalf = 0
+        self._releases: dict[int, Callable[[], None]] = {}
         self._has_room = asyncio.Event()
         # Each answers one call after the other: a task for each call would cost a tenth of a write.
         self._workers: list[asyncio.Task[None]] = []
@@ -77,6 +81,8 @@ class CallStream:
         finally:
             for task in (reading, *self._workers):
                 task.cancel()
+            for release in self._releases.values():
+                release()
 
     def _reading_over(self, reading: asyncio.Task[None]) -> None:
         if not reading.cancelled():
@@ -87,6 +93,9 @@ class CallStream:
         while answers := take_frame(self._answers):
             await self._stream.send(codec.encode(AnswerBatch(answers=answers)))
             self._open -= len(answers)
+            for answer in answers if self._releases else ():
+                if release := self._releases.pop(id(answer), None):
+                    release()
             self._has_room.set()
 
     async def _read(self) -> None:
@@ -100,7 +109,7 @@ class CallStream:
             # the newest.
             self._authorize(METHOD, b"")
             for call in codec.decode(CallBatch, frame).calls:
-                while self._open >= CALLS_LIMIT:
+                while self._open - self._on_behalf >= CALLS_LIMIT:
                     self._has_room.clear()
                     await self._has_room.wait()
                 self._open += 1
@@ -122,8 +131,11 @@ class CallStream:
             method = full_name(call.method)
             if self._client is not None:
                 current_caller.set(caller_of(method, self._client, call.caller))
-            data = await self._meter.charge(self._call(method, call), len(call.data))
-            return CallAnswer(id=call.id, data=data)
+            answer = CallAnswer(id=call.id, data=await self._charge(method, call))
+            if release := self._meter.hold_response(len(answer.data)):
+                # The client chooses the ids of its calls, and may repeat them.
+                self._releases[id(answer)] = release
+            return answer
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is None or task.cancelling():
@@ -131,6 +143,17 @@ class CallStream:
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
         except Exception as error:
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
+
+    async def _charge(self, method: str, call: Call) -> bytes:
+        caller = current_caller.get()
+        is_on_behalf = bool(caller and caller.forwarder and caller.identity.role.is_limited)
+        if is_on_behalf:
+            self._has_room.set()
+        self._on_behalf += is_on_behalf
+        try:
+            return await self._meter.charge(self._call(method, call), len(call.data))
+        finally:
+            self._on_behalf -= is_on_behalf
 
     async def _call(self, method: str, call: Call) -> bytes:
         handler = self._handlers.get(method)

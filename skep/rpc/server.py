@@ -132,26 +132,36 @@ class _Gate:
             self._authorize(method, request)
 
     def guarded(self, method: str, handler: Any) -> Any:
-        """A handler of a library that serves only calls which may pass."""
+        """A handler of a library that serves only calls which may pass, and charges for them."""
         kinds = (handler.request_streaming, handler.response_streaming)
         name = "_".join("stream" if is_stream else "unary" for is_stream in kinds)
         run = getattr(handler, name)
 
+        async def admit(message: Any) -> Any:
+            await self.meter.wait()
+            await self.authorize(method, message.SerializeToString())
+            return message
+
+        async def serve(request: Any, context: Any) -> Any:
+            if handler.request_streaming:
+                response = run((await admit(message) async for message in request), context)
+            else:
+                response = run(await admit(request), context)
+            if not hasattr(response, "__aiter__"):
+                return await response
+            async for message in response:
+                await context.write(message)
+            return None
+
         async def guarded(request: Any, context: Any) -> Any:
             await self.check(method, context)
-            if not handler.response_streaming:
-                return await run(request, context)
 
-            async def send(_stream: Stream) -> None:
-                answer = run(request, context)
-                if not hasattr(answer, "__aiter__"):
-                    await answer
-                    return
-                async for message in answer:
-                    await context.write(message)
+            def charge(_stream: Stream) -> Awaitable[Any]:
+                return self.meter.charge(serve(request, context))
 
+            guard = self._guard if handler.response_streaming else None
             try:
-                await (send if self._guard is None else self._guard(send))(_ServerStream(context))
+                return await (guard(charge) if guard else charge)(_ServerStream(context))
             except CallError as error:
                 await abort(method, context, error)
             return None
@@ -230,7 +240,9 @@ def _serve_call(
     async def serve(request: bytes, context: Any) -> bytes:
         await gate.check(method, context, request)
         try:
-            return await handler(request)
+            response = await handler(request)
+            gate.meter.hold_response_in_task(len(response))
+            return response
         except Exception as error:
             await abort(method, context, error)
             raise AssertionError("abort returned") from error
@@ -267,7 +279,9 @@ def _serve_foreign_call(
             await gate.authorize(method)
             raise
         await gate.authorize(method, request)
-        return bytes(form.answer(method, await handler(request)))
+        response = bytes(form.answer(method, await handler(request)))
+        gate.meter.hold_response_in_task(len(response))
+        return response
 
     async def serve(data: bytes, context: Any) -> bytes:
         try:

@@ -153,14 +153,34 @@ class Meter(Protocol):
             size: The size of the request in bytes; None for a stream.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if the caller has too many requests waiting.
+            CallError: RESOURCE_EXHAUSTED if the caller has too many requests waiting, or as `wait`.
         """
         return await work
 
     async def wait(self) -> None:
         """Wait until the caller has paid for its earlier work. Call it before expensive work that
-        follows an `await`, and never while holding a lock that other callers need."""
+        follows an `await`, and never while holding a lock that other callers need.
+
+        Raises:
+            CallError: RESOURCE_EXHAUSTED if that takes too long.
+        """
         return None
+
+    def hold_response(self, size: int) -> Callable[[], None] | None:
+        """Count a response of `size` bytes that stays in memory until the caller reads it.
+
+        Returns:
+            The function to call once it is sent or dropped; None if it is not counted.
+
+        Raises:
+            CallError: UNKNOWN if the caller has too many unread responses. Drop this one.
+        """
+        return None
+
+    def hold_response_in_task(self, size: int) -> None:
+        """Like `hold_response`, for servers that send each response in a task of its request."""
+        if (release := self.hold_response(size)) and (task := asyncio.current_task()):
+            task.add_done_callback(lambda _: release())
 
     def run_limited(self, function: Callable[[], T]) -> T:
         """Call a function within the caller's time limit; see `Sandbox.run_limited`."""

@@ -21,6 +21,9 @@ class Account:
         """See `skep.runtime.env.Meter.charge`."""
         return await work
 
+    def hold_response(self, size: int) -> None:
+        """See `skep.runtime.env.Meter.hold_response_in_task`."""
+
     async def parse(self, function: Callable[..., T], *arguments: object) -> T:
         """Call a pure function on a user's file; see `skep.runtime.env.Sandbox.run_isolated`."""
         return function(*arguments)

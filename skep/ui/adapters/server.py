@@ -324,7 +324,9 @@ async def _answered(work: Awaitable[object]) -> web.Response:
         )
     except client.ClientError as error:
         return _client_problem(error)
-    return web.Response(body=_encode(answer), content_type="application/json")
+    body = _encode(answer)
+    current_account.get().hold_response(len(body))
+    return web.Response(body=body, content_type="application/json")
 
 
 def _client_problem(error: client.ClientError) -> web.Response:

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 import pytest
 
-from skep.domain.identity import Role, current_caller
+from skep.api import codec
+from skep.domain.identity import FORWARDED, Caller, Role, current_caller, original_caller
+from skep.domain.messages.calls import AnswerBatch, Call, CallAnswer, CallBatch
 from skep.errors import CallError, Code
 from skep.manager.identity import meter
 from skep.manager.identity.meter import UserMeter
+from skep.manager.rpc.calls import CALLS_LIMIT, CallStream
 from skep.runtime.env import Clock, Env, Monotonic
 from tests.support.simulated import in_simulation
 from tests.unit.manager.identity.test_permissions import caller
+
+METHOD = "skep.v1.Control/GetConfig"
 
 
 class BusyClock(Clock):
@@ -107,5 +112,82 @@ def test_a_user_cannot_fill_the_memory_with_waiting_requests() -> None:
             await accounts.charge(clock.work(), 0)
         assert caught.value.code is Code.RESOURCE_EXHAUSTED
         await holding
+
+    with_meter(body)
+
+
+def test_a_request_gives_up_waiting_but_a_stream_does_not() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        await accounts.charge(clock.work(10))
+        with pytest.raises(CallError, match="more than a fifth"):
+            await accounts.charge(clock.work(), 0)
+        assert await accounts.charge(clock.work()) == "done"
+
+    with_meter(body)
+
+
+class Pipe:
+    """The manager's end of a stream whose client sends one frame, and reads only on request."""
+
+    peer, certificate = "client", b""
+
+    def __init__(self, calls: Iterable[Call]) -> None:
+        self.answers: list[CallAnswer] = []
+        self.is_read = asyncio.Event()
+        self._frames: asyncio.Queue[bytes] = asyncio.Queue()
+        self._frames.put_nowait(codec.encode(CallBatch(calls=tuple(calls))))
+
+    async def receive(self) -> bytes:
+        return await self._frames.get()
+
+    async def send(self, frame: bytes) -> None:
+        await self.is_read.wait()
+        self.answers += codec.decode(AnswerBatch, frame).answers
+
+    async def close(self) -> None:
+        pass
+
+
+def serve(env: Env, accounts: UserMeter, pipe: Pipe, client: Caller) -> asyncio.Task[None]:
+    async def respond(request: bytes) -> bytes:
+        return bytes(int(request))
+
+    async def run() -> None:
+        current_caller.set(client)
+        handlers = dict.fromkeys((METHOD, FORWARDED + METHOD), respond)
+        await CallStream(env, handlers, lambda method, request=b"": None, pipe, accounts).run()
+
+    return env.spawn("calls", run())
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_unread_responses_are_limited(monkeypatch: pytest.MonkeyPatch, is_abandoned: bool) -> None:
+    monkeypatch.setattr(meter, "UNSENT_LIMIT_BYTES", 1_000_000)
+
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        pipe = Pipe(Call(id=1, method=METHOD, data=b"100000") for _ in range(50))
+        serving = serve(env, accounts, pipe, caller(Role.VIEWER, "vera"))
+        await clock.sleep(1)
+        with pytest.raises(CallError, match="too many unread responses"):
+            accounts.hold_response(100_000)
+        (serving.cancel if is_abandoned else pipe.is_read.set)()
+        await clock.sleep(1)
+        assert sum(bool(answer.data) for answer in pipe.answers) == (0 if is_abandoned else 10)
+        assert accounts.hold_response(999_999)
+        assert accounts.hold_response(100_000)
+
+    with_meter(body)
+
+
+def test_waiting_calls_do_not_block_the_link_from_a_follower() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        await accounts.charge(clock.work(10))
+        method = FORWARDED + METHOD
+        waiting = Call(id=1, method=method, data=b"1", caller=original_caller(method))
+        pipe = Pipe((*[waiting] * 2 * CALLS_LIMIT, Call(id=2, method=method, data=b"1")))
+        pipe.is_read.set()
+        serve(env, accounts, pipe, caller(Role.MANAGER, "m2"))
+        await clock.sleep(1)
+        assert [answer.id for answer in pipe.answers] == [2]
 
     with_meter(body)

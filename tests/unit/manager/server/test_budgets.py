@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 
 import msgspec
 import pytest
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
+from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 
 from skep.api import codec
 from skep.api.methods import METHODS
@@ -26,11 +28,13 @@ from skep.domain.messages.control import (
     UpdateServiceRequest,
     WatchRequest,
 )
+from skep.domain.messages.files import CreateConfigRequest
 from skep.domain.messages.planning import PlanStackRequest
 from skep.domain.rows.objects import Service
 from skep.domain.rows.people import UserRole
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.service import StackSpec
+from skep.domain.spec.storage import ConfigSpec
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.control.core import planning
@@ -118,6 +122,39 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
         assert (response.status, b"150000 values" in response.body) == (400, True)
 
     foreign.run(tmp_path, test)
+
+
+def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
+    async def test(stage: Stage) -> None:
+        async with foreign.channel(stage, await stage.user("vera", UserRole.VIEWER)) as channel:
+            stub: Any = ServerReflectionStub(channel)
+            stream = stub.ServerReflectionInfo()
+            await stream.write(ServerReflectionRequest(list_services="*"))
+            assert (await stream.read()).list_services_response.service
+            await stream.write(ServerReflectionRequest(host="x" * budgets.SMALL.size_bytes))
+            with pytest.raises(grpc.aio.AioRpcError, match="and the limit is 131072"):
+                await stream.read()
+
+    foreign.run(tmp_path, test)
+
+
+def test_responses_count_only_until_they_are_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def script(browser: Browser) -> None:
+        stage, config = browser.stage, ConfigSpec(name="big", data=b"x" * 100_000)
+        create = CreateConfigRequest(request_id="config", spec=config)
+        await stage.call(stage.admin, f"{CONTROL}CreateConfig", create)
+        vera = await stage.user("vera", UserRole.VIEWER)
+        await browser.log_in(await browser.link(vera))
+        for limit_bytes, is_served in ((150_000, True), (0, False)):
+            monkeypatch.setattr(meter, "UNSENT_LIMIT_BYTES", limit_bytes)
+            for _ in range(4):
+                outcome = await stage.said(vera, f"{CONTROL}GetConfig", GetRequest(ref="big"))
+                assert (outcome == "done") is is_served
+                assert ((await browser.get("/ask/file?ref=big"))[0] == 200) is is_served
+
+    visit(tmp_path, script)
 
 
 def test_quotas_are_checked_before_the_work(
