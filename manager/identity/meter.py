@@ -26,14 +26,15 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# A user gets a fifth of the time, and may save up this much of its share.
+# A user gets a fifth of the time, and may save up its share of this period. It can spend all of
+# that in one turn of the event loop, so it must stay well below Raft's election timeout.
 TIME_FACTOR = 5
-BURST_S = 4.0
+BURST_S = 0.5
 # Half of Raft's shortest election timeout.
 TIME_LIMIT_S = 0.25
 # After a long step, all limited users pause, so that heartbeats are sent before the next one.
 LONG_STEP_S = 0.05
-PAUSE_S = 0.02
+PAUSE_S = 0.05
 # The requests of one user that a manager holds at a time. Small ones count as the minimum.
 PENDING_LIMIT_BYTES = 32 * 1024**2
 REQUEST_MINIMUM_BYTES = 32 * 1024
