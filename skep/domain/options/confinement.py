@@ -10,11 +10,14 @@ may use at all are those without `for_all` in `skep.domain.options`.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
-from skep.domain.base import SECOND_NS, lookup
+from skep.domain.base import SECOND_NS
+from skep.domain.options import mountoptions
 from skep.domain.spec.container import BlockLimit, DeviceRequest, Ulimit
 from skep.domain.spec.service import PROCESS, TaskSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.errors import Rejected
 
 # Docker's default capabilities, and one that affects only the process itself.
 _DEFAULT_CAPABILITIES = """
@@ -28,7 +31,6 @@ _HARMLESS_LOG_DRIVERS = frozenset({"json-file", "local", "none"})
 _HARMLESS_LOG_OPTIONS = frozenset(
     ["max-size", "max-file", "compress", "mode", "tag", "labels", "env"]
 )
-_HARMLESS_MEMORY_OPTIONS = frozenset({"exec", "noexec", "uid", "gid"})
 _GPU_DRIVERS = frozenset({"", "nvidia"})
 # By these, a process without a capability gets a realtime priority.
 _PRIORITY_LIMITS = frozenset({"nice", "rtprio"})
@@ -58,11 +60,6 @@ _SCHEMES = frozenset({"http", "https", "h2c"})
 # Without a container, a task sees the node's files, so its user must own none of them.
 COMMON_USERS = frozenset({"nobody", "65534"})
 
-# File systems that the local driver may mount. Others could be a disk or folder of the node.
-_SHARED_TYPES = frozenset({"nfs", "nfs4", "cifs", "smb3", "tmpfs"})
-# What mount(8) does itself for these options, with or without a value, leads to files of the node.
-_MOUNTING_OPTIONS = frozenset({"bind", "rbind", "remount", "move", "loop", "helper", "uhelper"})
-
 
 def run_by_node(task: TaskSpec) -> str:
     """The user of the node that a process without a container would be; "" if that is harmless."""
@@ -71,27 +68,29 @@ def run_by_node(task: TaskSpec) -> str:
     return ""
 
 
-def mounted_of_node(mount: Mount) -> str:
-    """The part of its node to which a mount gives access; "" if none."""
+def mounted_of_node(mount: Mount, *, is_expanded: bool = False) -> str:
+    """The part of its node to which a mount gives access; "" if none. With `is_expanded`, its
+    templates have been replaced, so braces are ordinary characters."""
     if mount.kind is MountKind.BIND:
         return f"the node's {mount.source}"
     if mount.kind is MountKind.TMPFS:
-        unknown = {name for name, _ in mount.driver_options} - _HARMLESS_MEMORY_OPTIONS
-        return f"the mount options {', '.join(sorted(unknown))}" if unknown else ""
+        return mountoptions.find_unsafe_tmpfs_options(mount.driver_options)
     if mount.kind is MountKind.IMAGE:
         return ""
     if mount.driver not in ("", LOCAL, SHARED):
         return f"the volume driver {mount.driver!r}"
-    if not mount.driver_options:
-        return ""
-    if any("{{" in (lookup(mount.driver_options, name) or "") for name in ("o", "type")):
-        return "a volume whose options depend on templates"
-    words = (lookup(mount.driver_options, "o") or "").split(",")
-    names = {word.partition("=")[0].strip().lower() for word in words}
-    is_mounted_only = not names & _MOUNTING_OPTIONS and not any(n.startswith("x-") for n in names)
-    if lookup(mount.driver_options, "type") in _SHARED_TYPES and is_mounted_only:
-        return ""
-    return "a volume that is a folder or a disk of the node"
+    return mountoptions.find_unsafe_volume_options(mount.driver_options, is_expanded=is_expanded)
+
+
+def check_expanded_mounts(declared: Iterable[Mount], expanded: Iterable[Mount]) -> None:
+    """Raise Rejected if templates have turned a harmless mount into one that is for admins."""
+    for before, after in zip(declared, expanded, strict=True):
+        if not mounted_of_node(before) and (what := mounted_of_node(after, is_expanded=True)):
+            raise Rejected(
+                f"the templates of the mount at {after.target[:80]} result in {what}, which only "
+                "admins may use",
+                field="spec.task.run.mounts",
+            )
 
 
 def host_namespace(mode: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from skep.errors import Rejected
 from skep.worker.engine.docker.core import unsupported
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.records import ContainerRecord
@@ -48,8 +49,10 @@ def unsupported_by(version: Mapping[str, Any]) -> dict[str, str]:
 
 
 def translated(body: Body, record: ContainerRecord) -> Body:
-    """The body that creates the same container with Podman."""
+    """The body that creates the same container with Podman. Raises Rejected for a mount whose
+    paths it can't be given."""
     host = dict(body["HostConfig"])
+    _check_paths(host)
     if host.get("Runtime") == RUNTIME:
         del host["Runtime"]
         host["NetworkMode"] = f"ns:{record.namespace}"
@@ -78,6 +81,23 @@ def volumes_of(body: Body) -> list[Body]:
                 volume |= {"Driver": driver["Name"], "DriverOpts": driver["Options"]}
             found.append(volume)
     return found
+
+
+def _check_paths(host: Body) -> None:
+    """Mounts reach Podman as text with separators, so their paths must not contain any."""
+    paths = [(target, ':,"') for target in host.get("Tmpfs", ())]
+    for mount in host["Mounts"]:
+        separators = ':,"' if _is_no_copy(mount) else ',"'
+        subpaths = (mount.get(key, {}).get("Subpath") for key in ("VolumeOptions", "ImageOptions"))
+        paths += [
+            (at, separators) for at in (mount.get("Source"), mount["Target"], *subpaths) if at
+        ]
+    for path, separators in paths:
+        if not path.isprintable() or any(character in path for character in separators):
+            raise Rejected(
+                f"this node's engine is Podman, which can't mount {path[:80]!r}; use a path "
+                f"without control characters and any of {' '.join(separators)}"
+            )
 
 
 def _is_no_copy(mount: Body) -> bool:

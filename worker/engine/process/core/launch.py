@@ -99,7 +99,7 @@ def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
     # One program mounts them all, in half the time of several.
     table = (tools.mount, "--all", "--fstab", f"{folder}/{FSTAB_FILE}")
     steps = [" ".join(map(quote, table))] if _own_files(record) else []
-    steps += [_mounting(mount, tools) for mount in record.mounts]
+    steps += [step for mount in record.mounts for step in _mounting(mount, tools)]
     if steps:
         script = "".join(f"{step} || exit {EXIT_NOT_SET_UP}; " for step in steps)
         words += (tools.unshare, "--mount", "--propagation", "private", "--")
@@ -130,13 +130,20 @@ def has_own_pids(record: TaskRecord, tools: Tools) -> bool:
     return tools.has_pids and record.user is not None and record.user.name != ""
 
 
-def _mounting(mount: TaskMount, tools: Tools) -> str:
-    """The command that mounts a volume. As with Docker, no program for the file system's type is
+def _mounting(mount: TaskMount, tools: Tools) -> list[str]:
+    """The commands that mount a volume. As with Docker, no program for the file system's type is
     called. No container limits what a process can open, so a volume's device files must be useless,
     and so must its programs that give others' rights."""
     options = ",".join(filter(None, (mount.options, "nosuid", "nodev")))
-    words = ("-i", "-t", mount.type, "-o", options, "--", mount.device, mount.target)
-    return " ".join(map(quote, (tools.mount, *words)))
+    commands: list[tuple[str, ...]] = [
+        ("-t", mount.type, "-o", options, "--", mount.device, mount.target)
+    ]
+    if mount.options not in ("bind", "bind,ro"):
+        # Options from a spec can change how the rest of the string is read, so the flags are set
+        # again without them. The mount's other flags are taken from the kernel's table.
+        flags = "remount,bind,nosuid,nodev" + (",ro" if mount.options.endswith(",ro") else "")
+        commands.append(("--options-source", "mtab", "-o", flags, "--", mount.target))
+    return [" ".join(map(quote, (tools.mount, "-i", *words))) for words in commands]
 
 
 def command_line(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:

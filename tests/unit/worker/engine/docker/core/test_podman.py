@@ -221,3 +221,18 @@ def test_notes_of_podman() -> None:
     )
     assert why_unfit(info) == ""
     assert "use that of root" in why_unfit({**info, "Rootless": True})
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"Mounts": [{"Type": "volume", "Target": "/a,b"}]},
+        {"Mounts": [{"Type": "bind", "Source": "/file", "Target": "/a\nb"}]},
+        {"Mounts": [{"Source": "v", "Target": "/a", "VolumeOptions": {"Subpath": "a,b"}}]},
+        {"Mounts": [{"Source": "v", "Target": "/a:b", "VolumeOptions": {"NoCopy": True}}]},
+        {"Tmpfs": {"/a:b": "exec"}},
+    ],
+)
+def test_paths_with_separators_are_rejected(settings: dict[str, Any]) -> None:
+    with pytest.raises(Rejected, match="can't mount"):
+        host(**settings)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 import threading
 from pathlib import Path
 from typing import NoReturn
@@ -19,7 +20,8 @@ from skep.errors import Rejected
 from skep.worker.engine.process.adapters import acting, host, users
 from skep.worker.engine.process.adapters.engine import THREADS, ProcessEngine
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
-from skep.worker.engine.process.core.records import UserIds
+from skep.worker.engine.process.core.launch import Tools, _mounting
+from skep.worker.engine.process.core.records import TaskMount, UserIds
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.workbench import (
@@ -84,6 +86,17 @@ def test_a_process_has_its_volume_and_others_see_an_empty_folder(
         assert list(seen.iterdir()) == []
 
     on_bench(tmp_path / "tasks", body)
+
+
+@pytest.mark.parametrize("access", ["rw", "ro"])
+def test_flags_are_set_even_if_the_first_mount_lacks_them(tmp_path: Path, access: str) -> None:
+    options = f"size=1m,noexec,{access}"
+    mount = TaskMount(target=str(tmp_path), device="tmpfs", type="tmpfs", options=options)
+    first, *others = _mounting(mount, Tools(setsid="", setpriv="", env="", sync=""))
+    steps = (first.replace(",nosuid,nodev", ""), *others, f"findmnt -no VFS-OPTIONS {tmp_path}")
+    command = ("unshare", "--mount", "sh", "-ec", "; ".join(steps))
+    flags = subprocess.check_output(command, text=True).strip().split(",")
+    assert {"nosuid", "nodev", "noexec", access} <= set(flags)
 
 
 def test_no_user_can_lead_a_mount_elsewhere(tmp_path: Path) -> None:
