@@ -37,6 +37,7 @@ from skep.manager.identity.shares import Shares
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.rpc.handshake import receive_handshake
+from skep.manager.services.authors import is_limited
 from skep.manager.store.core.tables import View
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
@@ -107,7 +108,10 @@ class Execs:
     async def _run(self, stream: Stream, request: ExecRequest, sessions: Dispatcher) -> None:
         task = await self.running_task(request.task, METHOD, check_program)
         message = ExecStreamRequest(
-            stream_id=self.env.ids.new_id(), task_id=task.id, spec=request.spec
+            stream_id=self.env.ids.new_id(),
+            task_id=task.id,
+            spec=request.spec,
+            is_confined=is_limited(current_caller.get()),
         )
         log.info("exec=%s task=%s node=%s", message.stream_id, task.id, task.node_id)
         self.note(METHOD, task.name, "")

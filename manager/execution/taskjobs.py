@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from skep.api import codec
 from skep.domain.base import TaskId, replace
+from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
     ExecSpec,
@@ -25,6 +26,7 @@ from skep.manager.control.core.rights import check_program, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import OBSERVING, Execs
 from skep.manager.leader.client import LeaderClient
+from skep.manager.services.authors import is_limited
 from skep.manager.store.core.tables import View
 from skep.runtime.env import Stream, StreamHandler
 
@@ -71,6 +73,7 @@ class TaskJobs:
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             job=replace(job, task=task.id),
+            is_confined=job.action not in OBSERVING and is_limited(current_caller.get()),
         )
         log.info("job=%s task=%s action=%s", message.stream_id, task.id, job.action.value)
         assert task.node_id is not None

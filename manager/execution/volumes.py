@@ -43,6 +43,7 @@ from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.demands import nodes_for
 from skep.manager.services import restores
+from skep.manager.services.authors import is_limited
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
@@ -192,6 +193,7 @@ class VolumeJobs:
                 driver=volume.driver,
                 driver_options=volume.driver_options,
                 engine=engine,
+                is_confined=is_limited(current_caller.get()),
             ),
         )
         log.info(

@@ -24,6 +24,11 @@ def author_of(tx: Transaction) -> str:
     return LOCAL if identity is None else f"{identity.role.value} {identity.name}"
 
 
+def is_limited(caller: Caller | None) -> bool:
+    """Whether a caller has fewer permissions than an admin."""
+    return caller is not None and caller.identity.role.is_limited
+
+
 def act_for(tx: Transaction, author: str) -> Caller:
     """Make `author` the caller of a reconciler's transaction. A missing author is a deployer."""
     role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")

@@ -27,7 +27,7 @@ from skep.domain.spec.stacklabel import labelled_stack
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.domain.spec.storage import FileReference
 from skep.domain.updates import decided, obstacle
-from skep.manager.services.authors import author_of
+from skep.manager.services.authors import author_of, is_limited
 from skep.manager.services.previews import pause_new_schedule
 from skep.manager.services.runs import with_new_spec
 from skep.manager.store.core.tables import KINDS, View
@@ -301,6 +301,12 @@ def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
     return identity(old) != identity(new)
 
 
+def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs make the same tasks. Labels count, since templates may name them."""
+    task = replace(new.task, force_update=old.task.force_update)
+    return (old.labels, old.task) == (new.labels, task)
+
+
 def _stopped_as(spec: ServiceSpec, other: ServiceSpec) -> ServiceSpec:
     """A spec with the stop policy of another one, but for programs before the stop: they are part
     of a release, and may be in its image alone."""
@@ -399,5 +405,20 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
             task_revision=service.task_revision,
             note=note,
             author=author_of(tx),
+            is_confined=_is_confined(tx, service),
         )
+    )
+
+
+def _is_confined(tx: Transaction, service: Service) -> bool:
+    """Whether a deployer chose what the tasks of a service's new revision run. Scaling, restarting
+    and rolling back never change the answer. An admin takes over a deployer's service only by
+    changing its mounts, since other changes are no review of them."""
+    earlier = sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True)
+    for row in earlier:
+        if same_tasks(row.spec, service.spec):
+            return row.is_confined
+    mounts = service.spec.task.run.mounts
+    return is_limited(tx.caller) or any(
+        row.is_confined and row.spec.task.run.mounts == mounts for row in earlier[:1]
     )

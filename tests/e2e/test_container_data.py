@@ -12,6 +12,14 @@ from pathlib import Path
 
 import pytest
 
+from skep.cli.context import userfile
+from skep.client import sync
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.rows.people import UserRole
+from skep.domain.spec.hooks import Hook
+from skep.domain.spec.service import ServiceSpec
+from skep.identity import certificates
+from tests.support.commands import Commands
 from tests.support.dockerd import Dockerd, busybox_files, dockerd
 from tests.support.imageshop import cluster_on
 from tests.support.local_cluster import LocalCluster, eventually
@@ -203,3 +211,70 @@ def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
     site.skep("volume", "restore", volume, archive)
     site.skep("service", "wait", "bank_db")
     assert site.inside("bank_db.1", "cat /data/file") == "money\n"
+
+
+def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site) -> None:
+    """The volume is created by hand, so managers know nothing of its options."""
+    host = site.directory / "host"
+    host.mkdir()
+    (host / "canary").write_text("canary")
+    options = {"type": "none", "o": "bind", "device": str(host)}
+    engine = site.engines["w1"]
+    engine.call("POST", "/volumes/create", {"Name": "own_host", "DriverOpts": options})
+    site.deployed(
+        "own",
+        """
+        services:
+          agent:
+            {COMMON, volumes: ["own_host:/data"],
+             deploy: {QUICK, placement: {constraints: [node.hostname == w1]}}}
+        volumes: {own_host: {external: true}}
+        """,
+    )
+    assert site.inside("own_agent.1", "cat /data/canary") == "canary"
+    key = certificates.new_key()
+    user = site.cluster.sdk.people.create(
+        "anna", UserRole.DEPLOYER, certificates.public_key(key), stacks=("own*",)
+    )
+    addresses = site.cluster._plan()[1].control_addresses()
+    identity = site.directory / "anna"
+    userfile.put(identity, userfile.of_issued(addresses, user.issued(), key))
+    variables = {"SKEP_ADDRESS": ",".join(addresses), "SKEP_IDENTITY": str(identity)}
+    as_anna = Commands(site.cluster.environ | variables).run
+    rejection = "volume own_host exists on this node with"
+    assert rejection in as_anna("exec", "own_agent.1", "--", "touch", "/data/marker").stderr
+    archive = site.directory / "own.tar"
+    assert rejection in as_anna("volume", "backup", "own_host", str(archive)).stderr
+    admins = site.cluster.sdk.services.get("own_agent").service.spec
+
+    def with_run(**fields: object) -> ServiceSpec:
+        return replace(admins, task=replace(admins.task, run=replace(admins.task.run, **fields)))
+
+    def errors(service: str) -> str:
+        tasks = site.cluster.sdk.tasks.list(service=service, is_all=True)
+        return " ".join(task.status.error for task in tasks)
+
+    touch = ("touch", "/data/marker")
+    with sync.connect(addresses, identity=str(identity)) as anna:
+        # She may restart the admin's service.
+        [old] = site.cluster.running("own_agent")
+        assert as_anna("service", "update", "--force", "own_agent").returncode == 0
+        [new] = site.cluster.running("own_agent")
+        assert new["id"] != old["id"]
+        assert site.inside("own_agent.1", "cat /data/canary") == "canary"
+
+        admins = site.cluster.sdk.services.get("own_agent").service.spec
+        hooked = with_run(pre_stop=(Hook(command=touch),), stop_grace_ns=5 * SECOND_NS)
+        anna.services.update("own_agent", hooked)
+        assert as_anna("service", "scale", "own_agent=0").returncode == 0
+        labels = (("com.docker.stack.namespace", "own"),)
+        anna.services.create(replace(with_run(args=touch), name="own_probe", labels=labels))
+        eventually(lambda: rejection in errors("own_probe"), WITHIN_S, "the task is rejected")
+        assert as_anna("service", "rm", "own_probe").returncode == 0
+    assert [path.name for path in host.iterdir()] == ["canary"]
+
+    assert as_anna("stack", "rm", "--volumes", "--force", "own").returncode == 0
+    nodes = site.cluster.sdk.nodes
+    eventually(lambda: not any(node.removed_volumes for node in nodes.list()), WITHIN_S)
+    assert "own_host" in site.engine_volumes()
+    engine.clear()

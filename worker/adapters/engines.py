@@ -64,7 +64,8 @@ class Engines:
         if self.docker is not None:
             engines[self.docker.name] = self.docker
         resolver = None if self.docker is None else self.docker.images
-        self.equipment = Equipment(engines, dependencies, resolver, network)
+        check = None if self.docker is None else self.docker.check_task_volumes
+        self.equipment = Equipment(engines, dependencies, resolver, network, check_volumes=check)
 
     def use_images(self, images: NodeImages) -> None:
         """Have the Docker engine get images there."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 import tarfile
@@ -35,6 +36,8 @@ from skep.worker.storage.core.driver import MountSource, VolumeSpec
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
+
+log = logging.getLogger(__name__)
 
 READ_BYTES = 256 * 1024
 ERROR_BYTES = 2000
@@ -172,10 +175,12 @@ class VolumeWork:
         # The other engine may have a volume of that name which isn't the cluster's.
         if engine == PROCESS:
             await self._work.in_thread(own.remove, volume)
-        elif self._docker is not None:
-            await self._docker.remove_volume(removed.name)
-        else:
+        elif self._docker is None:
             raise Retryable("the agent has no Docker engine at present")
+        elif removed.is_confined and await self._docker.is_admin_volume(removed.name):
+            log.warning("volume=%s why=only admins may remove it: kept in the engine", removed.name)
+        else:
+            await self._docker.remove_volume(removed.name)
 
     async def _source(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
         """Where a volume's files are. Raises Rejected if this node has none."""
@@ -185,7 +190,7 @@ class VolumeWork:
         if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
             if job.engine == DOCKER:
                 await self._docker.create_volume(job.name)
-            folder = await self._docker.volume_folder(job.name)
+            folder = await self._docker.volume_folder(job.name, is_confined=job.is_confined)
             if folder and not job.driver_options:
                 return MountSource(folder)
         if driver is None:

@@ -50,7 +50,7 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, ImageResolver, NodeFacts
-from skep.worker.requests.exec import Install, TakeImages, WorkOnTask, WorkOnVolume
+from skep.worker.requests.exec import CheckVolumes, Install, TakeImages, WorkOnTask, WorkOnVolume
 from skep.worker.session.actor import DuplicateRejected, SessionMessage, SessionRestarted
 from skep.worker.session.leader_contact import LeaderContact
 
@@ -110,6 +110,7 @@ class Equipment:
     tasks: WorkOnTask | None = None
     images: TakeImages | None = None
     task_changed: Callable[[], None] = lambda: None
+    check_volumes: CheckVolumes | None = None
 
 
 @dataclass

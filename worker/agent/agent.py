@@ -74,7 +74,13 @@ class Agent:
             config.cluster_id,
             config.node_id,
             equipment.engines,
-            OtherWork(equipment.install, equipment.volumes, equipment.tasks, equipment.images),
+            OtherWork(
+                equipment.install,
+                equipment.volumes,
+                equipment.tasks,
+                equipment.images,
+                equipment.check_volumes,
+            ),
         )
         session = SessionParts(
             config.node_id,

@@ -27,7 +27,7 @@ from skep.worker.core.events import (
     TaskEvent,
 )
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
-from skep.worker.core.stopping import policy_of
+from skep.worker.core.stopping import has_confined_hooks, policy_of
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFacts, Prepared, Started
 
@@ -140,7 +140,10 @@ class EngineCalls:
         for number, hook in enumerate(hooks_at(call, assignment)):
             what = f"{KEYS[call]} {shlex.join(hook.command)[:COMMAND_LIMIT]!r}"
             run = HookRun(
-                name=f"{KEYS[call]}.{number}", hook=hook, is_before=call is Call.PRE_START
+                name=f"{KEYS[call]}.{number}",
+                hook=hook,
+                is_before=call is Call.PRE_START,
+                is_confined=call is Call.PRE_STOP and has_confined_hooks(assignment),
             )
             running = engine.run_hook(assignment.task.id, run)
             try:

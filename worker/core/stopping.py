@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from skep.domain.base import SECOND_NS, Pairs, ServiceId, replace
 from skep.domain.messages.session import Assignment
+from skep.domain.options.confinement import mounted_of_node
 from skep.domain.rows.objects import Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -49,7 +50,15 @@ def with_policy_of(assignment: Assignment, newest: Assignment) -> Assignment:
     """An assignment with the stop policy of a newer one."""
     spec, policy = assignment.spec, stop_policy(newest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
-    return replace(assignment, spec=replace(spec, task=replace(spec.task, run=run)))
+    spec = replace(spec, task=replace(spec.task, run=run))
+    # Its hooks may have another author.
+    return replace(assignment, spec=spec, is_confined=newest.is_confined)
+
+
+def has_confined_hooks(assignment: Assignment) -> bool:
+    """Whether a task's volumes must be checked before its `pre_stop` hooks run, which a deployer
+    can change without a new task. Mounts for admins in a spec show that an admin allowed it."""
+    return assignment.is_confined and not any(map(mounted_of_node, assignment.spec.task.run.mounts))
 
 
 def drain_s(assignment: Assignment) -> float:

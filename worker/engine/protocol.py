@@ -246,6 +246,8 @@ class HookRun(Struct, frozen=True, kw_only=True):
     name: str
     hook: Hook
     is_before: bool = False
+    is_confined: bool = False
+    """Whether it must not run in a task with an engine volume that only admins may use."""
 
 
 class Execution(Protocol):

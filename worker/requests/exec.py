@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from skep.api import codec
-from skep.domain.base import ClusterId, NodeId
+from skep.domain.base import ClusterId, NodeId, TaskId
 from skep.domain.messages.execution import (
     EXEC_FORMAT,
     ExecAnswer,
@@ -43,6 +43,10 @@ WorkOnTask = Callable[[TaskJob], Awaitable[Execution]]
 """Begins to observe a task, or to copy its files. Raises Rejected, or Retryable, if it can't."""
 
 
+CheckVolumes = Callable[[TaskId], Awaitable[None]]
+"""Raises Rejected if a task has a volume that only admins may use, and Retryable."""
+
+
 TakeImages = Callable[
     [PushJob, AsyncIterator[PushInput], Callable[[PushOutput], Awaitable[None]]], Awaitable[None]
 ]
@@ -57,6 +61,7 @@ class OtherWork(NamedTuple):
     volumes: WorkOnVolume | None = None
     tasks: WorkOnTask | None = None
     images: TakeImages | None = None
+    check_volumes: CheckVolumes | None = None
 
 
 NO_OTHER_WORK = OtherWork()
@@ -114,6 +119,9 @@ class ExecRunner:
                 await execution.close()
 
     async def _start(self, request: ExecStreamRequest) -> Execution:
+        if request.is_confined and self._other.check_volumes is not None:
+            task_id = request.task_id if request.job is None else TaskId(request.job.task)
+            await self._other.check_volumes(task_id)
         if request.package is not None:
             if self._other.install is None:
                 raise Rejected("this node can't be upgraded by its cluster")

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
 from skep.domain.claims import hosts_of
+from skep.domain.options.confinement import mounted_of_node
 from skep.domain.options.templates import may_become
 from skep.domain.rows.images import Image
 from skep.domain.rows.objects import (
@@ -20,7 +21,9 @@ from skep.domain.rows.objects import (
 )
 from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import PROCESS
 from skep.domain.spec.stacklabel import labelled_stack
+from skep.domain.spec.storage import SHARED, Mount, MountKind
 from skep.errors import CallError, Code
 from skep.manager.images.core.copies import stack_of
 from skep.manager.store.core.tables import KINDS, View
@@ -91,10 +94,39 @@ class Owners:
         return services
 
     @cached_property
+    def admin_volumes(self) -> Mapping[str, str]:
+        """The `admin_volumes` of all services, as of the first call."""
+        services = (row for row in self._view.all(Service) if row.spec.task.run.mounts)
+        return {name: what for row in services for name, what in admin_volumes(row, self.of(row))}
+
+    @cached_property
     def _stacks(self) -> list[str]:
         found = {stack.name for stack in self._view.all(Stack)}
         found |= {self.of(each) or "" for each in self._view.all(Service)}
         return sorted(found - {""})
+
+
+def named_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
+    """Yield a service's volume mounts with their names. Templates remain in a name unless they
+    stand for the stack or the service."""
+    for mount in service.spec.task.run.mounts:
+        if mount.kind is MountKind.VOLUME and mount.source:
+            name = mount.source.replace("{{.Stack.Name}}", stack or "")
+            yield name.replace("{{.Service.Name}}", service.name), mount
+
+
+def engine_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, Mount]]:
+    """Yield those `named_volumes` that a container engine looks up by name."""
+    if service.spec.task.engine != PROCESS:
+        yield from (use for use in named_volumes(service, stack) if use[1].driver != SHARED)
+
+
+def admin_volumes(service: Service, stack: str | None) -> Iterator[tuple[str, str]]:
+    """Yield the name of each engine volume that a service defines with a driver or options for
+    admins, and a description of these."""
+    for name, mount in engine_volumes(service, stack):
+        if what := mounted_of_node(mount):
+            yield name, what
 
 
 def check_row(user: User, row: Object, owners: Owners) -> None:

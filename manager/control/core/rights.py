@@ -45,11 +45,11 @@ from skep.manager.control.core.spec_permissions import (
     check_spec,
     given_by_admins,
     process_use,
-    same_tasks,
 )
 from skep.manager.control.core.volumes import only_loses_volumes
 from skep.manager.identity import permissions
 from skep.manager.services.authors import UNKNOWN_USER
+from skep.manager.services.revisions import same_tasks
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -156,8 +156,9 @@ def check_program(view: View, user: User, task: Task) -> None:
 def check_volume(view: View, user: User, volume: Volume) -> None:
     """Refuse the files of a volume that isn't the user's, or that is a folder of its node. Raises
     CallError."""
-    check_row(user, volume, Owners(view))
-    _check_options(user, volume)
+    owners = Owners(view)
+    check_row(user, volume, owners)
+    _check_options(user, volume, owners.admin_volumes.get(volume.name, ""))
 
 
 def rights_to_service(view: View, caller: Caller | None, service: Service) -> Rights:
@@ -223,8 +224,9 @@ def _check_certificate(user: User, secret: Secret) -> None:
         raise denied(f"{describe_limits(user)}; secret {secret.name!r} has the label {label!r}")
 
 
-def _check_options(user: User, volume: Volume) -> None:
-    """Refuse a volume that is a folder of its node: its files can be saved and replaced."""
+def _check_options(user: User, volume: Volume, defined_with: str = "") -> None:
+    """Refuse a volume that is a folder of its node: its files can be saved and replaced.
+    `defined_with` describes options for admins that a service gives it, which its row lacks."""
     mount = Mount(
         kind=MountKind.VOLUME,
         source=volume.name,
@@ -232,7 +234,7 @@ def _check_options(user: User, volume: Volume) -> None:
         driver=volume.driver,
         driver_options=volume.driver_options,
     )
-    if what := mounted_of_node(mount):
+    if what := mounted_of_node(mount) or defined_with:
         raise denied(
             f"volume {volume.name!r}: only admins may have {what}, not {describe_user(user)}"
         )

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from skep.domain.base import replace
 from skep.domain.claims import ALL_HOSTS, hosts_of
 from skep.domain.options.service import for_admins
 from skep.domain.options.templates import may_become
@@ -23,16 +22,19 @@ from skep.domain.rows.objects import (
 from skep.domain.rows.people import User
 from skep.domain.spec.preview import READ_ONLY
 from skep.domain.spec.service import PROCESS, ServiceSpec
-from skep.domain.spec.storage import MountKind
 from skep.manager.control.core.ownership import (
     Owners,
+    admin_volumes,
     denied,
     describe_limits,
     describe_row,
     describe_user,
+    engine_volumes,
+    named_volumes,
 )
 from skep.manager.services import revisions
 from skep.manager.services.previews import is_offered
+from skep.manager.services.revisions import same_tasks
 from skep.manager.store.core.tables import KINDS, View
 
 
@@ -52,6 +54,7 @@ def check_spec(
     if kept is not None:
         return
     _check_volume_names(view, user, after, owners)
+    _check_reused_volumes(user, before, after, owners)
     for row in _used(view, after, owners):
         stack = owners.of(row)
         is_shared = stack == "" and isinstance(row, Config | Image | Network)
@@ -95,12 +98,6 @@ def process_use(view: View) -> ProcessUse:
     return next((row.processes for row in view.all(Cluster)), ProcessUse.DEPLOYERS)
 
 
-def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether two specs make the same tasks. Labels count, since templates may name them."""
-    task = replace(new.task, force_update=old.task.force_update)
-    return (old.labels, old.task) == (new.labels, task)
-
-
 def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """The settings of a service that only admins may use: paths and descriptions."""
     yield from for_admins(spec)
@@ -139,15 +136,25 @@ def _used(view: View, of: Service, owners: Owners) -> Iterator[Object]:
 def _volumes(of: Service, stack: str | None) -> list[str]:
     """The names of a service's volumes, which may contain templates whose values aren't known
     here."""
-    known = (("{{.Stack.Name}}", stack or ""), ("{{.Service.Name}}", of.name))
-    found = []
-    for mount in of.spec.task.run.mounts:
-        if mount.kind is MountKind.VOLUME and mount.source:
-            source = mount.source
-            for template, value in known:
-                source = source.replace(template, value)
-            found.append(source)
-    return found
+    return [name for name, _ in named_volumes(of, stack)]
+
+
+def _check_reused_volumes(
+    user: User, before: Object | None, after: Service, owners: Owners
+) -> None:
+    """Reject the name of a volume that a service defines with options for admins: a container
+    engine reuses the existing volume. Agents have the last word, since only they know all."""
+    names = [name for name, _ in engine_volumes(after, owners.of(after))]
+    if not names:
+        return
+    former = dict(admin_volumes(before, owners.of(before))) if isinstance(before, Service) else {}
+    for name in names:
+        if what := former.get(name) or owners.admin_volumes.get(name):
+            raise denied(
+                f"spec.task.run.mounts: volume {name!r} of service {after.name!r} was defined with "
+                f"{what}, which only admins may use, and not {describe_user(user)}; use a volume "
+                "with another name"
+            )
 
 
 def _check_volume_names(view: View, user: User, of: Service, owners: Owners) -> None:

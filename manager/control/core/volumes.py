@@ -28,6 +28,7 @@ from skep.manager.control.core.losses import resolve_loss
 from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
+from skep.manager.services.authors import is_limited
 from skep.manager.services.restores import why_locked, why_unusable
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
@@ -147,7 +148,13 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
         return RemoveResponse(id=row.id, name=row.name)
     removed: dict[NodeId, dict[str, RemovedVolume]] = {}
     for place in (*row.places, *row.former_places):
-        entry = RemovedVolume(id=row.id, name=row.name, engine=place.engine, owner=row.owner)
+        entry = RemovedVolume(
+            id=row.id,
+            name=row.name,
+            engine=place.engine,
+            owner=row.owner,
+            is_confined=is_limited(tx.caller),
+        )
         for node in nodes_with_engine_of(tx, place.node_id, place.engine):
             removed.setdefault(node.id, {})[place.engine] = entry
     for node_id, entries in removed.items():

@@ -10,7 +10,7 @@ from skep.domain.rows.objects import Config, Registry, Revision, Secret, Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.spec.imagename import login_for
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
-from skep.manager.services.revisions import spec_of, stack_name
+from skep.manager.services.revisions import newest_of, spec_of, stack_name
 from skep.manager.store.core.tables import View
 
 
@@ -47,7 +47,14 @@ class Dependencies:
         name = stack_name(self.view, service)
         stack = self.view.named(Stack, name) if name else None
         is_preview = stack is not None and stack.preview is not None
-        return Assignment(task=task, spec=spec, stack=name, is_preview=is_preview)
+        is_confined = is_preview or revision.is_confined
+        if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
+            # These hooks change without new tasks, so they may have another author.
+            newest = newest_of(self.view, task.service_id, task.revision)
+            is_confined |= newest is not None and newest.is_confined
+        return Assignment(
+            task=task, spec=spec, stack=name, is_preview=is_preview, is_confined=is_confined
+        )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
         """How a task should be stopped, by the service's newest spec."""

@@ -101,6 +101,8 @@ class VolumeJob(Struct, frozen=True, kw_only=True):
     driver: str = ""
     driver_options: Pairs = ()
     engine: str = ""
+    is_confined: bool = False
+    """Whether a deployer asks, who gets no engine volume that gives access to the node."""
 
 
 class TaskAction(enum.Enum):
@@ -192,6 +194,9 @@ class ExecStreamRequest(Struct, frozen=True, kw_only=True):
     volume: VolumeJob | None = None
     job: TaskJob | None = None
     push: PushJob | None = None
+    is_confined: bool = False
+    """Whether a deployer wants to run a program or copy files, which is rejected if the task has an
+    engine volume that gives access to the node."""
 
 
 class ExecHeader(Struct, frozen=True, kw_only=True):

@@ -151,6 +151,9 @@ class Assignment(Struct, frozen=True, kw_only=True):
     stack: str = ""
     is_preview: bool = False
     """Whether the stack is a preview, whose processes never run as root by default."""
+    is_confined: bool = False
+    """Whether a deployer or a preview chose what the task runs. It then gets no access to its node
+    that the spec does not state: neither from an existing volume, nor through templates."""
 
 
 class FileKind(enum.Enum):

@@ -126,6 +126,8 @@ class RemovedVolume(Struct, frozen=True, kw_only=True):
     engine: str = ""
     problem: str = ""
     owner: str = ""
+    is_confined: bool = False
+    """Whether a deployer removed it. An engine volume that only admins may use then stays."""
 
 
 class Machine(Struct, frozen=True, kw_only=True):

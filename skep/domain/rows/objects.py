@@ -206,6 +206,8 @@ class Revision(Object, frozen=True, kw_only=True):
     owner: str = ""
     author: str = ""
     """The user who caused it, such as "deployer anna"."""
+    is_confined: bool = False
+    """Whether a deployer chose what its tasks run; see `Assignment.is_confined`."""
 
 
 class TaskStatus(Struct, frozen=True, kw_only=True):

@@ -24,7 +24,7 @@ from skep.runtime.env import Env
 from skep.worker.engine.adapters.generated import Generated
 from skep.worker.engine.adapters.stopping import StopActions, TaskStop
 from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.docker.adapters import cgroups, execution, jobs, probe
+from skep.worker.engine.docker.adapters import cgroups, execution, jobs, probe, volumes
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import Cleaner, OwnLabel
 from skep.worker.engine.docker.adapters.files import Files, let_go_of_memory
@@ -41,6 +41,7 @@ from skep.worker.engine.docker.adapters.watch import Watch
 from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import data_paths, notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.mounts import as_mount, find_node_access
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
@@ -133,15 +134,29 @@ class DockerEngine:
         except ApiError as error:
             raise Retryable(f"volume {name} can't be created: {error}") from error
 
-    async def volume_folder(self, name: str) -> str:
-        """The folder of one of the engine's own volumes; "" if there is none. Raises Retryable."""
+    async def volume_folder(self, name: str, *, is_confined: bool = False) -> str:
+        """The folder of one of the engine's own volumes; "" if there is none. Raises Retryable, and
+        with `is_confined` Rejected for a volume that only admins may use."""
         try:
             found = await self._api.get(f"volumes/{name}")
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return ""
             raise Retryable(f"volume {name} can't be found: {error}") from error
+        if is_confined:
+            volumes.check_volume(as_mount(found))
         return str(found.get("Mountpoint") or "")
+
+    async def is_admin_volume(self, name: str) -> bool:
+        """Whether a volume exists that only admins may use. Raises Retryable."""
+        existing = await volumes.inspect_volume(self._api, name)
+        return existing is not None and bool(find_node_access(existing))
+
+    async def check_task_volumes(self, task_id: TaskId) -> None:
+        """Raise Rejected if a task has a volume that only admins may use. Tasks of other engines
+        pass. Raises Retryable."""
+        if (task := self._tasks.find(task_id)) is not None:
+            await volumes.check_container(self._api, task.record.container_id)
 
     async def remove_volume(self, name: str) -> None:
         """Remove one of the engine's own volumes with its files, if it exists. Tasks that have
@@ -238,6 +253,8 @@ class DockerEngine:
         return await probe.run(self._api, self._env, container_id, wanted.test, timeout_s)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
+        if run.is_confined:
+            await self.check_task_volumes(task_id)
         return await self._hooks.run(self._get(task_id), run)
 
     async def existing(self) -> Sequence[ExistingTask]:

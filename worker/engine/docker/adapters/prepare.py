@@ -17,6 +17,7 @@ from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
+from skep.domain.options.confinement import check_expanded_mounts
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
@@ -31,6 +32,7 @@ from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.tasks import Setting
 from skep.worker.engine.docker.adapters.trial import Trials
+from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
     anonymous_targets,
     generated_volumes,
@@ -90,6 +92,8 @@ class Preparer:
         traits = await self.api.traits()
         values = values_of(assignment, node, attached)
         run = expand_run(assignment.spec.task.run, values)
+        if assignment.is_confined:
+            check_expanded_mounts(assignment.spec.task.run.mounts, run.mounts)
         refuse_unsupported(run, traits.unsupported)
         files = self._files(run, values)
         stack = assignment.stack
@@ -151,7 +155,10 @@ class Preparer:
         if traits.makes_folders:
             await self.work.in_thread(refuse_missing, run.mounts)
         await self.trials.check(run, body, record, traits)
+        # Creating a container already copies the image's files into empty volumes.
+        checked = run.mounts if creation.assignment.is_confined else ()
         try:
+            await ensure_volumes(self.api, checked)
             for volume in traits.volumes_of(body):
                 await self.api.post("volumes/create", volume)
             keep = record.retains_volumes
@@ -159,6 +166,8 @@ class Preparer:
                 record.name, traits.translated(body, record), keep_volumes=keep
             )
             record = replace(record, container_id=container_id)
+            # Only now does the container keep its volumes from being replaced.
+            await ensure_volumes(self.api, checked)
             if anonymous_targets(run.mounts, creation.image.volumes):
                 details = await self.api.inspect(container_id)
                 record = replace(record, volumes=generated_volumes(details or {}))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs, replace
+from skep.domain.options.confinement import mounted_of_node
 from skep.domain.options.items import MOUNTS, VOLUME_NAME
 from skep.domain.options.template_budget import FILES_LIMIT, TemplateBudget
 from skep.domain.options.templates import TemplateValues, expand_file
-from skep.domain.spec.storage import FileReference, Mount, MountKind
+from skep.domain.spec.storage import LOCAL, FileReference, Mount, MountKind
 from skep.errors import Rejected
 from skep.worker.storage.core.driver import MountSource
 
@@ -79,7 +80,7 @@ def engines_volume(mount: Mount, source: MountSource) -> Mount:
     The engine takes an existing volume of the same name as it is, whatever the options say. The
     name therefore depends on them.
     """
-    digest = hashlib.sha256("\n".join(source).encode()).hexdigest()[:_DIGEST_LENGTH]
+    digest = _digest(source)
     options = {"type": source.type, "o": source.options, "device": source.device}
     return replace(
         mount,
@@ -87,6 +88,47 @@ def engines_volume(mount: Mount, source: MountSource) -> Mount:
         driver="",
         driver_options=pairs(options),
     )
+
+
+def _digest(source: MountSource) -> str:
+    return hashlib.sha256("\n".join(source).encode()).hexdigest()[:_DIGEST_LENGTH]
+
+
+def as_mount(volume: Mapping[str, Any]) -> Mount:
+    """Return a mount with the name, driver and options of a volume that the engine describes."""
+    return Mount(
+        kind=MountKind.VOLUME,
+        source=volume["Name"],
+        target="/",
+        driver=volume.get("Driver") or LOCAL,
+        driver_options=pairs(volume.get("Options") or {}),
+    )
+
+
+def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
+    """Describe what only admins may use in an `existing` volume of the engine; "" if there is
+    nothing, or if it is exactly what the `declared` mount asks for."""
+    if declared is not None and declared.driver_options == existing.driver_options:
+        driver = declared.driver or LOCAL
+        # Docker adds the default tag to a plugin's name.
+        if existing.driver == driver or (driver != LOCAL and existing.driver == f"{driver}:latest"):
+            return ""
+    if existing.driver != LOCAL:
+        # This includes a plugin that has the name of one of Skep's drivers.
+        return f"the volume driver {existing.driver!r}"
+    # Podman repeats some of "o" as separate options. Without these two, nothing is mounted.
+    options = {name.lower(): value for name, value in existing.driver_options}
+    if not options.keys() & {"type", "device"}:
+        return ""
+    mounted = {name: options[name] for name in options.keys() & {"type", "device", "o"}}
+    return mounted_of_node(replace(existing, driver_options=pairs(mounted)), is_expanded=True)
+
+
+def is_of_storage(existing: Mount) -> bool:
+    """Whether a volume of the engine is one that `engines_volume` has named."""
+    options = dict(existing.driver_options)
+    source = MountSource(*(options.get(name, "") for name in ("device", "type", "o")))
+    return existing.driver == LOCAL and existing.source.endswith(f".{_digest(source)}")
 
 
 def owner_of(use: FileReference) -> tuple[int, int]:
