@@ -20,6 +20,7 @@ from skep.client import Cluster
 from skep.client.env import ClientEnv
 from skep.client.reading import read_all
 from skep.domain.rows.nodes import Node
+from skep.ui.accounts import Account
 from skep.ui.core import figures
 from skep.ui.core.picture import Picture
 
@@ -87,11 +88,18 @@ class Viewer:
 
 
 class Follower:
-    """The state of one cluster, for all viewers of this process."""
+    """The state of one cluster, as the client `cluster` may read it. All viewers get the same data,
+    so each must be allowed to read as much. The work is charged to `account`."""
 
     def __init__(
-        self, cluster: Cluster, env: ClientEnv, title: str, scrape: Scrape | None = None
+        self,
+        cluster: Cluster,
+        env: ClientEnv,
+        title: str,
+        scrape: Scrape | None = None,
+        account: Account | None = None,
     ) -> None:
+        self._account = account or Account()
         self._cluster = cluster
         self._scrape = scrape
         self._env = env
@@ -125,6 +133,12 @@ class Follower:
         if not self._viewers:
             self._end = self._env.tasks.spawn("ui/end", self._stop_later())
 
+    def cancel(self) -> None:
+        """Stop following without lingering, and without waiting for the work to end."""
+        for task in (*self._work, self._end):
+            if task is not None:
+                task.cancel()
+
     async def close(self) -> None:
         """Stop following."""
         work, self._work = self._work, []
@@ -154,7 +168,7 @@ class Follower:
         """Run a part again and again; the page shows why it can't."""
         while True:
             try:
-                await part()
+                await self._account.charge(part())
                 self._say(name, "")
             except client.ClientError as error:
                 self._say(name, str(error))

@@ -6,22 +6,20 @@ import socket
 import ssl
 
 from skep.identity.adapters.credentials import Credentials
-from skep.manager.page.client import connect
 from skep.manager.page.context import PageContext
+from skep.manager.page.followers import Followers
 from skep.manager.page.login import PageDoor
 from skep.ui.adapters.scrape import Scraper
 from skep.ui.adapters.server import Server
-from skep.ui.follower import Follower
 
 
 class ServedPage:
-    """The page's server, and what it follows: the same for all users, since all may see it."""
+    """The page's server, and the followers that feed it."""
 
     def __init__(self, context: PageContext, credentials: Credentials) -> None:
         door = PageDoor(context)
-        cluster = connect(context.env, context.service, door.own)
-        self._follower = Follower(cluster, context.env, title="", scrape=Scraper(credentials).read)
-        self._server = Server(context.env, self._follower, door)
+        self._followers = Followers(context, door.own, Scraper(credentials).read)
+        self._server = Server(context.env, self._followers.use, door)
 
     async def start(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         """Serve on a bound socket, by whatever name users call this host."""
@@ -30,4 +28,4 @@ class ServedPage:
     async def close(self) -> None:
         """Break open connections."""
         await self._server.close()
-        await self._follower.close()
+        await self._followers.close()

@@ -195,7 +195,7 @@ async def _serve(
         module = await asyncio.to_thread(importlib.import_module, "skep.ui.adapters.server")
         port = sock.getsockname()[1]
         door = _OwnDoor(links, port, _user(identity), cluster, about.at)
-        server = module.Server(env, follower, door)
+        server = module.Server(env, lambda _: contextlib.nullcontext(follower), door)
         await server.start(sock, frozenset(f"http://{host}:{port}" for host in (HOST, "localhost")))
         await ended.wait()
         await server.close()

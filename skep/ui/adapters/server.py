@@ -19,8 +19,6 @@ from aiohttp.http import HttpProcessingError
 from skep import client
 from skep.client.env import ClientEnv
 from skep.client.errors import from_call
-from skep.domain.digest import strip_digests
-from skep.domain.rows.people import UserRole
 from skep.errors import BudgetExceeded, CallError
 from skep.runtime.rejections import create_rejection_log
 from skep.ui.accounts import current_account
@@ -53,6 +51,9 @@ LOGGED_OUT = 4401
 USER = web.RequestKey("user", User)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+UseFollower = Callable[[User], contextlib.AbstractContextManager[Follower]]
+"""Provides, while a page is open, a follower that reads no more than the page's user may."""
+
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder(dict[str, object]).decode
 
@@ -60,9 +61,9 @@ _decode = msgspec.json.Decoder(dict[str, object]).decode
 class Server:
     """Serves the page of one cluster to users whom `door` lets in."""
 
-    def __init__(self, env: ClientEnv, follower: Follower, door: Door) -> None:
+    def __init__(self, env: ClientEnv, use_follower: UseFollower, door: Door) -> None:
         self._env = env
-        self._follower = follower
+        self._use_follower = use_follower
         self._door = door
         self._origins: frozenset[str] | None = None
         self._runner: web.AppRunner | None = None
@@ -228,14 +229,12 @@ class Server:
 
         async def show(sock: web.WebSocketResponse) -> None:
             await sock.send_str(_encode(self._hello(request[USER])).decode())
-            viewer = self._follower.join()
-            # All viewers share these batches. Pages read the digests of their own stacks by `_ask`.
-            hide_digests = request[USER].role is not UserRole.ADMIN
-            try:
-                sending = _send_all(sock, viewer.next, hide_digests=hide_digests)
-                await self._send_while_open(sock, sending)
-            finally:
-                self._follower.leave(viewer)
+            with self._use_follower(request[USER]) as follower:
+                viewer = follower.join()
+                try:
+                    await self._send_while_open(sock, _send_all(sock, viewer.next))
+                finally:
+                    follower.leave(viewer)
 
         return await self._socket(request, show)
 
@@ -358,13 +357,10 @@ def _problem(status: int, why: str, **more: str) -> web.Response:
     return web.json_response({"problem": why, **more}, status=status, headers=access.PAGE_HEADERS)
 
 
-async def _send_all(
-    sock: web.WebSocketResponse, following: Callable[[], Awaitable[bytes]], *, hide_digests: bool
-) -> None:
+async def _send_all(sock: web.WebSocketResponse, following: Callable[[], Awaitable[bytes]]) -> None:
     with contextlib.suppress(ConnectionError):
         while True:
-            text = (await following()).decode()
-            await sock.send_str(strip_digests(text) if hide_digests else text)
+            await sock.send_str((await following()).decode())
 
 
 async def _send_output(sock: web.WebSocketResponse, found: AsyncGenerator[Lines, None]) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 import aiohttp
 import pytest
@@ -13,7 +14,7 @@ import pytest
 from skep import client
 from skep.client import Cluster
 from skep.domain.rows.people import UserRole
-from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.ui.accounts import Account
 from skep.ui.adapters import terminals
 from skep.ui.adapters.server import SUBPROTOCOL, Server
@@ -76,15 +77,15 @@ class Page:
 def run(
     script: Callable[[Page], Awaitable[None]],
     role: UserRole = UserRole.ADMIN,
-    spec: ServiceSpec = SPEC,
 ) -> None:
     """Run a script against a server."""
 
     async def go() -> None:
         env = fake.env()
         cluster = client.connect(fake.ADDRESSES, env=env)
-        await cluster.services.create(spec)
-        server = Server(env, Follower(cluster, env, "test"), Door(cluster, role))
+        await cluster.services.create(SPEC)
+        follower = Follower(cluster, env, "test")
+        server = Server(env, lambda _: nullcontext(follower), Door(cluster, role))
         sock = socket.socket()
         sock.bind(("127.0.0.1", 0))
         base = f"http://127.0.0.1:{sock.getsockname()[1]}"
@@ -160,23 +161,6 @@ def test_a_websocket_is_opened_with_the_key() -> None:
             assert '"is_whole":true' in await live.receive_str()
 
     run(script)
-
-
-@pytest.mark.parametrize("role", list(UserRole))
-def test_only_admins_get_digests_from_the_shared_live_state(role: UserRole) -> None:
-    async def script(page: Page) -> None:
-        await page.log_in()
-        async with page.http.ws_connect(
-            f"{page.base}/live", protocols=(SUBPROTOCOL, page.key), origin=page.base
-        ) as live:
-            await live.receive_str()
-            state = json.dumps(json.loads(await live.receive_str()))
-        assert "r.io/web:1" in state
-        assert (digest in state) is (role is UserRole.ADMIN)
-
-    digest = f"sha256:{'1' * 64}"
-    task = TaskSpec(run=RunSpec(image=f"r.io/web:1@{digest}"), engine=DOCKER)
-    run(script, role, ServiceSpec(name="web", task=task))
 
 
 def test_a_change_is_explained_before_it_is_made() -> None:
