@@ -79,6 +79,12 @@ def why_needed(view: View, what: str, is_used_by: Callable[[ServiceSpec], bool])
     return ""
 
 
+def list_needed_specs(view: View) -> list[ServiceSpec]:
+    """Return all specs that `why_needed` looks at, for callers that check many objects."""
+    services = (service for service in view.all(Service) if not service.is_removing)
+    return [spec for service in services for spec, _ in specs_needed(view, service)]
+
+
 def _named(services: Sequence[str]) -> str:
     """Such as "services a, b"."""
     more = ", ..." if len(services) > NAMES_LIMIT else ""

@@ -32,7 +32,7 @@ from skep.domain.rows.stacks import Stack, StackRevision
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
-from skep.manager.control.core.checks import why_needed
+from skep.manager.control.core.checks import list_needed_specs, why_needed
 from skep.manager.control.core.find import find
 from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
@@ -154,12 +154,13 @@ def collect_files(tx: Transaction, stack: Stack) -> None:
 def remove_stack_files(tx: Transaction, stack: Stack) -> None:
     """Remove a stack's configs and secrets, after its services. Tasks that are still stopping have
     theirs. Raises CallError, which keeps the whole stack, where another service uses one."""
-    for row in _all(tx):
-        if row.stack == stack.name:
-            why = _why_used(tx, row)
-            if why:
-                raise failed_precondition(f"stack {stack.name!r}: {why}")
-            tx.remove(type(row), row.id)
+    rows = [row for row in _all(tx) if row.stack == stack.name]
+    specs = list_needed_specs(tx) if rows else ()
+    used = {use.id for spec in specs for _, use in revisions.files_of(spec)}
+    for row in rows:
+        if row.id in used and (why := _why_used(tx, row)):
+            raise failed_precondition(f"stack {stack.name!r}: {why}")
+        tx.remove(type(row), row.id)
 
 
 def _all(view: View) -> list[Config | Secret]:

@@ -28,6 +28,7 @@ from skep.manager.control.core.checks import (
     NAMES_LIMIT,
     check_name_free,
     check_of_stack,
+    list_needed_specs,
     mark_removed,
     why_needed,
 )
@@ -139,21 +140,26 @@ def deploy_networks(tx: Transaction, spec: StackSpec, stack: Stack, new_id: NewI
 def prune_networks(tx: Transaction, stack: Stack, spec: StackSpec) -> None:
     """Remove the networks that a stack no longer names, unless something needs them."""
     named = {wanted.name for wanted in spec.networks}
-    for network in tx.all(Network):
-        is_left = network.stack_id == stack.id and network.name not in named
-        if is_left and not _why_needed(tx, network):
+    left = [row for row in tx.all(Network) if row.stack_id == stack.id and row.name not in named]
+    needed = _find_needed_names(tx) if left else ()
+    for network in left:
+        if network.name not in needed:
             mark_removed(tx, network)
 
 
 def remove_stack_networks(tx: Transaction, stack: Stack) -> None:
     """Remove a stack's networks, after its services. Raises CallError, which keeps the whole stack,
     where another service uses one."""
-    for network in tx.all(Network):
-        if network.stack_id == stack.id:
-            why = _why_needed(tx, network)
-            if why:
-                raise failed_precondition(f"stack {stack.name!r}: {why}")
-            mark_removed(tx, network)
+    rows = [row for row in tx.all(Network) if row.stack_id == stack.id]
+    needed = _find_needed_names(tx) if rows else ()
+    for network in rows:
+        if network.name in needed:
+            raise failed_precondition(f"stack {stack.name!r}: {_why_needed(tx, network)}")
+        mark_removed(tx, network)
+
+
+def _find_needed_names(view: View) -> set[str]:
+    return {use.network for spec in list_needed_specs(view) for use in spec.task.networks}
 
 
 def network_views(view: View, networks: Iterable[Network]) -> tuple[NetworkView, ...]:

@@ -36,10 +36,11 @@ def _remove_all(tx: Transaction, stack: Stack) -> None:
 
 def _hold_back(tx: Transaction, stack: Stack) -> None:
     """Take back the removal of services on which others depend, and of all that they use."""
+    names = _find_needed(tx, stack)
     needed = [
         service
         for service in tx.all(Service)
-        if service.stack_id == stack.id and _dependents(tx, stack, service)
+        if service.stack_id == stack.id and service.name in names
     ]
     if not needed:
         return
@@ -58,7 +59,8 @@ def go_on(tx: Transaction, stack: Stack) -> None:
         for service in tx.all(Service)
         if service.stack_id == stack.id and not service.is_removing
     ]
-    free = [service for service in left if not _dependents(tx, stack, service)]
+    needed = _find_needed(tx, stack)
+    free = [service for service in left if service.name not in needed]
     if len(free) == len(left):
         _remove_all(tx, stack)
         return
@@ -66,23 +68,26 @@ def go_on(tx: Transaction, stack: Stack) -> None:
         mark_removed(tx, service)
 
 
-def _dependents(view: View, stack: Stack, service: Service) -> bool:
-    """Whether tasks of other services may still need this one. Lost nodes aren't waited for."""
-    names = [service.name]
-    for name in names:
-        # They may need it by way of a job that has ended long ago.
-        names += [
-            each.service
-            for each in stack.spec.dependencies
-            if each.on == name and each.service not in names
-        ]
-    others = (view.named(Service, name) for name in names[1:])
-    return any(
-        not task.is_terminal and _is_reachable(view, task)
-        for other in others
-        if other is not None
-        for task in view.tasks_of_service(other.id)
-    )
+def _find_needed(view: View, stack: Stack) -> set[str]:
+    """Return the names of the services that tasks of other services may still need."""
+    dependencies: dict[str, list[str]] = {}
+    for dependency in stack.spec.dependencies:
+        dependencies.setdefault(dependency.service, []).append(dependency.on)
+    pending = [name for name in dependencies if _has_live_tasks(view, name)]
+    needed: set[str] = set()
+    while pending:
+        # They may need a service by way of a job that ended long ago.
+        for name in dependencies.pop(pending.pop(), ()):
+            needed.add(name)
+            pending.append(name)
+    return needed
+
+
+def _has_live_tasks(view: View, name: str) -> bool:
+    """Tasks on lost nodes do not count."""
+    service = view.named(Service, name)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
 
 
 def _is_reachable(view: View, task: Task) -> bool:
