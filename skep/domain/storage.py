@@ -143,6 +143,13 @@ def write_same_storage(first: ServiceSpec, second: ServiceSpec) -> bool:
     return False
 
 
+def find_storage_roots(spec: ServiceSpec) -> list[object]:
+    """Return keys for the file systems that a service writes to. `write_same_storage` is true only
+    for specs that share one."""
+    named = (storage for storage in writable_storage_of(spec) if storage.name)
+    return list(dict.fromkeys(root for storage in named for root in _locate(storage)[0]))
+
+
 def _locate(storage: Storage) -> tuple[tuple[object, ...], str]:
     """Return the names of the file system that a mount is in, and its path there. Mounts overlap
     only if they share such a name, and one path starts with the other."""

@@ -24,6 +24,7 @@ from skep.domain.storage import has_writable_storage, write_same_storage
 from skep.errors import CallError, Code
 from skep.explain.stacks import downgrade_warning
 from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.control.core.storage_history import StorageHistory
 from skep.manager.orchestrator.core.downgrades import (
     allows_downgrade,
     is_same_version,
@@ -135,7 +136,7 @@ def downgraded_services(view: View, stack: Stack | None, spec: StackSpec) -> tup
     if stack is None:
         return ()
     history = [row.spec for row in revisions_of(view, stack)]
-    later = history[: history.index(spec)] if spec in history else history
+    later = StorageHistory(view, history[: history.index(spec)] if spec in history else history)
     return tuple(
         target.name
         for target in spec.services
@@ -152,17 +153,13 @@ def reject_downgrades(view: View, stack: Stack | None, spec: StackSpec) -> None:
         raise CallError(Code.FAILED_PRECONDITION, message, {"downgrades": ",".join(names)})
 
 
-def _is_downgrade(view: View, target: ServiceSpec, later: Iterable[StackSpec]) -> bool:
-    """Whether `target` would run on data that another version has written. `later` are the stack's
+def _is_downgrade(view: View, target: ServiceSpec, later: StorageHistory) -> bool:
+    """Whether `target` would run on data that another version has written. `later` has the stack's
     specs that the rollback undoes."""
     service = view.named(Service, target.name)
     if service is None or service.is_removing:
         # It was removed or renamed, so only the stack's history shows what has used its storage.
-        users = (spec for stack in later for spec in stack.services)
-        return any(
-            _is_handed_over(view, target, spec) and not is_same_version(target, spec)
-            for spec in users
-        )
+        return later.has_other_writer(target)
     started = last_started(view, service)
     if started is None or any(is_same_version(s, target) for s in (service.spec, started.spec)):
         return False

@@ -1,0 +1,60 @@
+"""Finds out whether other versions in a stack's history have written to a service's storage."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+
+from skep.domain.rows.objects import Volume
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.storage import find_storage_roots, write_same_storage
+from skep.manager.orchestrator.core.downgrades import is_same_version
+from skep.manager.store.core.tables import View
+
+# The mounts that one search may look at, which takes about 0.1 s.
+WORK_LIMIT = 20_000
+
+
+class StorageHistory:
+    """The services of `stacks`, by their storage. Use it for one request."""
+
+    def __init__(self, view: View, stacks: Iterable[StackSpec]) -> None:
+        self._view = view
+        self._specs = [spec for stack in stacks for spec in stack.services]
+        self._work = sum(len(spec.task.run.mounts) for spec in self._specs)
+
+    def has_other_writer(self, target: ServiceSpec) -> bool:
+        """Whether another version has written to the storage of `target`, including an inherited
+        anonymous volume. Beyond `WORK_LIMIT`, this is true for every target that has storage."""
+        roots, heirs = find_storage_roots(target), self._heirs.get(target.name, set())
+        if self._work > WORK_LIMIT:
+            return bool(roots or heirs)
+        for key in (*roots, *((Volume, name) for name in heirs)):
+            for spec in self._specs_by_key.get(key, ()):
+                self._work += 1 + len(spec.task.run.mounts) + len(target.task.run.mounts)
+                if self._work > WORK_LIMIT:
+                    return True
+                if not is_same_version(target, spec) and (
+                    spec.name in heirs or write_same_storage(target, spec)
+                ):
+                    return True
+        return False
+
+    @cached_property
+    def _heirs(self) -> dict[str, set[str]]:
+        """For each service name, the names that share an anonymous volume with it."""
+        heirs: dict[str, set[str]] = {}
+        for volume in self._view.all(Volume):
+            if volume.anonymous is not None:
+                names = {*volume.anonymous.services, *volume.anonymous.former_services}
+                for name in names:
+                    heirs.setdefault(name, set()).update(names)
+        return heirs
+
+    @cached_property
+    def _specs_by_key(self) -> dict[object, list[ServiceSpec]]:
+        specs: dict[object, list[ServiceSpec]] = {}
+        for spec in self._specs:
+            for key in (*find_storage_roots(spec), (Volume, spec.name)):
+                specs.setdefault(key, []).append(spec)
+        return specs
