@@ -36,6 +36,8 @@ class Owners:
     def __init__(self, view: View) -> None:
         self._view = view
         self._names: dict[str, str] = {}
+        self._foreign_stacks: dict[tuple[str, ...], list[str]] = {}
+        self._foreign_volumes: dict[tuple[str, ...], list[Volume]] = {}
         if isinstance(view, Transaction):
             for before, after in view.rows():
                 row = after or before
@@ -75,14 +77,26 @@ class Owners:
         """The stack that isn't the user's, and whose volumes and the like have such names; "" if
         there is none. "shop_bank_data" is of the stack "shop_bank", and not of `own`, "shop"."""
         is_own = name.startswith(f"{own}_")
+        if user.stacks not in self._foreign_stacks:
+            self._foreign_stacks[user.stacks] = [
+                row for row in self._stacks if not user.covers(row)
+            ]
         found = (
             stack
-            for stack in self._stacks
-            if may_become(name, f"{stack}_", is_prefix=True)
-            and (not is_own or stack.startswith(f"{own}_"))
-            and not user.covers(stack)
+            for stack in self._foreign_stacks[user.stacks]
+            if (not is_own or stack.startswith(f"{own}_"))
+            and may_become(name, f"{stack}_", is_prefix=True)
         )
         return next(found, "")
+
+    def list_foreign_volumes(self, user: User) -> Sequence[Volume]:
+        """Return the volumes outside a user's stacks, as of the first call."""
+        if user.stacks not in self._foreign_volumes:
+            volumes = self._view.all(Volume)
+            self._foreign_volumes[user.stacks] = [
+                row for row in volumes if not user.covers(row.stack)
+            ]
+        return self._foreign_volumes[user.stacks]
 
     @cached_property
     def services_by_host(self) -> Mapping[str, Sequence[Service]]:

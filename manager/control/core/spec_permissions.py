@@ -55,7 +55,7 @@ def check_spec(
         return
     _check_volume_names(view, user, after, owners)
     _check_reused_volumes(user, before, after, owners)
-    for row in _used(view, after, owners):
+    for row in _used(view, user, after, owners):
         stack = owners.of(row)
         is_shared = stack == "" and isinstance(row, Config | Image | Network)
         if stack and _is_offered(view, after, stack, KINDS[type(row)], getattr(row, "name", "")):
@@ -113,8 +113,9 @@ def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) 
     return is_offered(view, service, owner, f"{kind}:{name}{suffix}")
 
 
-def _used(view: View, of: Service, owners: Owners) -> Iterator[Object]:
-    """The configs, secrets, networks, images and volumes that a service's tasks use."""
+def _used(view: View, user: User, of: Service, owners: Owners) -> Iterator[Object]:
+    """The configs, secrets, networks, images and volumes that a service's tasks use. Templates
+    are compared only with volumes that are not the user's, of which few have the same prefix."""
     spec = of.spec
     for kind, use in revisions.files_of(spec):
         file: Any = view.get(kind, use.id)
@@ -128,7 +129,12 @@ def _used(view: View, of: Service, owners: Owners) -> Iterator[Object]:
     yield from (image for image in images if image is not None)
     for source in _volumes(of, owners.of(of)):
         if "{{" in source:
-            yield from (volume for volume in view.all(Volume) if may_become(source, volume.name))
+            start = source.partition("{{")[0].rstrip()
+            yield from (
+                volume
+                for volume in owners.list_foreign_volumes(user)
+                if volume.name.startswith(start) and may_become(source, volume.name)
+            )
         elif (named := view.named(Volume, source)) is not None:
             yield named
 

@@ -77,8 +77,10 @@ class Boundary:
         source = source.replace("{{.Service.Name}}", service.name)
         if not source.startswith(self.prefix):
             return False
-        volumes = [row for row in self.view.all(Volume) if may_become(source, row.name)]
-        if any(volume.stack not in ("", self.name) for volume in volumes):
+        foreign = (row for row in self.view.all(Volume) if row.stack not in ("", self.name))
+        if any(
+            row.name.startswith(self.prefix) and may_become(source, row.name) for row in foreign
+        ):
             return False
         return not any(
             may_become(source, used) or may_become(used, source) for used in self._used_by_others
