@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import msgspec
 
@@ -28,6 +30,30 @@ LIMITS: dict[type[Object], int] = {
     Secret: 200,
 }
 REFS_LIMIT = 100
+# The most that one call reads. Turning this much into documents takes about 0.15 s.
+READ_LIMIT_BYTES = 1024**2
+
+
+class _ReadBudget:
+    """Stops the calls that one `Show` makes once their responses are too large together."""
+
+    def __init__(self) -> None:
+        self._size = 0
+
+    def limit(self, served: Served) -> Served:
+        calls = {method: partial(self._call, handler) for method, handler in served.calls.items()}
+        return dataclasses.replace(served, calls=calls)
+
+    def check(self) -> None:
+        if self._size > READ_LIMIT_BYTES:
+            raise CallError(Code.UNIMPLEMENTED, "the objects are too large for this call")
+
+    async def _call(self, handler: CallHandler, request: bytes) -> bytes:
+        self.check()
+        response = await handler(request)
+        self._size += len(response)
+        self.check()
+        return response
 
 
 class Shows:
@@ -64,9 +90,15 @@ class Shows:
         read = READS.get(request.command)
         if read is None:
             raise CallError(Code.UNIMPLEMENTED, f"{request.command!r} is not shown by managers")
-        async with connect(self._env, self._served(), caller, self._address) as cluster:
+        budget = _ReadBudget()
+        async with connect(
+            self._env, budget.limit(self._served()), caller, self._address
+        ) as cluster:
             try:
                 found = await read(cluster, request)
             except ClientError as error:
+                budget.check()
                 raise to_call(error) from None
+        # Some reads leave out what they fail to get.
+        budget.check()
         return codec.encode(ShowResponse(json=msgspec.json.encode(found).decode()))
