@@ -37,6 +37,7 @@ from skep.manager.control.core.service_views import ServiceViews
 from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.control.core.tasklists import list_tasks
 from skep.manager.control.core.views import with_phase
+from skep.manager.control.pauses import with_pauses
 from skep.manager.leader.client import LeaderClient
 from skep.manager.reconciler.index import Followed
 from skep.manager.store.core.tables import Tables
@@ -45,9 +46,6 @@ from skep.runtime.env import Env
 
 S = TypeVar("S", bound=Struct)
 Read = Callable[[Any], Struct | Awaitable[Struct]]
-
-# After so long, other work has its turn.
-LONGEST_BUSY_S = 0.02
 
 
 class Reads:
@@ -101,6 +99,19 @@ class Reads:
             ),
             "skep.v1.People": (self._list_users, self._list_audit, self._get_rights),
         }
+
+    async def redact(self, response: S) -> S:
+        """Return a response as the caller may see it. Lists are redacted with pauses."""
+        redactor = Redactor(self._tables, current_caller.get())
+        if redactor.scope is None or not type(response).__name__.startswith("List"):
+            return redactor.apply(response)
+        lists: dict[str, tuple[Struct, ...]] = {}
+        for name in response.__struct_fields__:
+            items = getattr(response, name)
+            if isinstance(items, tuple) and items and isinstance(items[0], Struct):
+                paced = with_pauses(self._env, items)
+                lists[name] = tuple([redactor.apply(item) async for item in paced])
+        return replace(redactor.apply(replace(response, **dict.fromkeys(lists, ()))), **lists)
 
     @property
     def _tables(self) -> Tables:
@@ -173,21 +184,7 @@ class Reads:
         if stack not in self._next_lists:
             making = self._env.spawn("reads/services", self._next_list(stack))
             self._next_lists[stack] = making
-        shared = await asyncio.shield(self._next_lists[stack])
-        return replace(shared, services=await self._hide_digests(shared.services))
-
-    async def _hide_digests(self, items: tuple[S, ...]) -> tuple[S, ...]:
-        """Every response is redacted anyway, but in one step, which is too long for these lists."""
-        redactor = Redactor(self._tables, current_caller.get())
-        if redactor.scope is None:
-            return items
-        redacted, began = [], self._env.now()
-        for item in items:
-            redacted.append(redactor.hide_digests(item))
-            if self._env.now() - began > LONGEST_BUSY_S:
-                await self._env.clock.sleep(0.0)
-                began = self._env.now()
-        return tuple(redacted)
+        return await asyncio.shield(self._next_lists[stack])
 
     async def _next_list(self, stack: str | None) -> control.ListServicesResponse:
         """Works a little at a time: a leader that did nothing else for half a second would lose the
@@ -195,14 +192,10 @@ class Reads:
         async with self._listing:
             del self._next_lists[stack]
             version, found = self._version, []
-            began, views = self._env.now(), self._services.now()
-            for row in self._rows(Service, stack):
+            async for row in with_pauses(self._env, self._rows(Service, stack)):
                 service = self._tables.get(Service, row.id)
                 if service is not None:
-                    found.append(self._view(views, service))
-                if self._env.now() - began > LONGEST_BUSY_S:
-                    await self._env.clock.sleep(0.0)
-                    began, views = self._env.now(), self._services.now()
+                    found.append(self._view(self._services.now(), service))
         return control.ListServicesResponse(services=tuple(found), version=version)
 
     def _view(self, views: ServiceViews, service: Service) -> control.ServiceView:
@@ -235,9 +228,8 @@ class Reads:
     def _get_stack(self, request: control.GetRequest) -> Stack:
         return find(self._tables, Stack, request.ref)
 
-    async def _list_stacks(self, request: control.ListStacksRequest) -> control.ListStacksResponse:
-        version, stacks = self._version, self._rows(Stack)
-        return control.ListStacksResponse(stacks=await self._hide_digests(stacks), version=version)
+    def _list_stacks(self, request: control.ListStacksRequest) -> control.ListStacksResponse:
+        return control.ListStacksResponse(stacks=self._rows(Stack), version=self._version)
 
     def _list_stack_revisions(
         self, request: control.ListStackRevisionsRequest
@@ -294,7 +286,10 @@ class Reads:
         [found] = volumes.volume_views(self._tables, [find(self._tables, Volume, request.ref)])
         return found
 
-    def _list_volumes(self, request: filecalls.ListVolumesRequest) -> filecalls.ListVolumesResponse:
+    async def _list_volumes(
+        self, request: filecalls.ListVolumesRequest
+    ) -> filecalls.ListVolumesResponse:
         rows = (r for r in self._rows(Volume) if request.bind_mounts or r.lost or not r.is_bind)
-        found = volumes.volume_views(self._tables, rows)
-        return filecalls.ListVolumesResponse(volumes=found, version=self._version)
+        version, views = self._version, volumes.iterate_volume_views(self._tables, rows)
+        listed = [view async for view in with_pauses(self._env, views)]
+        return filecalls.ListVolumesResponse(volumes=tuple(listed), version=version)

@@ -45,7 +45,6 @@ from skep.manager.control.core import (
 from skep.manager.control.core.diskalerts import with_disk_alerts
 from skep.manager.control.core.find import find
 from skep.manager.control.core.planning import plan_stack
-from skep.manager.control.core.redaction import Redactor
 from skep.manager.control.core.requests import is_own_retry, once
 from skep.manager.control.core.stored import adds_no_spec
 from skep.manager.control.core.targets import check_targets
@@ -290,7 +289,7 @@ class Control:
             await self._meter.wait()
             answer = read(request)
             answer = answer if isinstance(answer, Struct) else await answer
-            return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(answer))
+            return codec.encode(await self._reads.redact(answer))
 
         at_leader = self._leader.calls(method, handle)
 

@@ -22,6 +22,7 @@ from skep.domain.rows.objects import Config, Object, Secret, Task
 from skep.errors import Rejected
 from skep.manager.control.core.files import shown, without_data
 from skep.manager.control.core.redaction import Redactor
+from skep.manager.control.pauses import with_pauses
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import TABLES
 from skep.manager.store.store import Store
@@ -136,7 +137,8 @@ class Watches:
                     await stream.send(codec.encode(WatchEvent(version=version, is_resync=True)))
                     continue
                 wanted = (change for change in changes if type(change.row) in watcher.kinds)
-                for batch in _batches(wanted, EVENTS_AT_ONCE if watcher.is_batched else 1):
+                batches = _batches(wanted, EVENTS_AT_ONCE if watcher.is_batched else 1)
+                async for batch in with_pauses(self._env, batches):
                     await stream.send(self._frame(watcher, batch))
                 continue
             try:

@@ -36,6 +36,7 @@ from skep.manager.control.core.checks import why_needed
 from skep.manager.control.core.find import find
 from skep.manager.control.core.losses import is_lost_as_a_whole, resolve_loss
 from skep.manager.control.core.rights import check_volume, limited_user
+from skep.manager.control.core.volume_users import VolumeMatcher
 from skep.manager.control.core.volumes import uses, why_in_use
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import Execs
@@ -307,7 +308,7 @@ def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
     if action is VolumeAction.DELETE:
         if volume.driver != SHARED:
             return f"volume {volume.name!r} is not shared, and its files stay on its nodes"
-        why = why_needed(view, f"volume {volume.name!r}", lambda spec: uses(spec, volume.name))
+        why = why_needed(view, f"volume {volume.name!r}", VolumeMatcher(volume.name).is_used_by)
         return why or why_in_use(view, volume)
     return why_in_use(view, volume) if action is VolumeAction.RESTORE else ""
 

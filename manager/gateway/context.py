@@ -8,18 +8,21 @@ import contextlib
 import math
 import platform
 from dataclasses import dataclass
+from typing import TypeVar
 
 from skep.api import codec
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
-from skep.domain.rows.objects import Config, Secret
+from skep.domain.rows.objects import Config, Object, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.manager.control.core.audit import Note, discard, note_denials
 from skep.manager.control.core.redaction import RedactedView, Redactor
 from skep.manager.control.core.rights import check_rows, limited_user
+from skep.manager.control.pauses import with_pauses
 from skep.manager.gateway.channel import OwnChannel
 from skep.manager.gateway.core.facts import Facts
+from skep.manager.gateway.core.filters import Filters, sift
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.leader.founding import ManagerConfig
 from skep.manager.store.core.tables import Tables, View
@@ -27,6 +30,8 @@ from skep.manager.store.store import Store
 from skep.runtime.env import Env, Service
 
 CONTROL = "skep.v1.Control/"
+
+R = TypeVar("R", bound=Object)
 
 
 @dataclass(frozen=True)
@@ -70,6 +75,11 @@ class Context:
         """The rows as the caller may see them."""
         redactor = self.redactor
         return self.tables if redactor.scope is None else RedactedView(self.tables, redactor)
+
+    async def select(self, kind: type[R], filters: Filters) -> list[R]:
+        """Like `skep.manager.gateway.core.filters.select`, with pauses for other work."""
+        rows = sift(self.tables, kind, filters, self.facts)
+        return [row async for row in with_pauses(self.env, rows) if row is not None]
 
     async def allow(self, method: str) -> None:
         """Check that the caller may make this call of Skep's API, and wait until the store is

@@ -12,6 +12,7 @@ from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
 from skep.manager.control.core.redaction import Redactor
+from skep.manager.control.pauses import with_pauses
 from skep.manager.gateway.core.objects import Kind
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store
@@ -39,8 +40,10 @@ class _Known(NamedTuple):
 
 async def in_parts(env: Env, rows: Iterable[Item]) -> AsyncIterator[Item]:
     """Rows, or what is made of them, with pauses for other work of this process."""
-    for number, row in enumerate(rows, 1):
+    number = 0
+    async for row in with_pauses(env, rows):
         yield row
+        number += 1
         if number % PART == 0:
             await env.clock.sleep(0)
 

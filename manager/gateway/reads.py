@@ -12,6 +12,7 @@ from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.errors import CallError, Code
+from skep.manager.control.pauses import with_pauses
 from skep.manager.gateway.context import CONTROL, Context
 from skep.manager.gateway.core import objects
 from skep.manager.gateway.core.cluster import info_object, swarm_object, version_object
@@ -21,10 +22,11 @@ from skep.manager.gateway.core.images import image_list, image_object
 from skep.manager.gateway.core.networks import network_object
 from skep.manager.gateway.core.nodes import removed_node
 from skep.manager.gateway.core.services import service_object, service_status
+from skep.manager.gateway.core.specs import spec_of_task
 from skep.manager.gateway.core.volumes import volume_object
 from skep.manager.gateway.documents import Documents, in_parts
 from skep.manager.gateway.messages import Answer, Request, answer
-from skep.manager.store.core.tables import Tables
+from skep.manager.store.core.tables import Tables, View
 
 IDENTITY = "skep.v1.Identity/"
 
@@ -87,7 +89,7 @@ class Reads:
         if kind is Node:
             await self._context.reachability.refresh()
         filters = parse_filters(request.query.get("filters", ""))
-        return select(self._tables, kind, filters, self._context.facts)
+        return await self._context.select(kind, filters)
 
     def _lister(self, kind: type[Object]) -> Handler:
         async def list_(request: Request, _: str) -> Answer:
@@ -137,14 +139,24 @@ class Reads:
         containers = container_list(self._context.visible, filters, env.wall(), is_all=is_all)
         return [shown async for shown in in_parts(env, containers) if shown is not None]
 
+    async def _redact_tasks(self) -> View:
+        """Return the rows as the caller may see them. The view caches redacted rows, so reading
+        tasks and their specs here, with pauses, makes it cheap to read them again."""
+        view = self._context.visible
+        if view is not self._tables:
+            async for task in with_pauses(self._context.env, list(self._tables.all(Task))):
+                view.get(Task, task.id)
+                spec_of_task(view, task)
+        return view
+
     async def _list_images(self, request: Request, _: str) -> Answer:
         await self._context.allow("ListTasks")
         filters = parse_filters(request.query.get("filters", ""))
-        return answer(image_list(self._context.visible, filters))
+        return answer(image_list(await self._redact_tasks(), filters))
 
     async def _get_image(self, request: Request, ref: str) -> Answer:
         await self._context.allow("ListTasks")
-        return answer(image_object(self._context.visible, ref))
+        return answer(image_object(await self._redact_tasks(), ref))
 
     async def _get_network(self, request: Request, ref: str) -> Answer:
         await self._context.allow("GetNetwork")
@@ -164,7 +176,7 @@ class Reads:
             {**volume_object(row), "UsageData": unknown} for row in select(self._tables, Volume, {})
         ]
         containers = await self._containers({}, is_all=True)
-        images = image_list(self._context.visible, {})
+        images = image_list(await self._redact_tasks(), {})
         nothing: dict[str, Any] = {"LayersSize": 0, "BuildCache": []}
         return answer({**nothing, "Images": images, "Containers": containers, "Volumes": volumes})
 

@@ -14,10 +14,9 @@ from skep.domain.spec.storage import SHARED
 from skep.errors import CallError, Code
 from skep.manager.gateway.calls import Calls
 from skep.manager.gateway.context import CONTROL, Context
-from skep.manager.gateway.core.filters import parse_filters, resolve, select, truths
+from skep.manager.gateway.core.filters import parse_filters, resolve, truths
 from skep.manager.gateway.core.volumes import (
     ANONYMOUS,
-    unused_volumes,
     volume_object,
     volume_request,
 )
@@ -96,16 +95,15 @@ class Volumes:
         """Remove those that no service uses, with their files: without the filter `all`, only
         unnamed ones. As in Docker, those of other drivers or with options stay."""
         await self._context.allow("RemoveVolume")
-        view = self._context.tables
         filters = dict(parse_filters(request.query.get("filters", "")))
         is_all = "true" in truths(filters.pop("all", ()))
-        names = unused_volumes(view)
+        if "true" not in truths(filters.get("dangling", ("true",))):
+            return answer({"VolumesDeleted": [], "SpaceReclaimed": 0})
         unused = [
             row
-            for row in select(view, Volume, filters)
+            for row in await self._context.select(Volume, {**filters, "dangling": ("true",)})
             if not (row.driver or row.driver_options)
             and (is_all or any(name == ANONYMOUS for name, _ in row.labels))
-            and row.name in names
         ]
         removed = await self._prune("RemoveVolume", unused)
         return answer({"VolumesDeleted": removed, "SpaceReclaimed": 0})
@@ -113,7 +111,7 @@ class Volumes:
     async def _prune_networks(self, request: Request, _: str) -> Answer:
         await self._context.allow("RemoveNetwork")
         filters = parse_filters(request.query.get("filters", ""))
-        rows = select(self._context.tables, Network, {**filters, "type": ("custom",)})
+        rows = await self._context.select(Network, {**filters, "type": ("custom",)})
         unused = [row for row in rows if not row.is_ingress]
         return answer({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
 

@@ -14,7 +14,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, TypeVar, cast
 
-from skep.domain.base import SECOND_NS, Struct, encode, replace
+import msgspec
+
+from skep.domain.base import SECOND_NS, Struct, replace
 from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import Caller
 from skep.domain.messages.control import ServiceView
@@ -96,10 +98,14 @@ class Redactor:
     def _strip(self, value: Any) -> Any:
         if isinstance(value, str):
             return strip_digests(value)
-        if isinstance(value, tuple):
-            return tuple(map(self._strip, value))
-        if not isinstance(value, Struct) or not mentions_digest(encode(value)):
+        if not isinstance(value, tuple | Struct):
             return value
+        if not mentions_digest(msgspec.msgpack.encode(value)):
+            return value
+        if isinstance(value, tuple):
+            return tuple(
+                [strip_digests(item) if type(item) is str else self._strip(item) for item in value]
+            )
         if self.may_see_digests(value):
             return value
         fields = {

@@ -6,25 +6,24 @@ The files are on nodes. When the row is removed, each node is left with an entry
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from skep.domain.base import NodeId, VolumeId, replace
 from skep.domain.checks.service import check_labels
 from skep.domain.messages.control import RemoveRequest, RemoveResponse
 from skep.domain.messages.files import CreateVolumeRequest, RenewVolumeRequest, VolumeView
 from skep.domain.options.items import VOLUME_NAME
-from skep.domain.options.templates import may_become
 from skep.domain.rows.nodes import Node, RemovedVolume
 from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
-from skep.domain.storage import writable_storage_of
 from skep.domain.volumes import is_node_local
 from skep.errors import refuse
 from skep.manager.control.core.checks import NAMES_LIMIT, why_needed
 from skep.manager.control.core.find import find
 from skep.manager.control.core.losses import resolve_loss
+from skep.manager.control.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
@@ -140,7 +139,7 @@ def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """Remove an unused volume, and have all nodes delete the files that they have of it. For a bind
     mount, this only forgets where its data is."""
     row = find(tx, Volume, request.ref)
-    why = why_needed(tx, f"volume {row.name!r}", lambda spec: uses(spec, row.name))
+    why = why_needed(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
     if why := why or _why_retained(tx, row) or why_locked(row):
         raise failed_precondition(why)
     tx.remove(Volume, row.id)
@@ -175,13 +174,15 @@ def _check_removed(node: Node, owner: str) -> None:
 
 def volume_views(view: View, rows: Iterable[Volume]) -> tuple[VolumeView, ...]:
     """Volumes and the services that use them."""
-    services = sorted(view.all(Service), key=lambda row: (row.name, row.id))
-    views = []
+    return tuple(iterate_volume_views(view, rows))
+
+
+def iterate_volume_views(view: View, rows: Iterable[Volume]) -> Iterator[VolumeView]:
+    """Like `volume_views`, but one at a time, so that the caller can pause between them."""
+    users = VolumeUsers(view)
     for row in rows:
-        names = {service.name for service in services if uses(service.spec, row.name)}
-        names.update(service.name for service in _owners(view, row))
-        views.append(VolumeView(volume=row, services=tuple(sorted(names))))
-    return tuple(views)
+        names = users.find(row.name) | {service.name for service in _owners(view, row)}
+        yield VolumeView(volume=row, services=tuple(sorted(names)))
 
 
 def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
@@ -194,41 +195,37 @@ def only_loses_volumes(before: Object | None, after: Object | None) -> bool:
 
 def uses(spec: ServiceSpec, volume: str) -> bool:
     """Whether a service's tasks may mount a volume, or write to a host path: by its name, or by a
-    template that can expand to it."""
-    if volume.startswith("/"):
-        return any(storage.may_be(volume) for storage in writable_storage_of(spec))
-    sources = {
-        mount.source
-        for mount in spec.task.run.mounts
-        if mount.kind is MountKind.VOLUME and mount.source
-    }
-    return any(may_become(source, volume) for source in sources)
+    template that can expand to it. For many specs, use one `VolumeMatcher`."""
+    return VolumeMatcher(volume).is_used_by(spec)
 
 
 def why_in_use(view: View, volume: Volume) -> str:
     """Which tasks have a volume mounted, or are being prepared with it; empty if there are none. A
     task without a node does not count."""
     placed = (task for task in view.all(Task) if task.node_id is not None and not task.is_terminal)
-    return _describe_users(volume, [task for task in placed if _mounts(view, task, volume)])
+    matcher = VolumeMatcher(volume.name)
+    users = [task for task in placed if _mounts(view, task, volume, matcher)]
+    return _describe_users(volume, users)
 
 
-def _mounts(view: View, task: Task, volume: Volume) -> bool:
+def _mounts(view: View, task: Task, volume: Volume, matcher: VolumeMatcher) -> bool:
     # Once a task is prepared, it is known whether its image still declares the volume.
     is_prepared = order(task.status.state) >= order(TaskState.READY)
     anonymous = task.status.volumes if is_prepared else task.volumes
     if any(name == volume.name for _, name in anonymous):
         return True
     spec = spec_of(view, task.service_id, task.revision)
-    return spec is not None and uses(spec, volume.name)
+    return spec is not None and matcher.is_used_by(spec)
 
 
 def _why_retained(view: View, volume: Volume) -> str:
     """Which tasks have a retained anonymous volume or wait for it; empty if there are none."""
+    matcher = VolumeMatcher(volume.name)
     users = [
         task
         for service in _owners(view, volume)
         for task in view.tasks_of_service(service.id)
-        if task.is_wanted and (task.node_id is None or _mounts(view, task, volume))
+        if task.is_wanted and (task.node_id is None or _mounts(view, task, volume, matcher))
     ]
     return _describe_users(volume, users)
 

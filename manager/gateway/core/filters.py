@@ -7,7 +7,7 @@ their tasks may still be stopping.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, TypeVar, cast
 
 import msgspec
@@ -16,13 +16,14 @@ from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected
+from skep.manager.control.core.volume_users import VolumeUsers
 from skep.manager.gateway.core.facts import Facts
 from skep.manager.gateway.core.networks import scope_of, stack_of
 from skep.manager.gateway.core.nodenetworks import NODE_NETWORKS, is_of_nodes, node_network
 from skep.manager.gateway.core.nodes import engine_labels, node_role
 from skep.manager.gateway.core.specs import labels_of
 from skep.manager.gateway.core.tasks import desired_state
-from skep.manager.gateway.core.volumes import driver_of, labels_of_volume, unused_volumes
+from skep.manager.gateway.core.volumes import driver_of, is_unused, labels_of_volume
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import KINDS, NAMED, View
 from skep.runtime.env import ID_LENGTH
@@ -59,7 +60,16 @@ def parse_filters(text: str) -> Filters:
 def select(view: View, kind: type[R], filters: Filters, facts: Facts | None = None) -> list[R]:
     """The rows of a kind that pass all filters. Raises Rejected for a filter that the kind doesn't
     have, and CallError if tasks are asked for by a service or node that doesn't exist."""
-    tests = _TESTS[kind]
+    return [row for row in sift(view, kind, filters, facts) if row is not None]
+
+
+def sift(
+    view: View, kind: type[R], filters: Filters, facts: Facts | None = None
+) -> Iterator[R | None]:
+    """Like `select`, but yields None for a row that does not pass, so that callers can pause."""
+    tests = dict(_TESTS[kind])
+    if "dangling" in filters and kind in _DANGLING:
+        tests["dangling"] = _DANGLING[kind](view)
     for name in filters:
         if name not in tests:
             raise Rejected(f"invalid filter '{name[:80]}'", field="filters")
@@ -70,9 +80,9 @@ def select(view: View, kind: type[R], filters: Filters, facts: Facts | None = No
         check = _CHECKS.get((kind, name))
         if check is not None:
             check(values)
-        test = tests[name]
-        rows = [row for row in rows if test(view, row, values)]
-    return list(rows)
+    for row in rows:
+        passes = all(tests[name](view, row, values) for name, values in filters.items())
+        yield row if passes else None
 
 
 def resolve(view: View, kind: type[R], ref: str) -> R:
@@ -87,7 +97,7 @@ def resolve(view: View, kind: type[R], ref: str) -> R:
         return cast("R", of_nodes)
     # An id can't begin with a whole one that doesn't exist.
     is_part = 0 < len(ref) < ID_LENGTH
-    fits = [row for row in _shown(view.all(kind)) if row.id.startswith(ref)] if is_part else []
+    fits = _shown(row for row in view.all(kind) if row.id.startswith(ref)) if is_part else []
     if len(fits) == 1:
         return fits[0]
     what, shown = KINDS[kind], ref[:80]
@@ -160,11 +170,6 @@ def _candidates(view: View, kind: type[R], filters: Filters) -> list[R]:
             for service in labelled
             for row in view.tasks_of_service(service.id)
             if not (service.is_removing and row.is_terminal)
-        ]
-    elif kind is Volume and "dangling" in filters:
-        unused, wanted = unused_volumes(view), truths(filters["dangling"])
-        found = [
-            row for row in _shown(view.all(Volume)) if str(row.name in unused).lower() in wanted
         ]
     else:
         found = _shown(view.all(kind))
@@ -248,16 +253,21 @@ def _has_type(view: View, row: Network, values: tuple[str, ...]) -> bool:
     return ("builtin" if is_of_nodes(row) else "custom") in values
 
 
-def _is_dangling(view: View, row: Network, values: tuple[str, ...]) -> bool:
-    """Whether no task is on a network, or whether one is."""
-    is_used = any(
-        attachment.network_id == row.id
-        for task in view.all(Task)
-        if not task.is_terminal
-        for attachment in task.attachments
-    )
+def _test_dangling_networks(view: View) -> Test:
+    """Return a test of whether no task is on a network, or whether one is."""
+    live = (task for task in view.all(Task) if not task.is_terminal)
+    used = {attachment.network_id for task in live for attachment in task.attachments}
     # Those of nodes are always there.
-    return ("false" if is_used or is_of_nodes(row) else "true") in truths(values)
+    return _test_truth(lambda row: row.id not in used and not is_of_nodes(row))
+
+
+def _test_dangling_volumes(view: View) -> Test:
+    users = VolumeUsers(view)
+    return _test_truth(lambda row: is_unused(view, users, row))
+
+
+def _test_truth(holds: Callable[[Any], bool]) -> Test:
+    return lambda _, row, values: str(holds(row)).lower() in truths(values)
 
 
 def truths(values: tuple[str, ...]) -> set[str]:
@@ -301,7 +311,6 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
         "driver": _one_of(lambda row: row.spec.driver),
         "scope": _one_of(scope_of),
         "type": _has_type,
-        "dangling": _is_dangling,
     },
     Config: {**_NAMES_AND_IDS, "label": _by_file_label},
     Secret: {**_NAMES_AND_IDS, "label": _by_file_label},
@@ -309,9 +318,12 @@ _TESTS: Mapping[type[Object], Mapping[str, Test]] = {
         "name": _by_part_of_name,
         "label": lambda _, row, values: has_labels(labels_of_volume(row), values),
         "driver": _one_of(driver_of),
-        # `_candidates` has chosen by it.
-        "dangling": lambda *_: True,
     },
+}
+# These tests first index all tasks or services.
+_DANGLING: Mapping[type[Object], Callable[[View], Test]] = {
+    Network: _test_dangling_networks,
+    Volume: _test_dangling_volumes,
 }
 
 

@@ -20,6 +20,8 @@ from skep.manager.store.core.tables import View
 _LEAST_DIGITS = 12
 # The total length of the patterns in a filter. Each is compiled to a regular expression.
 _PATTERNS_LIMIT = 2048
+# Each is compared with every name of every image.
+_PATTERN_COUNT_LIMIT = 16
 _KNOWN = frozenset(("dangling", "reference"))
 
 
@@ -35,6 +37,10 @@ def image_list(view: View, filters: Filters) -> list[dict[str, Any]]:
     if sum(map(len, patterns)) > _PATTERNS_LIMIT:
         raise Rejected(
             f"invalid filter 'reference': longer than {_PATTERNS_LIMIT} characters", field="filters"
+        )
+    if len(patterns) > _PATTERN_COUNT_LIMIT:
+        raise Rejected(
+            f"invalid filter 'reference': at most {_PATTERN_COUNT_LIMIT} patterns", field="filters"
         )
     return [
         {

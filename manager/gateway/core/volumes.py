@@ -8,10 +8,10 @@ from typing import Any
 from skep.domain.base import replace
 from skep.domain.messages.files import CreateVolumeRequest
 from skep.domain.options.option import find
-from skep.domain.options.templates import may_become
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.stacklabel import STACK_LABEL
-from skep.domain.spec.storage import LOCAL, SHARED, MountKind
+from skep.domain.spec.storage import LOCAL, SHARED
+from skep.manager.control.core.volume_users import VolumeUsers
 from skep.manager.gateway.core.bodies import refuse, text_at, texts_at
 from skep.manager.gateway.core.facts import timestamp
 from skep.manager.store.core.tables import View
@@ -44,24 +44,10 @@ def labels_of_volume(row: Volume) -> dict[str, str]:
     return {**dict(row.labels), **({STACK_LABEL: row.stack} if row.stack else {})}
 
 
-def unused_volumes(view: View) -> frozenset[str]:
-    """The names of the volumes that no service uses. Web pages ask for them with each list, so only
-    templates are compared one by one."""
-    sources = {
-        mount.source
-        for service in view.all(Service)
-        for mount in service.spec.task.run.mounts
-        if mount.kind is MountKind.VOLUME
-    }
-    templates = [source for source in sources if "{{" in source]
-    return frozenset(
-        row.name
-        for row in view.all(Volume)
-        if row.name not in sources
-        and not row.is_bind
-        and not any(may_become(template, row.name) for template in templates)
-        and not (row.anonymous and any(view.named(Service, at) for at in row.anonymous.services))
-    )
+def is_unused(view: View, users: VolumeUsers, row: Volume) -> bool:
+    """Whether no service uses a volume."""
+    owners = () if row.anonymous is None else row.anonymous.services
+    return not users.find(row.name) and not any(view.named(Service, name) for name in owners)
 
 
 def volume_request(body: Mapping[str, Any], new_id: str) -> CreateVolumeRequest:

@@ -10,7 +10,8 @@ from skep.domain.rows.stacks import Stack
 from skep.errors import refuse
 from skep.manager.control.core import removal
 from skep.manager.control.core.checks import why_needed
-from skep.manager.control.core.volumes import uses, why_in_use
+from skep.manager.control.core.volume_users import VolumeMatcher
+from skep.manager.control.core.volumes import why_in_use
 from skep.manager.rpc.errors import already_exists
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -91,7 +92,7 @@ def expire(tx: Transaction, stack: Stack) -> None:
 def why_kept(view: View, volume: Volume) -> str:
     """Why an expired volume has to wait; "" if it can be removed."""
     what = f"volume {volume.name!r}"
-    return why_needed(view, what, lambda spec: uses(spec, volume.name)) or why_in_use(view, volume)
+    return why_needed(view, what, VolumeMatcher(volume.name).is_used_by) or why_in_use(view, volume)
 
 
 def _volumes(view: View, stack: str) -> list[Volume]:

@@ -29,7 +29,7 @@ from skep.domain.rows.objects import Request, Service
 from skep.domain.rows.problems import Phase, Problem
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control import reads
+from skep.manager.control import pauses
 from skep.manager.control.service import Control
 from skep.manager.leader.client import LeaderClient
 from skep.manager.raft.core.model import NotLeader, ProposalsFull, ProposalUnknown
@@ -273,7 +273,7 @@ def test_a_port_that_a_node_cannot_open_is_a_problem_of_its_service() -> None:
 
 
 def test_clients_that_list_at_once_share_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "LONGEST_BUSY_S", -1.0)  # Each service takes a turn of its own.
+    monkeypatch.setattr(pauses, "LONGEST_BUSY_S", -1.0)  # Each service takes a turn of its own.
 
     async def body(setup: Setup) -> None:
         def five_clients() -> list[asyncio.Task[ListServicesResponse]]:
