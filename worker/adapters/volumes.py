@@ -25,6 +25,7 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.core.archives import BACKUP_COMMENT, ArchiveChecker
 from skep.worker.engine.adapters.generated import Generated, Outputs
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.process.adapters.host import may_mount
@@ -50,14 +51,20 @@ PARTLY_RESTORED = 75
 # tar accepts input that stops between two entries, as it may when the agent dies. So the agent
 # appends this entry to a complete archive, and the script replaces nothing without it.
 _COMMIT = ".skep-restore-complete"
-_END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
+# The restore script's exit code if that entry is missing.
+_NOT_COMMITTED = 76
+# A backup ends with a second entry for its root; see `skep.worker.core.archives`.
+_WITH_TRAILER = (
+    f"--format=posix --pax-option=globexthdr.name=pax_global_header,comment={BACKUP_COMMENT} "
+    ". --no-recursion ."
+)
 # Each runs in the volume's folder. A restore first unpacks everything beside the old files, so that
 # a damaged archive changes nothing. The volume's tasks may put links in place of anything there, so
 # it works in a folder that it has entered, and names the volume only by its full path. That
 # folder's mode is one that no archive has: if it has it at the end, the archive says nothing of the
 # volume itself, whose owner and mode then stay.
 _SCRIPTS = {
-    VolumeAction.BACKUP: f"exec {_TAR} --sparse --create --file=- .",
+    VolumeAction.BACKUP: f"exec {_TAR} --sparse --create --file=- {_WITH_TRAILER}",
     VolumeAction.RESTORE: f"""
 set -e
 fail() {{ echo "$1" >&2; exit 2; }}
@@ -72,7 +79,7 @@ test "$(pwd -P)" = "$volume/$new"
 trap 'if [ . -ef "$volume/$new" ]; then cd "$volume"; rm -rf "$new"; fi' EXIT
 trap 'exit 2' PIPE
 {_TAR} --extract --ignore-zeros --file=-
-[ -f {_COMMIT} ] || fail "the archive is truncated; no files were replaced"
+[ -f {_COMMIT} ] || exit {_NOT_COMMITTED}
 rm -rf {_COMMIT} "$new"
 sync -f .
 [ . -ef "$volume/$new" ] || fail "$new was moved or removed; no files were replaced"
@@ -215,7 +222,7 @@ class FileWork:
         self._streams = streams
         self._job = job
         self._exit = 0
-        self._input_tail = b""
+        self._archive = ArchiveChecker()
         self._is_committed = False
         self._ended = asyncio.Event()
         asyncio.get_running_loop().add_reader(running.pidfd, self._end)
@@ -229,14 +236,14 @@ class FileWork:
     async def send(self, data: bytes) -> None:
         assert self._streams.stdin is not None
         self._streams.stdin.write(data)
-        size = len(_END_OF_ARCHIVE)
-        self._input_tail = (self._input_tail + data[-size:])[-size:]
+        if not self._is_committed:
+            self._archive.feed(data)
         with contextlib.suppress(OSError):  # It has ended, and says why.
             await self._streams.stdin.drain()
 
     async def end_input(self) -> None:
         assert self._streams.stdin is not None
-        if self._job.action is VolumeAction.RESTORE and self._input_tail == _END_OF_ARCHIVE:
+        if self._job.action is VolumeAction.RESTORE and not self._archive.why_incomplete():
             self._is_committed = True
             entry = tarfile.TarInfo(_COMMIT)
             entry.mtime = 1  # tar warns about 0.
@@ -256,6 +263,9 @@ class FileWork:
             return ExecOutput(exit_code=code)
         # The last line of tar only says that there were others.
         why = errors.strip().splitlines()[:1] or [f"exit code {code}"]
+        if code == _NOT_COMMITTED:
+            problem = self._archive.why_incomplete() or "the archive is truncated"
+            why = [f"{problem}; no files were replaced"]
         is_partial = self._is_committed and (code == PARTLY_RESTORED or code < 0)
         return ExecOutput(problem=f"volume {self._job.name}: {why[0]}", is_partial=is_partial)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import os
 import stat
 import subprocess
@@ -56,6 +57,18 @@ async def finished(work: Execution) -> tuple[bytes, ExecOutput]:
         await work.close()
 
 
+async def restore(volumes: VolumeWork, archive: bytes) -> ExecOutput:
+    restoring = await volumes.begin(job(VolumeAction.RESTORE))
+    await restoring.send(archive)
+    await restoring.end_input()
+    return (await finished(restoring))[1]
+
+
+def create_archive(directory: Path, *arguments: str) -> bytes:
+    command = ("tar", "-C", str(directory), "-c", *arguments)
+    return subprocess.run(command, capture_output=True, check=True).stdout
+
+
 def test_a_volume_is_saved_and_restored_as_it_was(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
@@ -85,22 +98,17 @@ def test_a_volume_is_saved_and_restored_as_it_was(tmp_path: Path) -> None:
 
 
 def test_an_archive_of_files_alone_leaves_the_volume_to_its_owner(tmp_path: Path) -> None:
-    """Others make such, by `tar -cf FILE *`; an empty one empties the volume."""
+    """Others make such, by `tar -cf FILE *`."""
     volume, file = tmp_path / "volumes/data", tmp_path / "file"
     file.write_text("restored")
 
     async def body(volumes: VolumeWork) -> None:
         volume.chmod(0o751)
         before = volume.stat()
-        for names, left in ((["file"], ["file"]), ([], [])):
-            command = ("tar", "-C", str(tmp_path), "-c", *(names or ("-T", "/dev/null")))
-            restoring = await volumes.begin(job(VolumeAction.RESTORE))
-            await restoring.send(subprocess.run(command, capture_output=True, check=True).stdout)
-            await restoring.end_input()
-            assert (await finished(restoring))[1] == ExecOutput(exit_code=0)
-            assert os.listdir(volume) == left
-            after = volume.stat()
-            assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
+        assert await restore(volumes, create_archive(tmp_path, "file")) == ExecOutput(exit_code=0)
+        assert os.listdir(volume) == ["file"]
+        after = volume.stat()
+        assert (after.st_mode, after.st_uid) == (before.st_mode, before.st_uid)
 
     on_volumes(tmp_path, body)
 
@@ -121,6 +129,36 @@ def test_half_an_archive_changes_nothing(tmp_path: Path) -> None:
         await left.send(archive[:-4096])
         await left.close()
         assert (volume / "file").read_text() == "newer"
+
+    on_volumes(tmp_path, body)
+
+
+def test_zeros_are_not_taken_for_the_end_of_an_archive(tmp_path: Path) -> None:
+    volume = tmp_path / "volumes/data"
+
+    async def body(volumes: VolumeWork) -> None:
+        (volume / "a").write_bytes(b"x" * 512 + bytes(7168))
+        (volume / "b").write_bytes(b"b" * 9000)
+        foreign = create_archive(volume, "--format=gnu", "a", "b")
+        backup, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
+        # The options of release 0.2.0.
+        old_backup = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
+        (volume / "newer").touch()
+        cut = backup.index(b"b" * 9000) + 4500
+        for archive, why in (
+            (foreign[:8192], "is truncated"),
+            (bytes(20480), "has no entries"),
+            (backup[:cut].ljust(len(backup), b"\0"), "last entries are missing"),
+            (bytes(8192) + foreign[8192:], "continues after zeros"),
+        ):
+            end = await restore(volumes, archive)
+            assert (why in end.problem, end.is_partial) == (True, False), end
+            assert sorted(os.listdir(volume)) == ["a", "b", "newer"]
+        for archive in (foreign, old_backup, backup):
+            assert await restore(volumes, archive) == ExecOutput(exit_code=0)
+            assert sorted(os.listdir(volume)) == ["a", "b"]
+        with tarfile.open(fileobj=io.BytesIO(backup)) as plain:
+            assert set(plain.getnames()) == {".", "./a", "./b"}
 
     on_volumes(tmp_path, body)
 

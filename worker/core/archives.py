@@ -1,0 +1,147 @@
+"""Checks that a tar archive is complete, while it is streamed to tar.
+
+tar accepts input that stops between two entries, and takes zeros in place of a header for the end.
+So the entries are followed here, as far as their sizes: the end marker only counts where a header
+would be. tar itself validates the rest of each header.
+
+An archive whose tail was replaced by zeros can still be well-formed. Skep's backups therefore end
+with a second entry for the root directory, and announce that by a comment in a global PAX header.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+BACKUP_COMMENT = "skep-backup-with-trailer"
+
+BLOCK_BYTES = 512
+MARKER_BYTES = 2 * BLOCK_BYTES
+# tar pads an archive to a whole record: 10 KiB by default, and this much with `-b 2048`.
+PADDING_LIMIT_BYTES = 1 << 20
+# Extended attributes, or the map of a sparse file in the older PAX formats.
+PAX_LIMIT_BYTES = 16 << 20
+
+_ZERO_BLOCK = bytes(BLOCK_BYTES)
+_ROOT_NAME = b"./\0"
+# Type flags. Links, devices, directories and FIFOs have no data, whatever their size says.
+_WITHOUT_DATA, _LONG_NAMES, _PAX, _GLOBAL_PAX, _GNU_SPARSE = b"123456", b"LK", b"xX", b"g", b"S"
+# The offsets of the flag which says that another block of a GNU sparse map follows.
+_HEADER_CONTINUES, _MAP_CONTINUES = 482, 504
+
+
+class ArchiveChecker:
+    """Follows the entries of a V7, ustar, GNU or PAX archive."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._skipped_bytes = 0
+        self._wanted_bytes = BLOCK_BYTES
+        self._read: Callable[[bytes], None] = self._read_header
+        self._pax_size: int | None = None
+        self._is_entry_open = False
+        self._has_entries = False
+        self._announces_trailer = False
+        self._root_entries = 0
+        self._zero_bytes = 0
+        self._problem = ""
+
+    def feed(self, data: bytes) -> None:
+        """Take the next part of the archive, which may have any size."""
+        rest = memoryview(data)
+        while rest and not self._problem:
+            if self._skipped_bytes:
+                count = min(self._skipped_bytes, len(rest))
+                self._skipped_bytes -= count
+            else:
+                count = self._wanted_bytes - len(self._buffer)
+                self._buffer += rest[:count]
+                if len(self._buffer) == self._wanted_bytes:
+                    self._read_buffer()
+            rest = rest[count:]
+
+    def why_incomplete(self) -> str:
+        """Return why the data so far is not a complete archive; "" if it is one."""
+        if self._problem:
+            return self._problem
+        if self._zero_bytes < MARKER_BYTES or self._is_entry_open or any(self._buffer):
+            return "the archive is truncated"
+        if not self._has_entries:
+            return "the archive has no entries"
+        if self._announces_trailer and self._root_entries < 2:
+            return "the backup is damaged: its last entries are missing or overwritten with zeros"
+        if self._zero_bytes > MARKER_BYTES + PADDING_LIMIT_BYTES:
+            return f"the archive is damaged: it ends in {self._zero_bytes} bytes of zeros"
+        return ""
+
+    def _read_buffer(self) -> None:
+        read, data = self._read, bytes(self._buffer)
+        self._buffer.clear()
+        self._read, self._wanted_bytes = self._read_header, BLOCK_BYTES
+        try:
+            read(data)
+        except ValueError:
+            self._problem = "the archive has an invalid header"
+
+    def _read_header(self, header: bytes) -> None:
+        if header == _ZERO_BLOCK:
+            self._zero_bytes += BLOCK_BYTES
+            return
+        if self._zero_bytes:
+            self._problem = "the archive is damaged: it continues after zeros in place of a header"
+            return
+        kind, size = header[156:157], _parse_size(header[124:136])
+        if kind in _PAX or kind == _GLOBAL_PAX:
+            if size > PAX_LIMIT_BYTES:
+                self._problem = f"the archive has a PAX header of over {PAX_LIMIT_BYTES} bytes"
+            elif size:
+                self._read = partial(self._read_pax, kind, size)
+                self._wanted_bytes = _pad(size)
+        elif kind in _LONG_NAMES:
+            self._skipped_bytes, self._is_entry_open = _pad(size), True
+        else:
+            self._start_entry(header, kind, size if self._pax_size is None else self._pax_size)
+
+    def _start_entry(self, header: bytes, kind: bytes, size: int) -> None:
+        self._pax_size, self._is_entry_open, self._has_entries = None, False, True
+        self._root_entries += header.startswith(_ROOT_NAME)
+        if kind == _GNU_SPARSE and header[_HEADER_CONTINUES]:
+            self._read = partial(self._read_sparse_map, size)
+        elif kind not in _WITHOUT_DATA:
+            self._skipped_bytes = _pad(size)
+
+    def _read_sparse_map(self, size: int, block: bytes) -> None:
+        if block[_MAP_CONTINUES]:
+            self._read = partial(self._read_sparse_map, size)
+        else:
+            self._skipped_bytes = _pad(size)
+
+    def _read_pax(self, kind: bytes, size: int, data: bytes) -> None:
+        """Read records of the form "LENGTH KEY=VALUE\\n"."""
+        self._is_entry_open |= kind != _GLOBAL_PAX
+        start = 0
+        while start < size:
+            space = data.index(b" ", start)
+            end = start + int(data[start:space])
+            if not space < end <= size:
+                raise ValueError("invalid record length")
+            key, _, value = data[space + 1 : end - 1].partition(b"=")
+            if kind == _GLOBAL_PAX:
+                self._announces_trailer |= (key, value) == (b"comment", BACKUP_COMMENT.encode())
+            elif key == b"size":
+                self._pax_size = int(value)
+            start = end
+
+
+def _parse_size(field: bytes) -> int:
+    """Parse an octal or base-256 number. Raises ValueError."""
+    if field[0] == 0x80:
+        return int.from_bytes(field[1:])
+    return int(field.partition(b"\0")[0].strip() or b"0", 8)
+
+
+def _pad(size: int) -> int:
+    """Round up to whole blocks. Raises ValueError for a negative size."""
+    if size < 0:
+        raise ValueError("negative size")
+    return size + -size % BLOCK_BYTES
