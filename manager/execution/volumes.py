@@ -90,6 +90,10 @@ class VolumeJobs:
         candidates = nodes_with(view, volume, request)
         connected = [node for node in candidates if sessions.session_of(node.id)] or candidates
         node = min(connected, key=lambda node: node.id not in volume.partly_restored_on)
+        if request.action is VolumeAction.BACKUP and (
+            why := restores.why_incomplete(volume, node.id)
+        ):
+            raise failed_precondition(why)
         if request.action is not VolumeAction.MEASURE:
             self.note(METHOD, volume.name, "")
         if request.action is VolumeAction.RESTORE:

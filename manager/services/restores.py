@@ -4,7 +4,7 @@ A restore has two phases. While the archive is uploaded, the node unpacks it nex
 under a lock that the relaying leader holds. The node replaces the files only when the input ends,
 and the leader passes that end on only after `start_replacing` is committed. So a new leader can
 release all locks: an upload can no longer finish, and a restore that got further stays recorded in
-`Volume.partly_restored_on` until one succeeds.
+`Volume.partly_restored_on` until one succeeds, or an operator accepts the files.
 """
 
 from __future__ import annotations
@@ -24,10 +24,19 @@ def why_unusable(volume: Volume) -> str:
     """Return why a running or interrupted restore keeps tasks from a volume; "" if none does."""
     if volume.restore_id or not volume.partly_restored_on:
         return why_locked(volume)
-    node = f" --node {volume.partly_restored_on[0]}" if _is_per_node(volume) else ""
+    return why_incomplete(volume, volume.partly_restored_on[0])
+
+
+def why_incomplete(volume: Volume, node_id: NodeId) -> str:
+    """Return why the files that a node sees of a volume may be incomplete; "" if they are not."""
+    is_per_node = _is_per_node(volume)
+    if not volume.partly_restored_on or (is_per_node and node_id not in volume.partly_restored_on):
+        return ""
+    node = f" --node {node_id}" if is_per_node else ""
     return (
         f"a restore of volume {volume.name} was interrupted, so its files may be incomplete: run "
-        f"'skep volume restore {volume.name} FILE{node}' again"
+        f"'skep volume restore {volume.name} FILE{node}' again, or accept them as they are with "
+        f"'skep volume restore {volume.name} --existing{node}'"
     )
 
 
@@ -40,7 +49,11 @@ def start_replacing(tx: Transaction, volume_id: VolumeId, restore_id: str, node_
 
 def finish(tx: Transaction, volume_id: VolumeId, restore_id: str, node_id: NodeId) -> Volume:
     """Release a restored volume, and return its row. Raises CallError if the lock was lost."""
-    volume = _get_locked(tx, volume_id, restore_id)
+    return release(tx, _get_locked(tx, volume_id, restore_id), node_id)
+
+
+def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
+    """Record that the files that a node sees of a volume are usable, and return the new row."""
     remaining = without_node(volume, node_id) if _is_per_node(volume) else ()
     volume = replace(volume, restore_id="", partly_restored_on=remaining)
     tx.update(volume)

@@ -182,10 +182,16 @@ class Volumes(Part):
                 await _ended(work)
         return await self._remove("RemoveVolume", volume.id)
 
-    async def renew(self, ref: str, *, node: str = "") -> VolumeView:
+    async def renew(self, ref: str, *, node: str = "", accepts_partial: bool = False) -> VolumeView:
         """Let the slots that have lost this volume with a removed node begin with an empty one, or
-        with what `node` has of it. Raises Refused, NotFound."""
-        request = RenewVolumeRequest(request_id=self._caller.ids.new_id(), ref=ref, node=node)
+        with what `node` has of it. With `accepts_partial`, accept the files that an interrupted
+        restore has left. Raises Refused, NotFound."""
+        request = RenewVolumeRequest(
+            request_id=self._caller.ids.new_id(),
+            ref=ref,
+            node=node,
+            accepts_partial=accepts_partial,
+        )
         return await self._caller.call("RenewVolume", request, VolumeView)
 
     async def enable_shared(

@@ -28,7 +28,7 @@ from skep.manager.dispatcher.core.nodes import nodes_with_engine_of
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.services.authors import is_limited
-from skep.manager.services.restores import why_locked, why_unusable
+from skep.manager.services.restores import release, why_incomplete, why_locked, why_unusable
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
@@ -246,9 +246,12 @@ def _describe_users(volume: Volume, tasks: Iterable[Task]) -> str:
 
 
 def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
-    """Let the slots go on that have lost a volume. Raises CallError if none has."""
+    """Let the slots go on that have lost a volume, or accept the files of an interrupted restore.
+    Raises CallError if there is nothing to decide."""
     row = find(tx, Volume, request.ref)
     node = find(tx, Node, request.node) if request.node else None
+    if request.accepts_partial and row.partly_restored_on and not row.restore_id:
+        return next(iter(volume_views(tx, [_accept_partial(tx, row, node)])))
     if why := why_unusable(row):
         raise failed_precondition(why)
     if not row.lost:
@@ -257,3 +260,20 @@ def renew_volume(tx: Transaction, request: RenewVolumeRequest) -> VolumeView:
             "remove its files in a task"
         )
     return next(iter(volume_views(tx, [resolve_loss(tx, row, node)])))
+
+
+def _accept_partial(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
+    """End an interrupted restore as if it had succeeded, and return the changed row."""
+    node_id = volume.partly_restored_on[0] if node is None else node.id
+    if not why_incomplete(volume, node_id):
+        raise failed_precondition(why_unusable(volume))
+    volume = release(tx, volume, node_id)
+    if node is None and volume.partly_restored_on:
+        raise failed_precondition(
+            f"volume {volume.name!r} is partly restored on several nodes; choose one with --node",
+            "node",
+        )
+    # A restore on a node that has a copy of its own was not meant for the lost slots.
+    if volume.lost and all(place.node_id != node_id for place in volume.places):
+        return resolve_loss(tx, volume, tx.get(Node, node_id))
+    return volume

@@ -77,11 +77,18 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
     def scope(view: VolumeView) -> str:
         return "global" if view.volume.driver == SHARED else "local"
 
+    def state(view: VolumeView) -> str:
+        if view.volume.restore_id:
+            return "being restored"
+        nodes = ", ".join(names.get(node, node) for node in view.volume.partly_restored_on)
+        return f"partly restored on {nodes}" if nodes else ""
+
     fields: Fields[VolumeView] = (
         Field("name", "NAME", lambda view: view.volume.name),
         Field("driver", "DRIVER", lambda view: view.volume.driver or LOCAL),
         Field("places", "NODES", places, _text),
         Field("services", "SERVICES", lambda view: len(view.services)),
+        Field("state", "STATE", state, is_hidden=not any(map(state, found))),
         Field("", "SCOPE", scope, is_hidden=True),
         Field("", "LABELS", lambda view: labels_text(view.volume.labels), is_hidden=True),
         Field("id", "", lambda view: view.volume.id),
@@ -174,7 +181,11 @@ def restore(options: argparse.Namespace) -> None:
         if options.existing and volume.lost and not volume.is_bind:
             # This fails if there are no files to continue with.
             await cluster.volumes.measure(volume.id, node=options.node or "")
-        _note_lost(await cluster.volumes.renew(options.name, node=options.node or ""))
+        accepts_partial = options.existing and bool(volume.partly_restored_on)
+        view = await cluster.volumes.renew(
+            options.name, node=options.node or "", accepts_partial=accepts_partial
+        )
+        _note_lost(view)
 
     async def from_backup(cluster: Cluster, parts: Iterable[bytes]) -> None:
         await cluster.volumes.restore(options.name, parts, node=options.node or "")

@@ -106,7 +106,8 @@ def volume(volume: Subparsers) -> None:
     restore.switch("--empty", "start with an empty volume in place of a lost one")
     restore.switch(
         "--existing",
-        "continue with the files that --node or the shared storage has of a lost volume",
+        "continue with the files that --node or the shared storage has of a lost or partly "
+        "restored volume",
     )
     backup.switch("--overwrite", "replace FILE if it exists")
 

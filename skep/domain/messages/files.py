@@ -137,11 +137,13 @@ class CreateVolumeRequest(Struct, frozen=True, kw_only=True):
 
 class RenewVolumeRequest(Struct, frozen=True, kw_only=True):
     """Lets the slots that have lost this volume begin with the files that `node` has of it. Without
-    a node they begin with an empty one, wherever they fit."""
+    a node they begin with an empty one, wherever they fit. With `accepts_partial`, the files that
+    an interrupted restore has left are accepted as they are."""
 
     request_id: str
     ref: str
     node: str = ""
+    accepts_partial: bool = False
 
 
 class ListVolumesRequest(Struct, frozen=True, kw_only=True):

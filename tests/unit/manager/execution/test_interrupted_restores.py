@@ -75,6 +75,30 @@ def test_a_restore_that_fails_while_it_replaces_files_holds_the_volume(
     on_stage(body)
 
 
+@pytest.mark.parametrize("name", ["media", "data", "lost"])
+def test_a_partly_restored_volume_is_backed_up_only_after_its_files_are_accepted(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_halfway(echo: Echo) -> None:
+        echo._said.put_nowait(ExecOutput(problem="I/O error", is_partial=True))
+
+    async def body(stage: Stage) -> None:
+        async with connect([M1], env=stage.env) as cluster:
+            monkeypatch.setattr(Echo, "end_input", fail_halfway)
+            with pytest.raises(OutcomeUnknown):
+                await cluster.volumes.restore(name, [b"a"], node="w1")
+            await asyncio.sleep(1.0)
+            started = len(stage.engine.echoes)
+            with pytest.raises(ClientError, match=r"was interrupted.*--existing"):
+                await anext(cluster.volumes.backup(name, node="w1"))
+            assert len(stage.engine.echoes) == started
+        accept = RenewVolumeRequest(request_id="r1", ref=name, accepts_partial=True)
+        view = await stage.execs[0].store.update(lambda tx: renew_volume(tx, accept))
+        assert (view.volume.partly_restored_on, view.volume.lost) == ((), ())
+
+    on_stage(body)
+
+
 async def reject_archive(echo: Echo) -> None:
     echo._said.put_nowait(ExecOutput(problem="not an archive"))
 
@@ -125,6 +149,8 @@ def test_each_copy_of_a_local_volume_is_held_until_it_is_restored_or_its_node_re
             id=volume_id, name="data", places=places, restore_id="r", partly_restored_on=(w1, w2)
         )
     )
-    assert "--node w1" in restores.why_unusable(restores.finish(tx, volume_id, "r", w2))
+    volume = restores.finish(tx, volume_id, "r", w2)
+    assert "--node w1" in restores.why_unusable(volume)
+    assert not restores.why_incomplete(volume, w2)
     lose_volumes(tx, node("w1"))
     assert [restores.why_unusable(volume) for volume in tx.all(Volume)] == [""]
