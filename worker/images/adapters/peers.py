@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from skep.api import codec
@@ -26,6 +27,7 @@ from skep.domain.rows.images import BLOB_LIMIT_BYTES
 from skep.domain.spec.imagename import registry_of
 from skep.errors import CallError, Code, StreamBroken, refuse
 from skep.identity.adapters.credentials import Credentials
+from skep.identity.certificates import read_caller
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import Env, Listener, Service, Stream, Transport
 from skep.worker.engine.adapters.work import Work
@@ -44,9 +46,14 @@ SILENCE_S = 30.0
 # As many as a node's disk and link serve well; others wait. Readers that wait for a registry count
 # only toward their image, so that a slow registry does not delay other images.
 READERS_LIMIT = 16
+# How many of one node's streams can hold a place for a request, and as many for a blob.
+PEER_READERS_LIMIT = 4
+# A reader that takes nothing for this long loses its stream, and can resume at its offset.
+SEND_DEADLINE_S = 30.0
 
-Pulled = Callable[[ReadBlobRequest], AsyncGenerator[bytes, None]]
-"""A part of an image of a registry, which this node has or gets. Raises CallError."""
+Pulled = Callable[[ReadBlobRequest, str], AsyncGenerator[bytes, None]]
+"""A part of an image of a registry, which this node has or gets, for the node with this ID. Raises
+CallError."""
 
 
 def node_links(credentials: Credentials | None) -> TcpTransport:
@@ -69,6 +76,7 @@ class Peers:
         self._managers = managers
         self._links = links
         self._places = asyncio.Semaphore(READERS_LIMIT)
+        self._shares = weakref.WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
         self._rng = env.fork_rng("images")
         self.sent_bytes = self.received_bytes = 0
 
@@ -76,8 +84,13 @@ class Peers:
         """Serve other nodes. Raises OSError."""
         return await self._links.listen(address, Service(streams={READ: self._serve}))
 
+    def get_share(self, reader: str, pool: str) -> asyncio.Semaphore:
+        """Return a node's share of a pool of places, which it acquires before a place."""
+        return self._shares.setdefault((reader, pool), asyncio.Semaphore(PEER_READERS_LIMIT))
+
     async def _serve(self, stream: Stream) -> None:
-        async with self._places:
+        reader = read_caller(stream.certificate).identity.name if stream.certificate else ""
+        async with self.get_share(reader, "requests"), self._places:
             frame = await self._env.clock.within(REQUEST_DEADLINE_S, stream.receive())
             if frame is None:
                 return
@@ -94,22 +107,23 @@ class Peers:
             )
             await self._managers.call("Images/CheckReader", check, CheckReaderResponse)
         read = self.pulled if request.repository and self.pulled else self.stored
-        found = read(request)
+        found = read(request, reader)
         async with contextlib.aclosing(found) as pieces:
             async for data in pieces:
-                await stream.send(codec.encode(BlobData(data=data)))
+                frame = codec.encode(BlobData(data=data))
+                await self._env.clock.within(SEND_DEADLINE_S, stream.send(frame))
                 self.sent_bytes += len(data)
 
-    async def stored(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
-        """A blob that is on this node as a whole. Raises CallError, and Rejected for an offset
-        beyond its end."""
+    async def stored(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
+        """A blob that is on this node as a whole, for the node with the ID `reader`. Raises
+        CallError, and Rejected for an offset beyond its end."""
         scope = await self._work.in_thread(self.find_scope, request)
         size = None if scope is None else await self._work.in_thread(scope.size, request.digest)
         if scope is None or size is None:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
         if request.offset > size:
             raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
-        async with self._places:
+        async with self.get_share(reader, "blobs"), self._places:
             with await self._work.in_thread(scope.open, request.digest) as file:
                 file.seek(request.offset)
                 while data := await self._work.in_thread(file.read, PIECE_BYTES):

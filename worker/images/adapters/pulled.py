@@ -197,18 +197,20 @@ class PulledImages(ReadOnly):
 
     # --------------------------------------------------------------------------- for other nodes
 
-    async def give(self, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
+    async def give(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
         """See `peers.Pulled`."""
         is_here = await self._work.in_thread(self._has, request)
         if request.is_complete and not is_here:
             raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
-        turn: contextlib.AbstractAsyncContextManager[None] = contextlib.nullcontext()
-        if is_here:
-            pieces = self._peers.stored(request)
-        else:
-            image = await self._wanted(request)
-            pieces, turn = self._passed_on(image, request), image.relays
-        async with turn, contextlib.aclosing(pieces):
+        async with contextlib.AsyncExitStack() as held:
+            if is_here:
+                pieces = self._peers.stored(request, reader)
+            else:
+                image = await self._wanted(request)
+                await held.enter_async_context(self._peers.get_share(reader, request.image))
+                await held.enter_async_context(image.relays)
+                pieces = self._passed_on(image, request)
+            held.push_async_callback(pieces.aclose)
             async for data in pieces:
                 yield data
 

@@ -13,12 +13,14 @@ from unittest import mock
 
 import pytest
 
+from skep.api import codec
 from skep.domain.identity import Role
 from skep.domain.messages.images import (
     CheckReaderRequest,
     CheckReaderResponse,
     ImageSources,
     LocateImageRequest,
+    ReadBlobRequest,
 )
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Code, StreamBroken
@@ -26,6 +28,7 @@ from skep.identity.certificates import read_caller
 from skep.rpc.tcp import TcpTransport
 from skep.runtime.env import real_env
 from skep.worker.engine.adapters.work import Work
+from skep.worker.images.adapters import peers
 from skep.worker.images.adapters.peers import FRAME_LIMIT_BYTES, Peers, node_links
 from skep.worker.images.adapters.store import PIECE_BYTES, BlobStore
 from tests.support.identities import Identities
@@ -145,3 +148,46 @@ def test_invalid_offsets_and_digests_are_rejected(
 
     run(tmp_path, test)
     assert [record.exc_info for record in caplog.records] == [None] * 4
+
+
+def open_unread_stream(stage: Stage, certificate: bytes, stalled: asyncio.Semaphore) -> Any:
+    """Return a stream that requests the layer, and releases `stalled` instead of reading it."""
+
+    async def send(frame: bytes) -> None:
+        stalled.release()
+        await asyncio.Event().wait()
+
+    request = codec.encode(ReadBlobRequest(image=stage.image.digest, digest=stage.layer.digest))
+    return mock.Mock(
+        certificate=certificate, send=send, receive=mock.AsyncMock(return_value=request)
+    )
+
+
+def test_a_node_that_does_not_read_holds_only_its_share_until_a_deadline(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(stage: Stage) -> None:
+        stage.managers.readers = ("w2", "w3")
+        server, stalled = stage.peers("w1"), asyncio.Semaphore(0)
+        listener = await server.listen("127.0.0.1:0")
+        stage.managers.sources = ImageSources(addresses=(listener.address,))
+        certificate = stage.made.credentials(Role.WORKER, "w3").present.chain
+        monkeypatch.setattr(peers, "SEND_DEADLINE_S", 3600.0)
+        unread = [
+            asyncio.create_task(server._serve(open_unread_stream(stage, certificate, stalled)))
+            for _ in range(2 * peers.READERS_LIMIT)
+        ]
+        for _ in range(peers.PEER_READERS_LIMIT):
+            await stalled.acquire()
+        assert await stage.read(stage.peers("w2"), stage.layer) == LAYER
+        assert stalled.locked()
+        for task in unread:
+            task.cancel()
+        await asyncio.wait(unread)
+
+        monkeypatch.setattr(peers, "SEND_DEADLINE_S", 0.001)
+        with pytest.raises(TimeoutError):
+            await server._serve(open_unread_stream(stage, certificate, stalled))
+        await listener.close()
+
+    run(tmp_path, test)

@@ -103,7 +103,7 @@ def test_a_node_does_not_fetch_with_its_login_for_another_node(tmp_path: Path) -
             assert await obtain(node, put(own, COPIED)) == b""
         request = ReadBlobRequest(image=name.digest, digest=BLOBS[1].digest, repository=name.name)
         with pytest.raises(CallError):
-            await anext(node.images.give(request))
+            await anext(node.images.give(request, "w2"))
 
     run(tmp_path, private_registry(), 1, test)
 
