@@ -5,6 +5,9 @@ times each step of the coroutine. A handler therefore needs no code to be accoun
 
 A user in debt waits before a request starts, and where a handler calls `Meter.wait`. The meter
 never pauses a handler elsewhere, because the handler might hold a lock that other users need.
+
+Workers are charged in the same way for their calls. Their streams are not, because a session must
+never wait.
 """
 
 from __future__ import annotations
@@ -12,12 +15,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import types
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from typing import Any, TypeVar
 
-from skep.domain.identity import Caller, current_caller
+from skep.domain.identity import Caller, Role, current_caller
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.manager.identity.permissions import check_request
 from skep.runtime.env import CallHandler, Env, Meter, Stream, StreamHandler
@@ -78,13 +82,24 @@ class UserMeter(Meter):
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
         """See `Meter.charge`."""
-        user = limited_name(current_caller.get())
+        caller = current_caller.get()
+        is_worker_call = size is not None and caller and caller.identity.role is Role.WORKER
+        # No user's name has a space.
+        user = f"node {caller.identity.name}" if caller and is_worker_call else limited_name(caller)
         # A call that a handler makes within its own step is already being timed.
         if not user or self._is_timing:
             return await work
         with contextlib.closing(work.__await__()) as steps, self._hold_request(user, size):
-            await (self.wait_indefinitely() if size is None else self.wait())
+            if is_worker_call:
+                await self._wait_for_debt(user)
+            else:
+                await (self.wait_indefinitely() if size is None else self.wait())
             return await self._time_steps(user, steps)
+
+    async def _wait_for_debt(self, account: str) -> None:
+        """Wait for one account's debt alone, so that users cannot delay workers."""
+        while (delay_s := self._debt_ends_at.get(account, -math.inf) - self._env.now()) > 0:
+            await self._env.clock.sleep(delay_s)
 
     async def wait(self) -> None:
         """See `Meter.wait`."""
