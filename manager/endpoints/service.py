@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -18,7 +20,9 @@ from skep.domain.messages.endpoints import (
     ENDPOINT_FORMAT,
     Diagnosis,
     EndpointUpdate,
+    FollowRequest,
     LostNodes,
+    NetproxyApplied,
     NetproxyMessage,
     NetworkQuestion,
     RouterFiles,
@@ -27,6 +31,7 @@ from skep.domain.messages.managers import CopyVerdict, NetproxyProgress
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Secret, Service, Task
 from skep.errors import CallError, Code, StreamBroken
+from skep.manager.endpoints.core.errors import limit_errors
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.manager.endpoints.core.routers import Routers
 from skep.manager.rpc.errors import already_exists, duplicate_error
@@ -47,6 +52,13 @@ LOOK_PERIOD_S = 0.05
 COALESCE_S = 0.01
 # A netproxy answers a ping in milliseconds; a busy machine may take longer.
 PING_S = 4.0
+# A node has one stream, and for a few seconds also those of its earlier netproxies or of copies.
+NODE_STREAMS_LIMIT = 8
+# After a large frame, its stream is not read for a time that is proportional to its size.
+LARGE_FRAME_BYTES = 16 * 1024
+READ_BYTES_PER_S = 1024**2
+ERROR_LOG_PERIOD_S = 1.0
+LOGGED_ERRORS_LIMIT = 3
 
 # The rows that netproxies' updates are made of.
 _FOLLOWED = frozenset((Network, Node, Secret, Service, Task))
@@ -72,6 +84,7 @@ class _Follower:
     lost: LostNodes | None = None
     has_labels: bool = False
     address: str = ""
+    errors_logged_at: float = -math.inf
 
     @property
     def key(self) -> FollowerKey:
@@ -106,6 +119,7 @@ class EndpointServer:
         self._store = store
         self._cluster_id = cluster_id
         self._followers: dict[FollowerKey, _Follower] = {}
+        self._streams_by_node: Counter[NodeId] = Counter()
         self._answers: dict[tuple[FollowerKey, str], asyncio.Future[Diagnosis]] = {}
         self._managers: tuple[str, ...] = ()
         self._refused: frozenset[str] = frozenset()
@@ -222,6 +236,19 @@ class EndpointServer:
             ENDPOINT_FORMAT,
             self._cluster_id,
         )
+        if self._streams_by_node[header.node_id] >= NODE_STREAMS_LIMIT:
+            raise CallError(
+                Code.RESOURCE_EXHAUSTED,
+                f"node {header.node_id} already has {NODE_STREAMS_LIMIT} netproxy streams to this "
+                "manager",
+            )
+        self._streams_by_node[header.node_id] += 1
+        try:
+            await self._serve_follower(stream, header)
+        finally:
+            self._streams_by_node[header.node_id] -= 1
+
+    async def _serve_follower(self, stream: Stream, header: FollowRequest) -> None:
         # Release 0.2.0 sends no address.
         address = header.address or peer_host(stream.peer)
         self._refuse_copy(header.node_id, header.instance_id, address)
@@ -314,20 +341,28 @@ class EndpointServer:
                 message = codec.decode(NetproxyMessage, frame)
                 if message.diagnosis is not None:
                     self._answered(follower, message.diagnosis)
-                applied = message.applied
-                if applied is None:
-                    continue
-                if applied.errors != follower.errors:
-                    follower.errors = applied.errors
-                    log.warning("netproxy=%s errors=%s", follower.node_id, list(applied.errors))
-                    self.on_progress()
-                if applied.version != follower.applied:
-                    follower.applied = applied.version
-                    self.on_progress()
+                if message.applied is not None:
+                    self._record_progress(follower, message.applied)
+                if (size := len(frame)) > LARGE_FRAME_BYTES:
+                    del frame, message
+                    await self._env.clock.sleep(size / READ_BYTES_PER_S)
         except (StreamBroken, CallError):
             pass
         finally:
             follower.wake.set()
+
+    def _record_progress(self, follower: _Follower, applied: NetproxyApplied) -> None:
+        errors = limit_errors(applied.errors)
+        if errors != follower.errors:
+            follower.errors = errors
+            if self._env.now() >= follower.errors_logged_at + ERROR_LOG_PERIOD_S:
+                follower.errors_logged_at = self._env.now()
+                first = list(errors[:LOGGED_ERRORS_LIMIT])
+                log.warning("netproxy=%s errors=%s count=%d", follower.node_id, first, len(errors))
+            self.on_progress()
+        if applied.version != follower.applied:
+            follower.applied = applied.version
+            self.on_progress()
 
     def _answered(self, follower: _Follower, diagnosis: Diagnosis) -> None:
         waiting = self._answers.get((follower.key, diagnosis.question_id))

@@ -65,8 +65,8 @@ LAG_S = 12
 CALL_DEADLINE_S = 5.0
 # A node's clock may be wrong by any time; less than this comes from the network.
 SKEW_S = 2
-# What a node may have: some thousand tasks, ports and hosts.
-READINGS_LIMIT = 10_000
+# `REPORT_READINGS_LIMIT` readings of the largest kind, with long names.
+REPORT_LIMIT_BYTES = 3 * 1024**2
 NAME_LIMIT = 300
 POINTS_LIMIT = 1500
 NAMES_LIMIT = 1000
@@ -149,14 +149,17 @@ class History:
     # --------------------------------------------------------------------------------- reports
 
     async def _report(self, data: bytes) -> bytes:
+        if len(data) > REPORT_LIMIT_BYTES:
+            # Decoding it takes too long, and an agent of 0.2.0 would resend it after an error.
+            log.warning("history report=dropped bytes=%d", len(data))
+            return codec.encode(HistoryReportResponse())
         report, caller = codec.decode(HistoryReport, data), current_caller.get()
         if caller is None:
             raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
         if self._disk is not None:
             node, now_s = caller.identity.name, self._now_s()
-            report = HistoryReport(now_s=now_s, moments=_corrected(report, now_s))
-            self._minutes.take(node, report.moments)
-            self._backlog.add(node, report, self._env.now())
+            moments = self._minutes.take(node, _corrected(report, now_s))
+            self._backlog.add(node, HistoryReport(now_s=now_s, moments=moments), self._env.now())
         return codec.encode(HistoryReportResponse())
 
     async def _give(self, data: bytes) -> bytes:
@@ -267,7 +270,7 @@ def _corrected(report: HistoryReport, now_s: int) -> tuple[Moment, ...]:
     for moment in report.moments[-HOUR_S // STEP_S :]:
         readings = tuple(
             reading
-            for reading in moment.readings[:READINGS_LIMIT]
+            for reading in moment.readings
             if len(reading.service) + len(reading.name) <= NAME_LIMIT
         )
         at_s = moment.at_s - shift

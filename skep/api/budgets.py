@@ -1,20 +1,24 @@
 """The size budget of every field that a worker can send. `codec.decode` enforces them.
 
-Budgets are several times what a legitimate agent sends, including an agent of an earlier release.
+Budgets cover what a large node sends, including one with an agent of an earlier release. They are
+no higher, because a manager does nothing else while it reads a message.
 Readers still validate the form of a value, and may store less of it. A value that was cut is one
 that the worker could have sent, so cutting never lets more through than validation does.
 """
 
 from __future__ import annotations
 
+import itertools
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
 
 from skep.domain.base import Struct, bare
 from skep.domain.identity import current_caller
+from skep.domain.messages.history import REPORT_READINGS_LIMIT
 from skep.errors import Rejected
 from skep.runtime.rejections import create_rejection_log
 
@@ -23,11 +27,13 @@ KIB, MIB = 1 << 10, 1 << 20
 
 class Budget(NamedTuple):
     """`length` limits a string (in characters) or bytes, also inside a collection. `items` limits a
-    collection. The excess is cut off and logged, or the message is rejected if `is_exact`."""
+    collection. The excess is cut off and logged, or the message is rejected if `is_exact`. For a
+    collection inside another, `total` limits the items in the whole message."""
 
     length: int = 0
     items: int = 0
     is_exact: bool = False
+    total: int = 0
 
 
 WORD = Budget(length=1 * KIB)
@@ -37,7 +43,7 @@ TEXT = Budget(length=8 * KIB)
 KEY = Budget(length=16 * KIB, is_exact=True)
 """A public key or a certificate."""
 # A netproxy has up to a few lines for each port, network, service and task.
-LINES = Budget(length=8 * KIB, items=50_000)
+LINES = Budget(length=8 * KIB, items=10_000)
 DEFAULT = Budget(length=8 * KIB, items=1000, is_exact=True)
 """For a field that is not declared below. `test_worker_fields.py` fails for such a field."""
 
@@ -98,7 +104,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "boot_id": WORD,
     },
     # Agents send up to 1,000 at a time.
-    "StatusBatch": {"reports": Budget(items=10_000)},
+    "StatusBatch": {"reports": Budget(items=2000)},
     "TaskReport": {"task_id": WORD},
     "TaskStatus": {
         "message": TEXT,
@@ -106,9 +112,9 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "written_file": TEXT,
         "session_id": WORD,
         "container_id": WORD,
-        "volumes": Budget(length=8 * KIB, items=256),
+        "volumes": Budget(length=8 * KIB, items=256, total=64_000),
     },
-    "Cause": {"facts": Budget(length=8 * KIB, items=32)},
+    "Cause": {"facts": Budget(length=8 * KIB, items=32, total=8000)},
     "ImageResponse": {"request_id": WORD, "digest": WORD, "error": TEXT},
     "VolumeDeleted": {"id": WORD, "engine": WORD, "problem": TEXT},
     "LogsHeader": _HEADER,
@@ -117,7 +123,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "position": WORD,
         "problem": TEXT,
         # A page has about 32 KiB, which can be empty lines, and up to 1 MiB from hooks.
-        "lines": Budget(items=250_000),
+        "lines": Budget(items=100_000),
     },
     "LogLine": {"text": Budget(length=4 * MIB)},
     "CheckReaderRequest": {"certificate": KEY, "digest": WORD, "repository": WORD, "login": WORD},
@@ -127,9 +133,9 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, is_exact=True)},
     "ImageReport": {"digest": WORD, "problem": TEXT},
     # Agents send up to 60 at a time.
-    "HistoryReport": {"moments": Budget(items=720)},
-    "Moment": {"readings": Budget(items=50_000)},
-    "Reading": {"values": Budget(items=64), "service": WORD, "name": WORD},
+    "HistoryReport": {"moments": Budget(items=120)},
+    "Moment": {"readings": Budget(items=REPORT_READINGS_LIMIT, total=REPORT_READINGS_LIMIT)},
+    "Reading": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {
         # Part of a file or a backup, or the whole list of a task's processes.
@@ -171,11 +177,24 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
 }
 """By message and field. Numbers, flags and enums have a fixed size, and need no entry."""
 
+_STRINGS: Mapping[Any, Callable[[Any], Iterable[str]]] = {
+    str: iter,
+    tuple[str, str]: itertools.chain.from_iterable,
+}
+
 _log = create_rejection_log(__name__)
 
-_Fit = Callable[[Any, set[str]], Any]
-"""Returns a value within its budget, which is the same object if it fits. Adds the names of the
-fields that it has cut to the set."""
+
+@dataclass(slots=True)
+class _Usage:
+    """The fields of one message that were cut, and the items so far of those with a `total`."""
+
+    cut: set[str] = field(default_factory=set)
+    items: dict[str, int] = field(default_factory=dict)
+
+
+_Fit = Callable[[Any, _Usage], Any]
+"""Returns a value within its budget, which is the same object if it fits."""
 
 
 def get_message_budget(kind: type[Struct]) -> int | None:
@@ -194,9 +213,9 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
     def decode_within_budget(data: bytes) -> Any:
         if len(data) > limit_bytes:
             raise Rejected(f"{kind.__name__}: the limit is {limit_bytes} bytes")
-        cut: set[str] = set()
-        message = fit(decode(data), cut)
-        if cut:
+        usage = _Usage()
+        message = fit(decode(data), usage)
+        if cut := usage.cut:
             caller = current_caller.get()
             sender = "unknown" if caller is None else caller.identity.name
             _log.warning("node=%s truncated=%s why=over budget", sender, ",".join(sorted(cut)))
@@ -209,18 +228,18 @@ def _compile_struct(kind: type[Struct]) -> _Fit:
     budgets = FIELD_BUDGETS.get(kind.__name__, {})
     # Most values are short strings or empty, and are checked without a call.
     fields: list[tuple[str, int, _Fit]] = []
-    for field in msgspec.structs.fields(kind):
-        budget = budgets.get(field.name, DEFAULT)
-        if fit := _compile(field.type, budget, f"{kind.__name__}.{field.name}"):
-            length = budget.length if bare(field.type) in (str, bytes) else 0
-            fields.append((field.name, length, fit))
+    for member in msgspec.structs.fields(kind):
+        budget = budgets.get(member.name, DEFAULT)
+        if fit := _compile(member.type, budget, f"{kind.__name__}.{member.name}"):
+            length = budget.length if bare(member.type) in (str, bytes) else 0
+            fields.append((member.name, length, fit))
 
-    def fit_struct(message: Any, cut: set[str]) -> Any:
+    def fit_struct(message: Any, usage: _Usage) -> Any:
         for name, length, fit in fields:
             value = getattr(message, name)
             if not value or (length and len(value) <= length):
                 continue
-            if (fitted := fit(value, cut)) is not value:
+            if (fitted := fit(value, usage)) is not value:
                 message = msgspec.structs.replace(message, **{name: fitted})
         return message
 
@@ -231,28 +250,35 @@ def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
     """Return the function that fits values of a type into a budget; None for a fixed size."""
     annotation = bare(annotation)
 
-    def truncate(value: Any, limit: int, cut: set[str]) -> Any:
+    def truncate(value: Any, limit: int, usage: _Usage) -> Any:
         if len(value) <= limit:
             return value
         if budget.is_exact:
             raise Rejected(f"{name}: the length is {len(value)}, and the limit is {limit}")
-        cut.add(name)
+        usage.cut.add(name)
         return value[:limit]
 
     if annotation in (str, bytes):
-        return lambda value, cut: truncate(value, budget.length, cut)
+        return lambda value, usage: truncate(value, budget.length, usage)
     if typing.get_origin(annotation) is not tuple:
         return _compile_struct(annotation) if issubclass(annotation, Struct) else None
     item, *others = typing.get_args(annotation)
     assert all(other in (..., item) for other in others), name
     count = budget.items if others == [...] else 1 + len(others)
-    fit_item = _compile(item, budget, name)
+    fit_item, length = _compile(item, budget, name), budget.length
+    # Strings and pairs of them are checked without a call for each.
+    strings = _STRINGS.get(item)
 
-    def fit_tuple(values: Any, cut: set[str]) -> Any:
-        values = truncate(values, count, cut)
-        if fit_item is None:
+    def fit_tuple(values: Any, usage: _Usage) -> Any:
+        if budget.total and others == [...]:
+            used = usage.items.get(name, 0)
+            values = truncate(values, min(count, budget.total - used), usage)
+            usage.items[name] = used + len(values)
+        else:
+            values = truncate(values, count, usage)
+        if fit_item is None or (strings and max(map(len, strings(values)), default=0) <= length):
             return values
-        fitted = [fit_item(value, cut) for value in values]
-        return tuple(fitted) if cut else values
+        fitted = [fit_item(value, usage) for value in values]
+        return tuple(fitted) if usage.cut else values
 
     return fit_tuple

@@ -55,7 +55,7 @@ def decode(kind: type[S], data: bytes) -> S:
             raise Rejected(f"not a {kind.__name__}: {str(error)[:_ERROR_LIMIT]}") from None
         refusal = _refusal(kind, data, error)
         raise refusal if refusal.field else Rejected(f"not a {kind.__name__}: {refusal}") from None
-    if _may_be_too_large(data):
+    if _may_be_too_large(data) and _has_large_integer(found):
         _check(found)
     return found
 
@@ -66,6 +66,24 @@ def inside(name: str, error: Rejected) -> Rejected:
         return Rejected(f"{name}: {error}", field=name)
     dot = "" if error.field.startswith("[") else "."
     return Rejected(f"{name}{dot}{error}", field=f"{name}{dot}{error.field}")
+
+
+def _has_large_integer(message: Struct) -> bool:
+    """Whether `_check` would reject a decoded message. This is much faster than `_check`, which
+    matters because any sender can make `_may_be_too_large` match."""
+    pending: list[tuple[Any, ...]] = [(message,)]
+    while pending:
+        for value in pending.pop():
+            kind = type(value)
+            if kind is tuple:
+                if value and type(value[0]) is not float:
+                    pending.append(value)
+            elif kind is int:
+                if value >= _LIMIT:
+                    return True
+            elif kind is not str and isinstance(value, Struct):
+                pending.append(msgspec.structs.astuple(value))
+    return False
 
 
 def _check(of: Any) -> None:

@@ -6,12 +6,14 @@ What managers don't get at present is kept for an hour, and reported later.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import (
+    REPORT_READINGS_LIMIT,
     STEP_S,
     HistoryReport,
     HistoryReportResponse,
@@ -30,6 +32,7 @@ MOMENTS_KEPT = 3600 // STEP_S
 MOMENTS_AT_ONCE = 2
 # After a time without managers.
 LONGEST_REPORT = 60
+READINGS_LIMIT = REPORT_READINGS_LIMIT // MOMENTS_AT_ONCE
 
 
 class Recorder:
@@ -57,13 +60,13 @@ class Recorder:
                 continue
             at_s = self._env.wall() // SECOND_NS // STEP_S * STEP_S
             if found:
-                self._moments.append(Moment(at_s=at_s, readings=found))
+                self._moments.append(Moment(at_s=at_s, readings=found[:READINGS_LIMIT]))
             # Readings go on while a report waits for managers that don't answer.
             if len(self._moments) >= MOMENTS_AT_ONCE and (report is None or report.done()):
                 report = self._env.spawn("history/report", self._report())
 
     async def _report(self) -> None:
-        moments = tuple(self._moments)[:LONGEST_REPORT]
+        moments = select_batch(self._moments)
         report = HistoryReport(now_s=self._env.wall() // SECOND_NS, moments=moments)
         try:
             await self._managers.call(REPORT, report, HistoryReportResponse)
@@ -74,3 +77,10 @@ class Recorder:
             # The oldest may have made room for new ones meanwhile.
             if self._moments and self._moments[0] is moment:
                 self._moments.popleft()
+
+
+def select_batch(moments: Iterable[Moment]) -> tuple[Moment, ...]:
+    """Return as many of the first moments as fit in one report."""
+    first = tuple(itertools.islice(moments, LONGEST_REPORT))
+    totals = itertools.accumulate(len(moment.readings) for moment in first)
+    return first[: sum(total <= REPORT_READINGS_LIMIT for total in totals)]

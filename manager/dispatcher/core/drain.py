@@ -32,6 +32,18 @@ class _Report:
     at: float
     versions: dict[NodeId, int]
     errors: dict[NodeId, tuple[str, ...]]
+    _by_subject: dict[str, dict[NodeId, list[str]]] | None = None
+
+    def errors_about(self, subject: str) -> dict[NodeId, list[str]]:
+        """Return the errors that start with this subject, without it. They are indexed on first
+        use, since a list of services asks once for each."""
+        if self._by_subject is None:
+            self._by_subject = {}
+            for node_id, errors in self.errors.items():
+                for about, colon, text in (error.partition(": ") for error in errors):
+                    if colon:
+                        self._by_subject.setdefault(about, {}).setdefault(node_id, []).append(text)
+        return self._by_subject.get(subject, {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,14 +128,11 @@ class DrainWatch:
     def errors_about(self, now: float, about: str) -> dict[NodeId, tuple[str, ...]]:
         """Errors of netproxies in applying a service, by node; with `ALL_PORTS`, in applying any
         published port."""
-        prefix = f"{about}: "
         found: dict[NodeId, tuple[str, ...]] = {}
         for report in self._reports.values():
             if now <= report.at + REPORT_VALID_S:
-                for node_id, errors in report.errors.items():
-                    mine = tuple(e.removeprefix(prefix) for e in errors if e.startswith(prefix))
-                    if mine:
-                        found[node_id] = mine
+                for node_id, errors in report.errors_about(about).items():
+                    found[node_id] = tuple(errors)
         return found
 
     def _is_given_up(self, now: float, node_id: NodeId) -> bool:

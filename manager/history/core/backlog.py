@@ -25,6 +25,8 @@ KEPT_S = 600.0
 KEPT_BYTES = 16 * 1024 * 1024
 # Some thousand readings. A manager does nothing else while it applies an answer.
 ANSWER_BYTES = 128 * 1024
+# Repetitive reports compress so well that their packed size says little about that work.
+COMPRESSION_LIMIT = 4
 # Each start of a leader makes one. Far more than can have reports that are still kept.
 SOURCES_LIMIT = 100
 
@@ -62,7 +64,8 @@ class Backlog:
             if size_bytes >= ANSWER_BYTES:
                 return FollowHistoryResponse(reports=tuple(found), has_more=True)
             found.append(report)
-            size_bytes += len(report.data)
+            unpacked_bytes = len(zlib.decompress(report.data))
+            size_bytes += max(len(report.data), unpacked_bytes // COMPRESSION_LIMIT)
         return FollowHistoryResponse(reports=tuple(found))
 
     def copy(self, answer: FollowHistoryResponse, now: float) -> list[tuple[str, HistoryReport]]:

@@ -8,15 +8,28 @@ from __future__ import annotations
 
 import math
 from array import array
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from skep.domain.messages.history import MEASURES, STEP_S, Moment, Subject
+from skep.domain.base import replace
+from skep.domain.messages.history import MEASURES, STEP_S, Moment, Reading, Subject
 
 MINUTE_S = 60
 POINTS = MINUTE_S // STEP_S
 # Nodes report every ten seconds.
 LATE_S = 30
+# The series that one node can report within `SERIES_PERIOD_S`. Each costs memory, rows on disk, and
+# time in every query.
+SERIES_LIMITS: Mapping[Subject, int] = {
+    Subject.TASK: 5000,
+    Subject.NODE: 1,
+    Subject.PORT: 2000,
+    Subject.HOST: 1000,
+}
+SERIES_PERIOD_S = 3600
+# The minutes of one node that are not on disk yet. A series has up to three.
+MINUTES_LIMIT = 20_000
 
 
 class Series(NamedTuple):
@@ -51,24 +64,44 @@ class Minutes:
 
     def __init__(self) -> None:
         self._points: dict[tuple[int, Series], array[float]] = {}
+        self._minutes_by_node: Counter[str] = Counter()
+        self._series: defaultdict[tuple[str, Subject], set[Series]] = defaultdict(set)
+        self._period = 0
 
-    def take(self, node: str, moments: Iterable[Moment]) -> None:
-        """Take in the moments of a node."""
+    def take(self, node: str, moments: Iterable[Moment]) -> tuple[Moment, ...]:
+        """Take in the moments of a node. Returns them without the readings that were dropped,
+        because they are of another release or exceed the node's limits."""
+        taken = []
         for moment in moments:
-            minute_s, place = moment.at_s // MINUTE_S * MINUTE_S, moment.at_s % MINUTE_S // STEP_S
-            for reading in moment.readings:
-                width = len(MEASURES[reading.subject])
-                if len(reading.values) != width:
-                    continue  # Of another release.
-                series = Series(reading.subject, node, reading.service, reading.name)
-                points = self._points.get((minute_s, series))
-                if points is None:
-                    points = self._points[minute_s, series] = empty(width)
-                points[place * width : (place + 1) * width] = array("f", reading.values)
+            readings = [item for item in moment.readings if self._add(node, moment.at_s, item)]
+            taken.append(replace(moment, readings=tuple(readings)))
+        return tuple(taken)
+
+    def _add(self, node: str, at_s: int, reading: Reading) -> bool:
+        subject, width = reading.subject, len(reading.values)
+        if width != len(MEASURES[subject]):
+            return False
+        series = Series(subject, node, reading.service, reading.name)
+        key, place = (at_s // MINUTE_S * MINUTE_S, series), at_s % MINUTE_S // STEP_S
+        points = self._points.get(key)
+        if points is None:
+            known = self._series[node, subject]
+            is_full = len(known) >= SERIES_LIMITS[subject] and series not in known
+            if is_full or self._minutes_by_node[node] >= MINUTES_LIMIT:
+                return False
+            known.add(series)
+            self._minutes_by_node[node] += 1
+            points = self._points[key] = empty(width)
+        points[place * width : (place + 1) * width] = array("f", reading.values)
+        return True
 
     def over(self, now_s: int) -> list[Minute]:
         """The minutes that are over, without which this goes on."""
+        if self._period != now_s // SERIES_PERIOD_S:
+            self._period = now_s // SERIES_PERIOD_S
+            self._series.clear()
         ended = [key for key in self._points if key[0] + MINUTE_S + LATE_S <= now_s]
+        self._minutes_by_node -= Counter(series.node for _, series in ended)
         return [Minute(key[1], key[0], self._points.pop(key)) for key in ended]
 
     def all(self) -> Iterator[Minute]:

@@ -18,6 +18,7 @@ from skep.domain.messages.endpoints import (
     Diagnosis,
     EndpointUpdate,
     FollowRequest,
+    NetproxyApplied,
     NetproxyMessage,
     ServiceEndpoints,
 )
@@ -28,7 +29,8 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import Port
 from skep.errors import CallError, Code, StreamBroken
-from skep.manager.endpoints.service import COALESCE_S, EndpointServer
+from skep.manager.endpoints.core.errors import ERRORS_LIMIT, OVERFLOW, limit_errors
+from skep.manager.endpoints.service import COALESCE_S, NODE_STREAMS_LIMIT, EndpointServer
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 from skep.runtime.env import Env
@@ -283,5 +285,40 @@ def test_of_two_by_one_id_one_that_gives_no_answer_is_given_up() -> None:
         with contextlib.suppress(StreamBroken):
             await dead_served
         assert [each.instance_id for each in server.progress()] == ["alive"]
+
+    in_simulation(run)
+
+
+def test_few_errors_of_a_netproxy_are_kept_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async def run(env: Env) -> None:
+        server = EndpointServer(env, Rows(), CLUSTER)
+        server.start()
+        stream, served = open_stream(env, server, "own")
+        errors = (*(f"published ports: {number}" for number in range(5000)), "web: port 80")
+        stream.deliver(NetproxyMessage(applied=NetproxyApplied(version=1, errors=errors)))
+        await asyncio.sleep(1.0)
+        assert [progress.errors for progress in server.progress()] == [(*errors[:3], errors[-1])]
+        assert not served.done()
+
+    in_simulation(run)
+    assert len(caplog.text) < 1000
+    kept = limit_errors(f"web{number}: port 80" for number in range(5000))
+    assert (len(kept), kept[-1]) == (ERRORS_LIMIT + 1, OVERFLOW)
+
+
+def test_a_node_has_a_limited_number_of_streams() -> None:
+    async def run(env: Env) -> None:
+        server = EndpointServer(env, Rows(), CLUSTER)
+        server.start()
+        served = [open_stream(env, server, str(n))[1] for n in range(NODE_STREAMS_LIMIT)]
+        await asyncio.sleep(1.0)
+        with pytest.raises(CallError, match="netproxy streams"):
+            await env.clock.within(1.0, open_stream(env, server, "excess")[1])
+        served[0].cancel()
+        await asyncio.sleep(1.0)
+        open_stream(env, server, "next")
+        open_stream(env, server, "other", "n2")
+        await asyncio.sleep(1.0)
+        assert {"next", "other"} <= {progress.instance_id for progress in server.progress()}
 
     in_simulation(run)

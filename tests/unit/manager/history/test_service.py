@@ -34,7 +34,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.manager.history.adapters.database import HistoryFile
 from skep.manager.history.core.marks import mark_of
 from skep.manager.history.core.quantiles import quantile
-from skep.manager.history.service import GET, LAG_S, REPORT, History
+from skep.manager.history.service import GET, LAG_S, REPORT, REPORT_LIMIT_BYTES, History
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, real_env
@@ -181,6 +181,13 @@ def test_a_question_that_has_no_answer_says_why(tmp_path: Path) -> None:
         await without.report("n1", used("web", "1", 1.0))
         with pytest.raises(CallError, match="keeps no history"):
             await without.ask(HistoryOf.SERVICES)
+
+    run(tmp_path, body)
+
+
+def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        assert await manager.calls[REPORT](bytes(REPORT_LIMIT_BYTES + 1))
 
     run(tmp_path, body)
 
