@@ -20,8 +20,8 @@ MOUNTS_NOTE = "mounts.network"
 
 # Every manager stores every node's description.
 NOTE_LIMIT_BYTES = 16 * 1024
-# Container engines mount these while a task runs; they are not for bind mounts.
-_TRANSIENT = re.compile(r"/volumes/[^/]+/_data$|^/(proc|sys|dev)/")
+# Container engines and the agent mount these while a task runs; they are not for bind mounts.
+_TRANSIENT = re.compile(r"/volumes/[^/]+/_data$|^/(proc|sys|dev|run/skep-volumes)/")
 _OCTAL_ESCAPE = re.compile(r"\\([0-7]{3})")
 
 

@@ -5,6 +5,7 @@ replaces it in between, they follow a symbolic link, and `os.fwalk` opens a devi
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import stat
@@ -54,6 +55,22 @@ def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[E
     finally:
         for fd, _ in levels:
             os.close(fd)
+
+
+@contextlib.contextmanager
+def open_beneath(root: Path | str, below: str) -> Iterator[str]:
+    """Open the directory at the relative path `below` in `root`, following links only in `root`.
+    Yields a path that leads this process to that directory, whatever is renamed meanwhile. Blocks.
+    Raises OSError, with ENOTDIR for a link."""
+    flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+    fd = os.open(root, flags)
+    try:
+        for name in Path(below).parts:
+            parent_fd, fd = fd, os.open(name, flags | os.O_NOFOLLOW, dir_fd=fd)
+            os.close(parent_fd)
+        yield f"/proc/self/fd/{fd}/."
+    finally:
+        os.close(fd)
 
 
 def _open_level(name: str, flags: int, parent_fd: int | None) -> tuple[int, list[str]]:

@@ -744,7 +744,8 @@ def _files_with_data() -> bytes:
 
 
 def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Dockerd) -> None:
-    """With what the image has there, and its owner. Without its storage no container starts."""
+    """With what the image has there, and its owner. No link can redirect it, and links inside it
+    work. Without its storage no container is prepared."""
 
     async def body(bench: Bench) -> None:
         image = "skep-test/content:1"
@@ -761,11 +762,25 @@ def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Do
         # Podman has the storage mounted for a moment longer than containers run.
         for task_id in ("t1", "t2"):
             await bench.engine.remove(TaskId(task_id))
-        await bench.engine.prepare(assignment("t3", *SLEEP, mounts=mounts, image=image), NODE)
-        (tmp_path / "volumes").rename(tmp_path / "away")
-        with pytest.raises((Rejected, Retryable)):
-            await bench.engine.start(TaskId("t3"))
+        data, host = tmp_path / "volumes/data", tmp_path / "host"
+        (data / "link").symlink_to("f")
+        host.mkdir()
+        (host / "link").write_text("canary\n")
+        reader = assignment("t3", "cat", "/data/link", mounts=mounts, image=image)
+        await bench.engine.prepare(reader, NODE)
+        data.rename(tmp_path / "volumes/moved")
+        data.symlink_to(host)
+        await bench.engine.start(TaskId("t3"))
+        await bench.ended("t3")
+        assert bench.output("t3") == "y\n"
         await bench.engine.remove(TaskId("t3"))
+
+        sleeper = assignment("t4", *SLEEP, mounts=mounts, image=image)
+        with pytest.raises(Retryable, match="a link or file is in its place"):
+            await bench.engine.prepare(sleeper, NODE)
+        (tmp_path / "volumes").rename(tmp_path / "away")
+        with pytest.raises(Retryable, match="No such file or directory"):
+            await bench.engine.prepare(sleeper, NODE)
 
     on_bench(tmp_path, docker, body)
 

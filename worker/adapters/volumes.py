@@ -34,6 +34,7 @@ from skep.worker.engine.process.adapters.streams import Streams
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
 from skep.worker.storage.core.driver import MountSource, VolumeSpec
+from skep.worker.storage.core.entering import enter_command, path_below
 
 if TYPE_CHECKING:
     from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -150,9 +151,12 @@ class VolumeWork:
             return Generated(partial(_once, partial(self._work.in_thread, driver.remove, volume)))
         source = await self._source(job, volume)
         words: tuple[str, ...] = ("sh", "-c")
-        script = f'{_ENTERING}exec sh -c "$0"'
+        entering, shared = _ENTERING, self._storage.places.shared
+        if below := path_below(shared, source.device):
+            entering = f"set -e\n{enter_command(shared, below)} || exit 2\n"
+        script = f'{entering}exec sh -c "$0"'
         if may_mount():
-            script = f"{_ENTERING if source.type == 'none' else _MOUNTING}{_APART}"
+            script = f"{entering if source.type == 'none' else _MOUNTING}{_APART}"
             words = ("unshare", "--mount", "--propagation", "private", "--", *words)
         names = (source.type, source.options, source.device)
         program = Program(argv=(*words, script, _SCRIPTS[job.action], *names))

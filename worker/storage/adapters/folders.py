@@ -3,6 +3,8 @@
 The folder of all volumes is made once, when the storage is set up, and never by a node that uses
 it. So nothing can be mounted from, or written to, the folder underneath a file system that is not
 mounted: there is none of that name.
+
+Any node can put a link in place of a directory that all nodes share, so none is followed.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from pathlib import Path
 
 from skep.domain.options.items import VOLUME_NAME
 from skep.errors import Rejected, Retryable
+from skep.runtime.beneath import open_beneath
 from skep.worker.storage.core.driver import DriverPlaces, MountSource, VolumeSpec
 
 VOLUMES = "volumes"
@@ -32,17 +35,23 @@ class Folders:
 
     def ready(self) -> str:
         try:
-            return "" if self._folder.is_dir() else f"{self._folder} isn't there"
+            with self._open_volumes() as volumes:
+                # Opening alone may not reach the file system's servers.
+                os.stat(volumes)
+        except FileNotFoundError:
+            return f"{self._folder} isn't there"
         except OSError as error:
             # Such as a file system that has lost its servers.
             return f"{self._folder}: {error.strerror}"
+        return ""
 
     def create(self, volume: VolumeSpec) -> None:
         path = self._path(volume)
         try:
-            path.mkdir(MODE)
-            if volume.owner is not None:
-                os.chown(path, *volume.owner)
+            with self._open_volumes() as volumes:
+                os.mkdir(f"{volumes}/{path.name}", MODE)
+                if volume.owner is not None:
+                    os.chown(f"{volumes}/{path.name}", *volume.owner, follow_symlinks=False)
         except FileExistsError:
             return
         except OSError as error:
@@ -56,14 +65,17 @@ class Folders:
 
     def remove(self, volume: VolumeSpec) -> None:
         path = self._path(volume)
-        removed = path.with_name(_REMOVED + path.name)
+        removed = _REMOVED + path.name
         try:
-            delete(removed)
-            with contextlib.suppress(FileNotFoundError):
-                path.rename(removed)
-                delete(removed)
+            with contextlib.suppress(FileNotFoundError), self._open_volumes() as volumes:
+                delete(Path(removed), volumes)
+                os.rename(f"{volumes}/{path.name}", f"{volumes}/{removed}")
+                delete(Path(removed), volumes)
         except OSError as error:
             raise Retryable(f"volume {volume.name}: {path}: {error.strerror}") from error
+
+    def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
+        return open_beneath(self._folder, "")
 
     def _path(self, volume: VolumeSpec) -> Path:
         if not VOLUME_NAME.fullmatch(volume.name):
@@ -72,13 +84,23 @@ class Folders:
         return self._folder / volume.name
 
 
-def delete(folder: Path) -> None:
+class Shared(Folders):
+    """Volumes in a directory that other nodes can write to."""
+
+    def _open_volumes(self) -> contextlib.AbstractContextManager[str]:
+        return open_beneath(self._folder.parent, VOLUMES)
+
+
+def delete(folder: Path, parent: str | None = None) -> None:
     """Delete a folder that tasks have filled, if it is there. They may have nested folders deeper
-    than Python's own function can follow. Raises OSError."""
+    than Python's own function can follow. A relative path starts at `parent`. Raises OSError."""
     # Each file could have an error of its own, so the program ends with the first ones.
     script = 'rm -rf -- "$0" 2>&1 | head -c 500'
     done = subprocess.run(
-        ("sh", "-c", script, str(folder)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+        ("sh", "-c", script, str(folder)),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        cwd=parent,
     )
     if done.stdout:
         raise OSError(errno.EIO, done.stdout.decode(errors="replace").splitlines()[0])
@@ -103,4 +125,4 @@ def local(places: DriverPlaces) -> Folders:
 
 def shared(places: DriverPlaces) -> Folders:
     """Volumes that all nodes share."""
-    return Folders(Path(places.shared)) if places.shared else NoShared(Path())
+    return Shared(Path(places.shared)) if places.shared else NoShared(Path())

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import os
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from skep.domain.base import lookup
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected, Retryable
+from skep.runtime.beneath import open_beneath
 from skep.worker.storage.adapters.folders import local, shared
+from skep.worker.storage.adapters.pins import Pins
 from skep.worker.storage.core.driver import (
     ENTRY_POINTS,
     DriverPlaces,
@@ -16,6 +21,7 @@ from skep.worker.storage.core.driver import (
     StorageDriver,
     VolumeSpec,
 )
+from skep.worker.storage.core.entering import path_below
 
 # Docker's `local` driver with options: NFS, CIFS, or anything else that mount(2) can mount.
 #
@@ -79,6 +85,7 @@ class Storage:
     def __init__(self, places: DriverPlaces) -> None:
         self.places = places
         self._drivers: dict[str, StorageDriver | None] = {}
+        self._pins = Pins(places.own)
 
     def driver(self, name: str, *, has_options: bool = False) -> StorageDriver | None:
         """The driver of this name; None if it is none of Skep's, but perhaps a container
@@ -101,7 +108,8 @@ class Storage:
 
     def source(self, mount: Mount, owner: tuple[int, int] | None = None) -> MountSource:
         """The source to mount for a task's volume, which is created first if necessary. A new one
-        belongs to `owner`."""
+        belongs to `owner`. Other nodes can redirect the path of a shared volume: use it only
+        through `open_directory`, `pin` or `skep.worker.storage.core.entering`."""
         driver = self.driver(mount.driver, has_options=bool(mount.driver_options))
         if driver is None:
             raise Rejected(
@@ -113,6 +121,41 @@ class Storage:
         )
         driver.create(volume)
         return driver.mount(volume)
+
+    @contextlib.contextmanager
+    def open_directory(self, device: str) -> Iterator[str]:
+        """Yield a path to a source's directory that other nodes cannot redirect, valid in this
+        process. Raises OSError, also if a link is in place of a shared volume."""
+        if below := path_below(self.places.shared, device):
+            with open_beneath(self.places.shared, below) as directory:
+                yield directory
+        else:
+            yield device
+
+    def pin(self, mount: Mount, task_id: str) -> MountSource:
+        """Like `source`, but other nodes cannot redirect it, so a container engine may get it. It
+        is valid until `release`. An agent that is not root cannot mount, and only checks it."""
+        source = self.source(mount)
+        if not path_below(self.places.shared, source.device):
+            return source
+        try:
+            with self.open_directory(source.device) as directory:
+                if os.geteuid() != 0:
+                    return source
+                return source._replace(device=self._pins.pin(mount.source, directory, task_id))
+        except OSError as error:
+            why = (
+                "a link or file is in its place" if error.errno == errno.ENOTDIR else error.strerror
+            )
+            raise Retryable(f"volume {mount.source}: {source.device}: {why}") from error
+
+    def release(self, task_id: str) -> None:
+        """Undo `pin` for all volumes of a task. Raises Retryable."""
+        try:
+            if os.geteuid() == 0:
+                self._pins.release(task_id)
+        except OSError as error:
+            raise Retryable(f"its shared volumes can't be unmounted: {error}") from error
 
     def why_not_ready(self, name: str = SHARED) -> str:
         """Why volumes of this driver can't be used at present; "" if they can."""

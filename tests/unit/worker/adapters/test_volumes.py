@@ -113,6 +113,27 @@ def test_an_archive_of_files_alone_leaves_the_volume_to_its_owner(tmp_path: Path
     on_volumes(tmp_path, body)
 
 
+@pytest.mark.parametrize("replaced", ["volumes", "volumes/data"])
+def test_a_link_in_place_of_a_shared_volume_is_not_followed(tmp_path: Path, replaced: str) -> None:
+    canary = tmp_path / "host/volumes/data/canary"
+    canary.parent.mkdir(parents=True)
+    canary.touch()
+
+    async def body(volumes: VolumeWork) -> None:
+        (tmp_path / replaced).rename(tmp_path / "moved")
+        (tmp_path / replaced).symlink_to(tmp_path / "host" / replaced)
+        for action in (VolumeAction.BACKUP, VolumeAction.MEASURE, VolumeAction.RESTORE):
+            work = await volumes.begin(job(action))
+            await work.send(archive_of("marker"))
+            await work.end_input()
+            output, end = await finished(work)
+            assert output == b""
+            assert "is reached through a symbolic link" in end.problem
+        assert os.listdir(canary.parent) == ["canary"]
+
+    on_volumes(tmp_path, body)
+
+
 def test_half_an_archive_changes_nothing(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 

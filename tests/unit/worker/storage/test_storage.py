@@ -62,11 +62,13 @@ def test_nothing_is_made_where_the_storage_is_not_mounted(storage: Storage, fold
 def test_a_file_system_that_fails_is_a_reason(
     storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(path: Path) -> bool:
+    def fail(path: str) -> None:
         raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN))
 
-    monkeypatch.setattr(Path, "is_dir", fail)
-    assert storage.why_not_ready().endswith("volumes: Transport endpoint is not connected")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", fail)
+        why = storage.why_not_ready()
+    assert why.endswith("volumes: Transport endpoint is not connected")
 
 
 def test_a_node_without_shared_storage_says_so(tmp_path: Path) -> None:
@@ -98,6 +100,48 @@ def test_a_volume_can_be_removed_however_deep_its_folders_are(
     assert driver is not None
     driver.remove(VolumeSpec(name="data"))
     assert not list((folder / "shared/volumes").iterdir())
+
+
+def test_a_link_in_place_of_all_volumes_is_not_followed(storage: Storage, folder: Path) -> None:
+    canary = folder / "host/data/canary"
+    canary.parent.mkdir(parents=True)
+    canary.touch()
+    (folder / "shared/volumes").rmdir()
+    (folder / "shared/volumes").symlink_to(folder / "host")
+    driver = storage.driver("shared")
+    assert driver is not None
+    assert "Not a directory" in storage.why_not_ready()
+    with pytest.raises(Retryable, match="Not a directory"):
+        storage.source(volume("new"))
+    with pytest.raises(Retryable, match="Not a directory"):
+        driver.remove(VolumeSpec(name="data"))
+    assert sorted((folder / "host").rglob("*")) == [canary.parent, canary]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount")
+def test_a_pinned_volume_cannot_be_redirected(storage: Storage, folder: Path) -> None:
+    data, host = folder / "shared/volumes/data", folder / "host"
+    host.mkdir()
+    (host / "canary").touch()
+    try:
+        pinned = Path(storage.pin(volume(), "t1").device)
+        (data / "old").touch()
+        data.rename(folder / "shared/volumes/moved")
+        data.symlink_to(host)
+        assert os.listdir(pinned) == ["old"]
+        with pytest.raises(Retryable, match="a link or file is in its place"):
+            storage.pin(volume(), "t2")
+        # A volume that is created again has the same path, and so the same name in the engine.
+        data.unlink()
+        assert storage.pin(volume(), "t2").device == str(pinned)
+        (data / "new").touch()
+        storage.release("t1")
+        assert os.listdir(pinned) == ["new"]
+    finally:
+        storage.release("t1")
+        storage.release("t2")
+    assert not pinned.parent.parent.exists()
+    assert os.listdir(data) == ["new"]
 
 
 def test_volumes_of_the_node_have_a_folder_of_their_own(storage: Storage, folder: Path) -> None:

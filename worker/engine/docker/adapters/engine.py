@@ -190,7 +190,7 @@ class DockerEngine:
             record = await self._preparer.make(assignment, node, attached, report)
         except BaseException:
             # An unknown task would never be detached. The next attempt attaches it again.
-            self._work.keep(undo, self._tasks.leave(task_id))
+            self._work.keep(undo, self._undo_prepare(task_id))
             raise
         finally:
             self._tasks.preparing.pop(task_id, None)
@@ -396,12 +396,19 @@ class DockerEngine:
         except ApiError as error:
             raise refusal(error, "its container can't be stopped") from error
 
+    async def _undo_prepare(self, task_id: TaskId) -> None:
+        await self._tasks.leave(task_id)
+        if self._tasks.find(task_id) is None:
+            with contextlib.suppress(Retryable):
+                await self._preparer.release(task_id)
+
     async def _remove(self, task_id: TaskId, retained_volumes: Sequence[str]) -> None:
         await self._preparer.settled(task_id)
         task = self._tasks.find(task_id)
         try:
             if task is None:
                 await self._remove_containers(task_id)
+                await self._preparer.release(task_id)
                 await self._work.in_thread(self._files.forget, task_id)
                 return
             async with task.change:
@@ -415,6 +422,7 @@ class DockerEngine:
                     await self._network.detach(task_id)
                 await self._work.in_thread(self._files.unlink, task.record.container_id)
                 await self._prune(task.record.cgroup_parent)
+                await self._preparer.release(task_id)
                 await self._work.in_thread(self._files.forget, task_id)
                 self._tasks.forget(task)
         except ApiError as error:

@@ -102,7 +102,7 @@ class Preparer:
             (step, await self._image(run, step.image, "", stack, report) if step.image else image)
             for step in per_replica(run.pre_start)
         ]
-        mounted = [await self._mounted(run, mount, stack, report) for mount in run.mounts]
+        mounted = [await self._mounted(run, mount, assignment, report) for mount in run.mounts]
         targets = anonymous_targets(run.mounts, image.volumes)
         retained = name_volumes(assignment.task, targets) if assignment.task.retains_volumes else ()
         run = replace(run, mounts=with_volumes(tuple(mounted), retained))
@@ -124,16 +124,24 @@ class Preparer:
         login = logins.get(login_for(logins, parse_image(name).server, stack) or "")
         return await self.images.ensure(name, digest, run.container.pull_policy, login, report)
 
-    async def _mounted(self, run: RunSpec, mount: Mount, stack: str, report: Report) -> Mount:
+    async def _mounted(
+        self, run: RunSpec, mount: Mount, assignment: Assignment, report: Report
+    ) -> Mount:
         """The mount; an image is pulled, and has the name that the engine knows it by. A volume of
         Skep's storage becomes one of the engine that mounts the same."""
         storage = self.setting.storage
         if storage is not None and not storage.is_engines(mount):
-            return engines_volume(mount, await self.work.in_thread(storage.source, mount))
+            source = await self.work.in_thread(storage.pin, mount, assignment.task.id)
+            return engines_volume(mount, source)
         if mount.kind is not MountKind.IMAGE:
             return mount
-        image = await self._image(run, mount.source, "", stack, report)
+        image = await self._image(run, mount.source, "", assignment.stack, report)
         return replace(mount, source=image.reference)
+
+    async def release(self, task_id: TaskId) -> None:
+        """Release the shared volumes of a task that will not start again. Raises Retryable."""
+        if self.setting.storage is not None:
+            await self.work.in_thread(self.setting.storage.release, task_id)
 
     async def settled(self, task_id: TaskId) -> None:
         """Wait until no container is being created for a task, so that listings are complete."""

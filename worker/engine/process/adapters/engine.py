@@ -88,7 +88,8 @@ class ProcessEngine:
         self._root = root.absolute()
         self._env = env
         self._boot_id = proc.read_boot_id()
-        self._tools = host.find_tools(defaults.launcher)
+        shared = defaults.storage.places.shared if defaults.storage else ""
+        self._tools = host.find_tools(defaults.launcher, shared)
         self._cgroups = cgroup.detect(cgroup_name)
         self._network = network or TaskNetwork(env)
         self._prepare = Prepare(self._cgroups, env.node, defaults)

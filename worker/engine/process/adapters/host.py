@@ -35,9 +35,9 @@ _OPEN_FOLDERS = ("/mnt", "/srv")
 USER_FIELD = "spec.task.run.user"
 
 
-def find_tools(launcher: str) -> Tools:
+def find_tools(launcher: str, shared: str = "") -> Tools:
     """The programs that shims use, which `launcher` starts. All are in Debian's essential
-    packages."""
+    packages. See `Tools` for `shared`."""
     names = ("setsid", "setpriv", "env", "sync", "nsenter", "unshare", "mount", "tee", "tail")
     found: dict[str, Any] = {name: shutil.which(name, path=DEFAULT_PATH) or "" for name in names}
     missing = sorted(name for name, path in found.items() if not path)
@@ -51,7 +51,7 @@ def find_tools(launcher: str) -> Tools:
     resets = tuple(s.name.removeprefix("SIG") for s in ignored)
     # Tasks' users may have no access to this process's own.
     python = shutil.which("python3", path=DEFAULT_PATH) or sys.executable
-    tools = Tools(reset_signals=resets, python=python, launcher=launcher, **found)
+    tools = Tools(reset_signals=resets, python=python, launcher=launcher, shared=shared, **found)
     return replace(tools, has_pids=may_mount() and _has_pids(tools))
 
 

@@ -132,8 +132,10 @@ class Prepare:
         def is_former(uid: int) -> bool:
             return uid in former or (is_own and uid in TASK_UIDS and uid != user.uid)
 
+        assert self.defaults.storage is not None
         try:
-            users.hand_over(folder, user, is_former)
+            with self.defaults.storage.open_directory(folder) as directory:
+                users.hand_over(directory, user, is_former)
         except OSError as error:
             why = f"its files can't be given to user id {user.uid}: {error}"
             raise Retryable(f"volume {volume}: {why}") from error

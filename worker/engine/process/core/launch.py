@@ -43,6 +43,7 @@ from skep.worker.engine.process.core.records import (
     TaskMount,
     TaskRecord,
 )
+from skep.worker.storage.core.entering import enter_command, path_below
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -56,7 +57,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     """The paths of the programs that a shim uses. `reset_signals` are the signals that the engine's
     own process ignores, and that tasks must not ignore. With `has_pids`, the kernel lets tasks have
     pid namespaces. `launcher` is the socket of the program that starts shims, or "" if the engine
-    does."""
+    does. `shared` is the directory that all nodes share, or ""."""
 
     setsid: str
     setpriv: str
@@ -71,6 +72,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     reset_signals: tuple[str, ...] = ()
     has_pids: bool = False
     launcher: str = ""
+    shared: str = ""
 
 
 def becoming(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
@@ -135,15 +137,18 @@ def _mounting(mount: TaskMount, tools: Tools) -> list[str]:
     called. No container limits what a process can open, so a volume's device files must be useless,
     and so must its programs that give others' rights."""
     options = ",".join(filter(None, (mount.options, "nosuid", "nodev")))
-    commands: list[tuple[str, ...]] = [
-        ("-t", mount.type, "-o", options, "--", mount.device, mount.target)
-    ]
+    below = path_below(tools.shared, mount.device)
+    source = ("--no-canonicalize", "--", ".") if below else ("--", mount.device)
+    commands: list[tuple[str, ...]] = [("-t", mount.type, "-o", options, *source, mount.target)]
     if mount.options not in ("bind", "bind,ro"):
         # Options from a spec can change how the rest of the string is read, so the flags are set
         # again without them. The mount's other flags are taken from the kernel's table.
         flags = "remount,bind,nosuid,nodev" + (",ro" if mount.options.endswith(",ro") else "")
         commands.append(("--options-source", "mtab", "-o", flags, "--", mount.target))
-    return [" ".join(map(quote, (tools.mount, "-i", *words))) for words in commands]
+    steps = [" ".join(map(quote, (tools.mount, "-i", *words))) for words in commands]
+    if below:
+        steps[0] = f"( {enter_command(tools.shared, below)} && exec {steps[0]} )"
+    return steps
 
 
 def command_line(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:

@@ -85,6 +85,15 @@ def test_a_process_has_its_volume_and_others_see_an_empty_folder(
         assert (await bench.engine.wait(TaskId("t4"))).exit_code == 125
         assert list(seen.iterdir()) == []
 
+        # Another node puts a link in its place between the preparation and the start.
+        (tmp_path / "volumes").mkdir()
+        await bench.engine.prepare(with_volume(assignment("t5", "ls", str(seen)), seen), NODE)
+        (tmp_path / "volumes/data").rmdir()
+        (tmp_path / "volumes/data").symlink_to(tmp_path / "away/data")
+        await bench.engine.start(TaskId("t5"))
+        assert (await bench.engine.wait(TaskId("t5"))).exit_code == 125
+        assert "is reached through a symbolic link" in bench.output("t5", "stderr")
+
     on_bench(tmp_path / "tasks", body)
 
 

@@ -1,0 +1,88 @@
+"""Local paths for shared volumes, which no other node can redirect.
+
+A container engine takes a path and follows the links in it, and any node can put a link in place
+of a shared volume's directory. So the engine gets a bind mount that was made from an open
+directory. Each volume has:
+
+    current      a link to the newest mount: the path that the engine gets
+    mount-*      the mounts; a volume that was recreated or remounted gets another
+    tasks/ID     the tasks that need them
+
+They are in /run, because whatever deletes the agent's directory would delete the volumes' files."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import hashlib
+import os
+import tempfile
+import threading
+from pathlib import Path
+
+PINS = Path("/run/skep-volumes")
+_MS_BIND, _MNT_DETACH = 0x1000, 2
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Pins:
+    """The pinned volumes of the node whose own storage is in `own`. Methods block, need root, and
+    raise OSError."""
+
+    def __init__(self, own: str) -> None:
+        digest = hashlib.sha256(os.fsencode(os.path.realpath(own))).hexdigest()
+        self._directory = PINS / digest[:16]
+        # Never held while a file server is asked, which may not answer.
+        self._lock = threading.Lock()
+
+    def pin(self, name: str, directory: str, task_id: str) -> str:
+        """Return a path that leads to what `directory` is now, until the task is released."""
+        volume = self._directory / name
+        current = volume / "current"
+        with self._lock:
+            # Other users could run the volumes' programs, with their owners' permissions.
+            PINS.mkdir(mode=0o700, exist_ok=True)
+            (volume / "tasks").mkdir(parents=True, exist_ok=True)
+            (volume / "tasks" / task_id).touch()
+        with contextlib.suppress(OSError):
+            if current.samefile(directory):
+                return str(current)
+        with self._lock:
+            target = tempfile.mkdtemp(prefix="mount-", dir=volume)
+            if _libc.mount(os.fsencode(directory), os.fsencode(target), None, _MS_BIND, None):
+                number = ctypes.get_errno()
+                raise OSError(number, os.strerror(number))
+            link = volume / "next"
+            link.unlink(missing_ok=True)
+            link.symlink_to(target)
+            link.replace(current)
+        return str(current)
+
+    def release(self, task_id: str) -> None:
+        """Unmount the volumes that only this task needed. Containers keep their own mounts."""
+        with self._lock:
+            if not self._directory.exists():
+                return
+            for volume in list(self._directory.iterdir()):
+                (volume / "tasks" / task_id).unlink(missing_ok=True)
+                if not any((volume / "tasks").glob("*")):
+                    _unpin(volume)
+            if not any(self._directory.iterdir()):
+                self._directory.rmdir()
+
+
+def _unpin(volume: Path) -> None:
+    for link in ("current", "next"):
+        (volume / link).unlink(missing_ok=True)
+    for name in os.listdir(volume):
+        _libc.umount2(os.fsencode(volume / name), _MNT_DETACH)
+        try:
+            (volume / name).rmdir()
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+            # The next release tries again.
+            return
+    volume.rmdir()
