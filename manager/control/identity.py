@@ -196,6 +196,12 @@ class IdentityService:
         if role.is_node:
             self._node_of(caller)
         issued = self._issue(request.public_key, role, caller.identity.name)
+        if role.is_node and request.storage_key:
+            name = caller.identity.name
+            return replace(
+                issued,
+                storage=authorities.issue_storage(self._authority(), request.storage_key, name),
+            )
         if role.is_node:
             await self.store.update(lambda tx: joining.renew(tx, issued, key))
         log.info("identity=%s renewed", issued.identity.uri)

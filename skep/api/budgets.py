@@ -77,7 +77,7 @@ _HEADER = {"cluster_id": WORD, "node_id": WORD, "stream_id": WORD}
 FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "JoinRequest": {"public_key": KEY, "name": WORD, "address": WORD},
     "BecomeManagerRequest": {"public_key": KEY, "control_address": WORD, "raft_address": WORD},
-    "RenewRequest": {"public_key": KEY},
+    "RenewRequest": {"public_key": KEY, "storage_key": KEY},
     "RegisterRequest": {
         "cluster_id": WORD,
         "node_id": WORD,

@@ -91,7 +91,8 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
     `certificate` is valid until `expires_ns`; `begins_ns` is one hour before it was issued (wall
     times). `renewal` is for the same key, valid as long as the root, and accepted for renewals
     only: with it a node returns whose certificate has expired. `roots` are to be trusted.
-    `authority_serial` is `Authority.serial` at the time of issue.
+    `authority_serial` is `Authority.serial` at the time of issue. `storage` is the chain for
+    `RenewRequest.storage_key`, if there was one.
     """
 
     uri: str
@@ -101,6 +102,7 @@ class IssuedIdentity(Struct, frozen=True, kw_only=True):
     certificate: bytes
     renewal: bytes = b""
     roots: bytes
+    storage: bytes = b""
 
     @property
     def identity(self) -> Identity:

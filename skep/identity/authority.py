@@ -77,6 +77,11 @@ def issue_server(
     return certificates.sign_server(_root(of), public, hosts, life) + of.cross_signed
 
 
+def issue_storage(of: Authority, public: bytes, node_id: str) -> bytes:
+    """A certificate chain (PEM) for a node's GlusterFS. Raises Rejected for an invalid key."""
+    return certificates.sign_storage(_root(of), public, node_id) + of.cross_signed
+
+
 def _root(of: Authority) -> KeyPair:
     return KeyPair(of.certificate, of.key)
 

@@ -166,6 +166,25 @@ def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Li
     return _pem(builder.sign(issuer_key, _sha256()))
 
 
+def sign_storage(root: KeyPair, public: bytes, node_id: str) -> bytes:
+    """A certificate (PEM) for a node's GlusterFS, valid as long as the root. It names no identity,
+    so Skep's own programs accept it for nothing. Raises Rejected for an invalid key."""
+    from cryptography import x509
+    from cryptography.x509.oid import ExtendedKeyUsageOID
+
+    issuer = _certificate(root.certificate)
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, node_id[:64])])
+    usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+    dates = (issuer.not_valid_before_utc, issuer.not_valid_after_utc)
+    builder = (
+        _builder(subject, _public(public), dates, is_ca=False)
+        .issuer_name(issuer.subject)
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+        .add_extension(_authority_of(issuer), critical=False)
+    )
+    return _pem(builder.sign(_private(root.key), _sha256()))
+
+
 def issue(
     root: KeyPair, roots: bytes, public: bytes, caller: Identity, at: Lifetime
 ) -> IssuedIdentity:

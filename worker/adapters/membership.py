@@ -64,10 +64,13 @@ class Membership:
         except CallError as error:
             removed(NodeRemoved(error.message))
 
-    async def _renewed(self) -> IssuedIdentity:
-        request = codec.encode(
-            RenewRequest(public_key=certificates.public_key(self._credentials.present.key))
-        )
+    async def certify_storage(self, public_key: bytes) -> IssuedIdentity:
+        """Request a certificate for the key of the node's GlusterFS. Raises CallError."""
+        return await self._renewed(public_key)
+
+    async def _renewed(self, storage_key: bytes = b"") -> IssuedIdentity:
+        public_key = certificates.public_key(self._credentials.present.key)
+        request = codec.encode(RenewRequest(public_key=public_key, storage_key=storage_key))
         transport = self._env.transport
         if self._credentials.note.expires_ns <= self._env.wall():
             transport = GrpcTransport((), self._credentials.for_renewal())

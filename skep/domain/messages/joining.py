@@ -99,9 +99,11 @@ class BecomeManagerResponse(Struct, frozen=True, kw_only=True):
 
 
 class RenewRequest(Struct, frozen=True, kw_only=True):
-    """Requests another certificate for the caller's own key (PEM)."""
+    """Requests another certificate for the caller's own key (PEM). With `storage_key`, a node
+    requests one for that public key of its GlusterFS, and keeps its own certificate."""
 
     public_key: bytes
+    storage_key: bytes = b""
 
 
 class GetOwnNodeRequest(Struct, frozen=True, kw_only=True):

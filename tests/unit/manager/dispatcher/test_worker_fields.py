@@ -70,7 +70,7 @@ PEER_MESSAGES: tuple[type[Struct], ...] = (images.ReadBlobRequest, images.BlobDa
 FIELDS: dict[str, dict[Rule, str]] = {
     "JoinRequest": {VALIDATED: "public_key name address", SCALAR: "availability"},
     "BecomeManagerRequest": {VALIDATED: "public_key control_address raft_address"},
-    "RenewRequest": {VALIDATED: "public_key"},
+    "RenewRequest": {VALIDATED: "public_key storage_key"},
     "LeaveRequest": {SCALAR: "is_forced", NESTED: "machine"},
     "GetOwnNodeRequest": {},
     "WorkerMessage": {NESTED: "register heartbeat statuses image volume"},
