@@ -93,8 +93,8 @@ def measured(
 def set_options(machine: StoringMachine, *options: str) -> bool:
     """Whether GlusterFS has taken these options: it refuses them while Skep asks another node."""
     with contextlib.suppress(AssertionError):
-        machine.execute("gluster", "--mode=script", "volume", "set", "skep", *options)
-        return True
+        command = f"{machine.root}/var/lib/skep-agent/storage/gluster"
+        return "success" in machine.execute(command, "volume", "set", "skep", *options)
     return False
 
 
@@ -129,6 +129,10 @@ def measure(effort: Effort) -> Iterator[Row]:
             caches = (word for cache in CACHES for word in (f"performance.{cache}", "on"))
             eventually(partial(set_options, first, *caches), 60.0, "GlusterFS has its own settings")
             last.execute("mkdir", "/run/defaults")
+            # This client is not confined, and needs the keys where GlusterFS looks for them.
+            keys = f"{last.root}/var/lib/skep-agent/storage/keys"
+            last.execute("sh", "-ec", f"cp {keys}/* /etc/ssl; cp {keys}/* /usr/lib/ssl")
+            last.execute("touch", "/var/lib/glusterd/secure-access")
             server = f"--volfile-server={first.address}"
             last.execute("glusterfs", server, "--volfile-id=/skep", "/run/defaults")
             defaults = measured(effort, "/run/defaults/bench", last)

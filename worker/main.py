@@ -78,6 +78,7 @@ from skep.worker.images.managers import ManagerCalls
 from skep.worker.purge import end_tasks, saved_assignments
 from skep.worker.session import manager_addresses
 from skep.worker.session.actor import NodeRemoved
+from skep.worker.storage.adapters.confined import Confined
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 log = logging.getLogger("skep.worker")
@@ -97,7 +98,8 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     `process_user` unless their service names a user; "" is the agent's own. With `follows_role` the
     agent starts and stops the machine's manager as the node's role changes. `shared_dir` is a
     folder that all nodes share, and that has a folder `volumes`; by default, the storage that the
-    cluster provides is mounted beside the agent's folder."""
+    cluster provides is mounted beside the agent's folder. Without `confine_storage`, its GlusterFS
+    runs as a service of the machine, which other nodes can take over."""
 
     name: str
     node_id: str
@@ -118,6 +120,7 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     process_user: str = ""
     follows_role: bool = False
     shared_dir: str = ""
+    confine_storage: bool = True
     mesh: str = ""  # Without effect. Older files have it.
 
 
@@ -167,8 +170,10 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
             own_storage,
             Path(shared_folder(config)),
             Path(config.identity),
+            Confined(own_storage, launcher) if config.confine_storage else None,
         ),
         lambda why: agent.fail_sharing(why),
+        lambda key: membership.certify_storage(key),
     )
     storage = StorageWatch(env, engines.storage.why_not_ready, pool)
     base = _description(config, (*engines.process.notes, *await images.start()))

@@ -7,12 +7,16 @@ of a minute and of a new root.
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
+import signal
 import sqlite3
 from pathlib import Path
 
 import pytest
 
+from skep.worker.storage.adapters.gluster import NEEDS_RESTART
 from skep.worker.storage.core.gluster import copy_port
 from tests.support import writers
 from tests.support.local_cluster import eventually
@@ -20,6 +24,7 @@ from tests.support.storing import (
     READY_S,
     StoringMachine,
     storing_cluster,
+    storing_machines,
     wait_stored,
     why_not,
 )
@@ -66,12 +71,69 @@ def check_grown(first: StoringMachine, second: StoringMachine) -> None:
     eventually(lambda: missed.read_text() == "new\n", READY_S, "the second copy is complete")
 
 
+def check_confined(machine: StoringMachine) -> None:
+    """No program of GlusterFS sees the machine's files, or has the node's key."""
+    canary = machine.root / "canary"
+    machine.execute("touch", str(canary))
+    node_key = (machine.folder / "root/var/lib/skep-agent/identity/key.pem").read_bytes()
+    names = set()
+    for pid in machine.pids():
+        # Short-lived commands come and go.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            name = Path(f"/proc/{pid}/comm").read_text().strip()
+            if name.startswith("gluster"):
+                assert not Path(f"/proc/{pid}/root{canary}").exists(), name
+                for keys in ("etc/ssl", "usr/lib/ssl"):
+                    assert Path(f"/proc/{pid}/root/{keys}/glusterfs.key").read_bytes() != node_key
+                names.add(name)
+    assert names >= {"glusterd", "glusterfsd", "glusterfs"}
+    assert not machine.finds("/etc/ssl/glusterfs.key")
+
+
+def check_groups(machine: StoringMachine) -> None:
+    """The servers learn a caller's supplementary groups from the confined client."""
+    script = (
+        "cd /run/skep-shared/*/volumes; mkdir -m 770 team; chgrp 77 team; cd team; "
+        "setpriv --reuid 1000 --regid 1000 --groups 77 touch file"
+    )
+    machine.execute("sh", "-ec", script)
+
+
+def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path) -> None:
+    """As after an upgrade from release 0.2.0, which started GlusterFS as the opt-out does."""
+    with storing_machines(tmp_path, 1) as (machine,):
+        machine.skep("init", "--name", machine.name, "--advertise-addr", machine.address)
+        config = machine.folder / "root/etc/skep/agent.json"
+        default = config.read_text()
+        config.write_text(json.dumps({**json.loads(default), "confine_storage": False}))
+        machine.start("manager", "agent")
+        eventually(lambda: machine.run("storage", "enable").returncode == 0, READY_S)
+        eventually(lambda: machine.finds("/run/skep-shared/*/volumes"), READY_S)
+        machine.execute("sh", "-c", "cd /run/skep-shared/*/volumes && echo kept >file")
+        copy = machine.find_pid("glusterfsd")
+
+        os.kill(machine.programs["agent"].pid, signal.SIGKILL)
+        eventually(lambda: machine.programs["agent"].pid not in machine.pids(), READY_S)
+        config.write_text(default)
+        machine.start("agent")
+        eventually(lambda: NEEDS_RESTART in machine.skep("storage", "status"), READY_S)
+        assert machine.find_pid("glusterfsd") == copy
+
+        machine.kill()
+        machine.start("manager", "agent")
+        eventually(lambda: machine.finds("/run/skep-shared/*/volumes/file"), READY_S)
+        assert machine.execute("sh", "-c", "cat /run/skep-shared/*/volumes/file") == "kept\n"
+        check_confined(machine)
+
+
 def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
     notes = tmp_path / "notes"
     notes.mkdir()
     with storing_cluster(tmp_path, 4) as machines:
         first, second, third, fourth = machines
         check_grown(first, second)
+        check_confined(first)
+        check_groups(second)
         create(first, "together", tmp_path, "--mode", "replicated-job")
         files = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes/files").strip()
         check_together(first, files, tmp_path)
@@ -98,8 +160,7 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
             "the removed node has lost access",
         )
         # Nor can it open new connections, whosever key it has.
-        line = "cat /proc/$(cat /run/gluster/vols/skep/*.pid)/cmdline"
-        port = copy_port(first.execute("sh", "-c", line))
+        port = copy_port(Path(f"/proc/{first.find_pid('glusterfsd')}/cmdline").read_text())
         connect = f"import socket; socket.create_connection(('{first.address}', {port}), 2)"
         said = third.execute("sh", "-c", f'python3 -c "{connect}" 2>&1 || true')
         assert "TimeoutError" in said

@@ -81,6 +81,7 @@ class StoringMachine(Commands):
         self.folder = folder
         self.root = root
         self._lab = lab
+        self.programs: dict[str, Fork] = {}
         for each in FOLDERS:
             (folder / each[1:]).parent.mkdir(parents=True, exist_ok=True)
             if each.endswith("/ssl"):
@@ -117,7 +118,8 @@ class StoringMachine(Commands):
             if program == "agent":
                 self._leave_out_netproxy(config)
             with (self.folder / f"{program}.log").open("ab") as log:
-                Fork([*self._prefix, *module, "--config", config], self.environ, detached_to=log)
+                command = [*self._prefix, *module, "--config", config]
+                self.programs[program] = Fork(command, self.environ, detached_to=log)
 
     def _leave_out_netproxy(self, config: str) -> None:
         file = self.folder / "root" / Path(config).relative_to(self.root)
@@ -152,6 +154,14 @@ class StoringMachine(Commands):
             ("ip", "netns", "pids", name), capture_output=True, text=True, check=False
         ).stdout
         return [int(pid) for pid in found.split() if int(pid) != self._holder.pid]
+
+    def find_pid(self, name: str) -> int:
+        """The oldest of its processes with this name."""
+        for pid in sorted(self.pids()):
+            with contextlib.suppress(OSError):
+                if Path(f"/proc/{pid}/comm").read_text() == f"{name}\n":
+                    return pid
+        raise AssertionError(f"no {name} runs on {self.name}")
 
     def lose(self) -> None:
         """Cut it off, and kill all that runs there."""

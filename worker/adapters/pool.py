@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from skep.domain.base import Pairs
+from skep.domain.identity import IssuedIdentity
 from skep.domain.messages.session import NodeDirective
-from skep.domain.rows.pool import PROGRAM_NOTE, REPORT_NOTE, StorageDirective, report_text
-from skep.errors import Retryable
+from skep.domain.rows.pool import (
+    PROGRAM_NOTE,
+    REPORT_NOTE,
+    UNCONFINED_NOTE,
+    StorageDirective,
+    report_text,
+)
+from skep.errors import CallError, Retryable
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.storage.adapters.gluster import Gluster, Outcome
@@ -23,9 +30,17 @@ REMOUNTED = "shared storage was mounted anew: its client had ended"
 
 class PoolKeeper:
     """Looks at the storage when the managers want something else, and every few seconds.
-    `on_remounted` is called with the reason when tasks have lost their volumes."""
+    `on_remounted` is called with the reason when tasks have lost their volumes. `certify` has the
+    managers sign a public key for GlusterFS, and raises CallError."""
 
-    def __init__(self, env: Env, gluster: Gluster, on_remounted: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        env: Env,
+        gluster: Gluster,
+        on_remounted: Callable[[str], None],
+        certify: Callable[[bytes], Awaitable[IssuedIdentity]] | None = None,
+    ) -> None:
+        self._certify = certify
         self._env = env
         self._gluster = gluster
         self._on_remounted = on_remounted
@@ -52,6 +67,8 @@ class PoolKeeper:
         notes: Pairs = ((PROGRAM_NOTE, program),) if program else ()
         if self._outcome.report is not None:
             notes += ((REPORT_NOTE, report_text(self._outcome.report)),)
+        if self._outcome.why_unconfined:
+            notes += ((UNCONFINED_NOTE, self._outcome.why_unconfined),)
         return notes
 
     async def run(self) -> None:
@@ -72,6 +89,7 @@ class PoolKeeper:
     async def _look(self, wanted: StorageDirective) -> None:
         try:
             await self._work.in_thread(self._gluster.save, wanted)
+            await self._update_certificate()
             outcome = await self._work.in_thread(self._gluster.keep, wanted)
         except (Retryable, OSError) as error:
             # An earlier report says nothing of the copies as they are now.
@@ -81,3 +99,14 @@ class PoolKeeper:
         self._outcome = outcome
         if outcome.is_remounted:
             self._on_remounted(REMOUNTED)
+
+    async def _update_certificate(self) -> None:
+        if self._certify is None or not self._gluster.needs_own_keys:
+            return
+        if key := await self._work.in_thread(self._gluster.keys.key_to_certify):
+            try:
+                issued = await self._certify(key)
+            except CallError as error:
+                log.warning("storage=no new certificate yet why=%s", error)
+            else:
+                await self._work.in_thread(self._gluster.keys.accept, issued)

@@ -13,6 +13,7 @@ from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.pool import (
     COPIES,
     PROGRAM_NOTE,
+    UNCONFINED_NOTE,
     Brick,
     LostBrick,
     StoragePool,
@@ -181,6 +182,8 @@ def problems(pool: StoragePool, nodes: Nodes) -> Iterable[str]:
     for node in sorted(nodes.values(), key=lambda node: node.name):
         if node.state is NodeState.READY and (why := why_not_usable(node.description.notes)):
             yield f"{node.name} can't use shared volumes yet: {why}"
+        if exposure := lookup(node.description.notes, UNCONFINED_NOTE):
+            yield f"other nodes could take over {node.name} through GlusterFS: {exposure}"
 
 
 def _name(nodes: Nodes, node_id: NodeId) -> str:

@@ -20,6 +20,10 @@ REPORT_NOTE = "storage.pool"
 PROGRAM_NOTE = "storage.program"
 """The storage's program on a node. Absent where it isn't installed."""
 
+UNCONFINED_NOTE = "storage.unconfined"
+"""Why other nodes could take this one over through GlusterFS, and what to do. Absent if it is
+confined, and on nodes of release 0.2.0."""
+
 
 class Brick(Struct, frozen=True, kw_only=True):
     """A node that stores the files of shared volumes, and its address. The name is Gluster's."""

@@ -1,7 +1,10 @@
 """Runs Gluster on this machine: the node's copy, changes of all copies, and the mount.
 
-Its programs are services of the machine and outlive the agent, since tasks need the mount. What it
-should do comes from the managers, and is kept for a start without them.
+Its programs outlive the agent, since tasks need the mount. What it should do comes from the
+managers, and is kept for a start without them.
+
+They are confined, unless the admin has opted out. Those that release 0.2.0 has started keep running
+unconfined until the machine restarts, since only the admin knows when a copy may be interrupted.
 """
 
 from __future__ import annotations
@@ -11,25 +14,25 @@ import logging
 import os
 import shutil
 import socket
-import stat
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
-from uuid import UUID
+from xml.etree.ElementTree import ParseError
 
 import msgspec
 
 from skep.domain.address import GLUSTER_PORT
 from skep.domain.base import NodeId
-from skep.domain.rows.pool import COPIES, StorageDirective, StorageReport
+from skep.domain.rows.pool import StorageDirective, StorageReport
 from skep.errors import Retryable
 from skep.runtime import unreadable
-from skep.runtime.beneath import walk_beneath
+from skep.worker.storage.adapters.brick import accuse_changed
+from skep.worker.storage.adapters.confined import CLIENT, CLIENT_UID, DAEMON, Confined, move_state
 from skep.worker.storage.adapters.folders import VOLUMES, delete
-from skep.worker.storage.adapters.keys import remove_keys, write_keys
+from skep.worker.storage.adapters.keys import OwnKeys, remove_keys, write_keys
 from skep.worker.storage.core import gluster
 
 log = logging.getLogger(__name__)
@@ -47,6 +50,9 @@ COMMAND_DEADLINE_S = 150.0
 ANSWER_S = 2.0
 MOUNT_DEADLINE_S = 10.0
 NOT_MOUNTED = "GlusterFS can't be mounted; see /var/log/glusterfs"
+OPTED_OUT = "confine_storage is false in its agent.json"
+NEEDS_RESTART = "it was started unconfined; restart the machine"
+OLD_MANAGERS = "it has the node's key until all managers are upgraded"
 PERIOD_S = 0.1
 FIRST_HEAL_S, LONGEST_HEAL_S = 4.0, 60.0
 # More would take long, and say the same.
@@ -59,18 +65,33 @@ COMMANDS_LIMIT = 40
 
 class Outcome(NamedTuple):
     """How a look at the storage went: the node's report about its copy, if it has one; why shared
-    volumes can't be used, or ""; and whether they were mounted anew."""
+    volumes can't be used, or ""; whether they were mounted anew; and why GlusterFS is not confined,
+    or ""."""
 
     report: StorageReport | None
     why: str = ""
     is_remounted: bool = False
+    why_unconfined: str = ""
 
 
 class Gluster:
     """See the module. Methods block. `folder` is the agent's, `mount` where volumes are to be, and
-    `identity` the folder with the node's certificates."""
+    `identity` the folder with the node's certificates. Without `confined`, programs are started as
+    services of the machine."""
 
-    def __init__(self, node_id: NodeId, folder: Path, mount: Path, identity: Path) -> None:
+    def __init__(
+        self,
+        node_id: NodeId,
+        folder: Path,
+        mount: Path,
+        identity: Path,
+        confined: Confined | None = None,
+    ) -> None:
+        self._confines = confined is not None
+        # An earlier agent may have started confined programs in any case.
+        self._confined = confined or Confined(folder)
+        self.keys = OwnKeys(identity, self._confined.keys, CLIENT_UID)
+        self._is_service_disabled = False
         self._node_id = node_id
         self._folder = folder
         self._mount = mount
@@ -86,6 +107,11 @@ class Gluster:
     def program(self) -> str:
         """The program that stores, if it is installed."""
         return shutil.which("glusterd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or ""
+
+    @property
+    def needs_own_keys(self) -> bool:
+        """Whether confined programs run here, or will."""
+        return bool(self.program) and (self._confines or self._confined.is_running(CLIENT))
 
     def load(self) -> StorageDirective | None:
         """The managers' last directive, if it is known. They send it again in each session."""
@@ -119,6 +145,8 @@ class Gluster:
             report = self._keep_copy(wanted)
         except Retryable as error:
             trouble = str(error)
+        except ParseError as error:
+            trouble = f"gluster: its response is invalid: {error}"
         is_remounted = self._keep_mounted(wanted)
         if trouble and not _is_mounted(self._mount):
             raise Retryable(trouble)
@@ -127,7 +155,23 @@ class Gluster:
         self._trouble = trouble
         if wanted.coordinator_id == self._node_id:
             self._make_volumes_folder()
-        return Outcome(report, is_remounted=is_remounted)
+        self._confined.trim_logs()
+        return Outcome(report, is_remounted=is_remounted, why_unconfined=self._why_unconfined())
+
+    def _why_unconfined(self) -> str:
+        if not self._confines:
+            return OPTED_OUT
+        if self._has_unconfined_programs():
+            return NEEDS_RESTART
+        return OLD_MANAGERS if self.keys.are_nodes else ""
+
+    def _has_unconfined_programs(self) -> bool:
+        has_client = _is_running(self._folder / "client.pid", str(self._mount))
+        return has_client or _has_unconfined_daemon()
+
+    def _check_keys(self) -> None:
+        if not self.keys.exist:
+            raise Retryable("GlusterFS has no certificate from the managers yet")
 
     # ------------------------------------------------------------------------------- storing
 
@@ -156,6 +200,11 @@ class Gluster:
         the machine uses it for something else."""
         if not _is_mounted(self._mount):
             _check_unused()
+        if self._confines:
+            self._disable_service()
+            if not self._has_unconfined_programs():
+                self._remove_node_keys()
+                return
         for folder in KEYS:
             if folder.is_dir():
                 write_keys(self._identity, folder)
@@ -166,22 +215,55 @@ class Gluster:
             # It reads this file only when it starts.
             self._stop_daemon()
 
+    def _disable_service(self) -> None:
+        """Keep the machine's own glusterd from starting again, and stop it unless it stores."""
+        if self._is_service_disabled or _list_foreign_volumes():
+            return
+        if not _has_unconfined_daemon():
+            self._stop_daemon()
+        elif SYSTEMD.is_dir():
+            _run("systemctl", "disable", "glusterd")
+        self._is_service_disabled = True
+
+    def _remove_node_keys(self) -> None:
+        if any([remove_keys(self._identity, folder) for folder in KEYS]):
+            (STATE / "secure-access").unlink(missing_ok=True)
+
     def _serve(self, wanted: StorageDirective) -> None:
         """Have Gluster run here, for this cluster's nodes alone."""
         _check_unused()
         # Others than those of a copy may be any program's.
-        ports = {GLUSTER_PORT, *_copy_ports()}
+        ports = {GLUSTER_PORT, *_copy_ports(), *self._confined.copy_ports()}
         rules = gluster.gateway_rules([each.address for each in wanted.members], ports)
         if rules != self._rules:
             _run("nft", "-f", "-", given=rules)
             self._rules = rules
         (self._folder / "brick").mkdir(parents=True, exist_ok=True, mode=0o700)
-        if not _is_running(PID_FILE, "glusterd"):
+        if self._confines:
+            if not self._confined.is_running(DAEMON) and not _has_unconfined_daemon():
+                self._start_confined_daemon()
+        elif not _is_running(PID_FILE, "glusterd"):
             log.info("glusterd=starting")
+            self._confined.end(DAEMON)
+            move_state(self._confined.state, STATE)
             if SYSTEMD.is_dir():
                 _run("systemctl", "enable", "--now", "glusterd")
             else:
                 _run(self.program, "--pid-file", str(PID_FILE))
+
+    def _start_confined_daemon(self) -> None:
+        self._check_keys()
+        log.info("glusterd=starting confined=yes")
+        self._end_unconfined_copy()
+        move_state(STATE, self._confined.state)
+        self._confined.start_daemon(self.program)
+        ends = time.monotonic() + MOUNT_DEADLINE_S
+        while not os.path.lexists(self._folder / "run/glusterd.socket"):
+            if not self._confined.is_running(DAEMON) or time.monotonic() > ends:
+                raise Retryable(
+                    f"glusterd hasn't started; {self._confined.describe_failure(DAEMON)}"
+                )
+            time.sleep(PERIOD_S)
 
     def _stop_daemon(self) -> None:
         if SYSTEMD.is_dir():
@@ -195,6 +277,7 @@ class Gluster:
         self._end_copy()
         for name in ("vols", "peers"):
             shutil.rmtree(STATE / name, ignore_errors=True)
+        delete(self._confined.state)
         former = self._folder / "former-brick"
         with contextlib.suppress(OSError):
             delete(former)
@@ -202,19 +285,54 @@ class Gluster:
 
     def _end_copy(self) -> None:
         """End all programs that store here."""
+        self._confined.end(DAEMON)
+        self._end_unconfined_copy()
+        _run("nft", "-f", "-", given="table inet skep-storage\ndelete table inet skep-storage\n")
+        self._rules = ""
+
+    def _end_unconfined_copy(self) -> None:
         self._stop_daemon()
         for name in ("bricks", "shd"):
             for path in (*Path("/run/gluster").rglob("*.pid"), *STATE.glob(f"{name}/**/*.pid")):
                 _end(path)
-        _run("nft", "-f", "-", given="table inet skep-storage\ndelete table inet skep-storage\n")
-        self._rules = ""
+
+    def _gluster(self, *arguments: str, given: str = "", is_checked: bool = True) -> str:
+        """The output of GlusterFS's command, which is confined if its daemon is. Raises
+        Retryable."""
+        arguments = ("--mode=script", *arguments)
+        if not self._confines or _has_unconfined_daemon():
+            return _run("gluster", *arguments, given=given, is_checked=is_checked)
+        code, output, errors = self._confined.run_command(arguments, given, COMMAND_DEADLINE_S)
+        if code and is_checked:
+            raise Retryable(f"gluster: {gluster.why(errors or output)}")
+        return output
+
+    def _seen(self) -> tuple[str, str]:
+        """Gluster's answers about its volume and about its peers. Starting its command takes longer
+        than both questions."""
+        output = self._gluster("--xml", given="volume info\npeer status\n", is_checked=False)
+        _, *answers = output.split("<?xml")
+        if len(answers) != 2:
+            raise Retryable(f"gluster: {gluster.why(output)}")
+        volume, peers = answers
+        return f"<?xml{volume}", f"<?xml{peers}"
+
+    def _check_replaceable(self, brick: str, connected: Sequence[str]) -> None:
+        """Raise Retryable if a brick may have files that others need: managers have decided by
+        reports that are seconds old."""
+        if not gluster.is_at(brick, connected):
+            # Nothing is written without both of the others, and the question would take long.
+            return
+        summary = self._gluster("--xml", "volume", "heal", gluster.VOLUME, "info", "summary")
+        if reason := gluster.why_not_replace(summary, brick):
+            raise Retryable(reason)
 
     def _change(self, wanted: StorageDirective, growing: Path) -> None:
         """Give Gluster's volume the copies that are wanted."""
         folder = str(self._folder / "brick" / "files")
         has_new_peers = False
         for _ in range(COMMANDS_LIMIT):
-            info, peers = _seen()
+            info, peers = self._seen()
             _check_peers(peers)
             command = gluster.next_command(
                 wanted,
@@ -234,29 +352,18 @@ class Gluster:
             if command[1] == "add-brick":
                 growing.touch()
             if command[1] == "replace-brick":
-                _check_replaceable(command[3], gluster.connected(peers))
+                self._check_replaceable(command[3], gluster.connected(peers))
             log.info("gluster=%s", " ".join(command))
-            _gluster(*command)
+            self._gluster(*command)
         raise Retryable("Gluster doesn't come to an end with its changes")
 
     def _complete(self, growing: Path) -> None:
         """Have new copies get what nodes wrote to the first one alone, before they knew of the
         others: Gluster has no note of it. Raises Retryable while there may be more."""
-        status = _gluster("--xml", "volume", "status", gluster.VOLUME, "clients")
+        status = self._gluster("--xml", "volume", "status", gluster.VOLUME, "clients")
         if not gluster.have_same_clients(status):
             raise Retryable("not all nodes write to the new copies yet")
-        began, files = growing.stat().st_mtime, self._folder / "brick" / "files"
-        lacking = 0
-        if files.lstat().st_ctime >= began - CLOCK_STEP_S:
-            _accuse(files, files)
-            lacking += 1
-        for entry in walk_beneath(files, excluded=(".glusterfs",)):
-            if entry.status.st_ctime >= began - CLOCK_STEP_S:
-                # It may have been deleted meanwhile.
-                with contextlib.suppress(FileNotFoundError):
-                    # Tasks may replace the directories above it with links.
-                    _accuse(files, Path(f"/proc/self/fd/{entry.parent_fd}", entry.name))
-                    lacking += 1
+        lacking = accuse_changed(self._folder / "brick", growing.stat().st_mtime - CLOCK_STEP_S)
         log.info("storage=grown lacking=%d", lacking)
         growing.unlink()
 
@@ -270,12 +377,12 @@ class Gluster:
             self._heal_at = now + self._heal_pause_s
             self._heal_pause_s = min(2 * self._heal_pause_s, LONGEST_HEAL_S)
             with contextlib.suppress(Retryable):
-                _, peers = _seen()
+                _, peers = self._seen()
                 # It would only keep others from changing the copies.
                 if not set(behind) <= set(gluster.connected(peers)):
                     return
                 _check_peers(peers)
-                _gluster("volume", "heal", gluster.VOLUME)
+                self._gluster("volume", "heal", gluster.VOLUME)
 
     def _checked(self, wanted: StorageDirective, own: int) -> StorageReport:
         """Reports which other copies lack changes that this one has."""
@@ -305,10 +412,10 @@ class Gluster:
         if _is_mounted(self._mount):
             _run("umount", "--lazy", str(self._mount))
         _end(self._folder / "client.pid")
+        self._confined.end(CLIENT)
         if (self._folder / "brick").exists():
             self._end_copy()
-        if any([remove_keys(self._identity, folder) for folder in KEYS]):
-            (STATE / "secure-access").unlink(missing_ok=True)
+        self._remove_node_keys()
         for each in (self._mount, MOUNTS):
             with contextlib.suppress(OSError):
                 each.rmdir()
@@ -326,7 +433,8 @@ class Gluster:
         """Mount the volume, unless it is; whether it was mounted now."""
         pid_file = self._folder / "client.pid"
         is_mounted = _is_mounted(self._mount)
-        if is_mounted and _is_running(pid_file, str(self._mount)):
+        has_client = self._confined.is_running(CLIENT) or _is_running(pid_file, str(self._mount))
+        if is_mounted and has_client:
             return False
         if wanted.applied == 0:
             return False
@@ -340,17 +448,34 @@ class Gluster:
         log.info("storage=mounting why=%s", "its client has ended" if is_mounted else "new")
         # The node's own copy first: it answers even while others are away.
         bricks = sorted(wanted.bricks, key=lambda brick: brick.node_id != self._node_id)
-        command = (
-            "glusterfs",
+        options = (
             *(f"--volfile-server={brick.address}" for brick in bricks),
             f"--volfile-id=/{gluster.VOLUME}",
             *gluster.CLIENT_OPTIONS,
-            f"--pid-file={pid_file}",
             "--log-level=WARNING",
-            str(self._mount),
         )
+        self._confined.end(CLIENT)
+        if self._confines:
+            self._mount_confined(options, f"{bricks[0].address}:/{gluster.VOLUME}")
+        else:
+            self._mount_unconfined((*options, f"--pid-file={pid_file}"))
+        return True
+
+    def _mount_confined(self, options: Sequence[str], source: str) -> None:
+        self._check_keys()
         try:
-            _run(*command)
+            self._confined.start_client(options, source, self._mount)
+            # It returns when the client serves the mount, or has ended.
+            _run("stat", "--file-system", str(self._mount))
+        except (Retryable, OSError) as error:
+            self._confined.end(CLIENT)
+            _run("umount", "--lazy", str(self._mount), is_checked=False)
+            hint = error if isinstance(error, OSError) else self._confined.describe_failure(CLIENT)
+            raise Retryable(f"GlusterFS can't be mounted; {hint}") from None
+
+    def _mount_unconfined(self, options: Sequence[str]) -> None:
+        try:
+            _run("glusterfs", *options, str(self._mount))
         except Retryable:
             # It writes the reason to its log alone.
             raise Retryable(NOT_MOUNTED) from None
@@ -359,7 +484,6 @@ class Gluster:
             if time.monotonic() > ends:
                 raise Retryable(NOT_MOUNTED)
             time.sleep(PERIOD_S)
-        return True
 
     def _make_volumes_folder(self) -> None:
         """Make the folder of all volumes in what is mounted, and never underneath."""
@@ -377,23 +501,18 @@ class Gluster:
 
 def _check_unused() -> None:
     """Raise Retryable if this machine's Gluster has volumes that aren't Skep's."""
-    there = STATE / "vols"
-    others = gluster.own_volumes(os.listdir(there) if there.is_dir() else ())
-    if others:
+    if others := _list_foreign_volumes():
         raise Retryable(f"this machine's Gluster has volumes of its own: {', '.join(others)}")
 
 
-def _accuse(files: Path, path: Path) -> None:
-    """Note in the first copy, as Gluster does, that all others lack this file or folder."""
-    for place in range(1, COPIES):
-        name, known = gluster.ACCUSATION.format(place), b""
-        with contextlib.suppress(OSError):
-            known = os.getxattr(path, name, follow_symlinks=False)
-        counts = gluster.accused(known, is_folder=stat.S_ISDIR(path.lstat().st_mode))
-        os.setxattr(path, name, counts, follow_symlinks=False)
-    gfid = UUID(bytes=os.getxattr(path, "trusted.gfid", follow_symlinks=False))
-    # Gluster looks only at files that are listed here.
-    (files / ".glusterfs/indices/xattrop" / str(gfid)).touch()
+def _list_foreign_volumes() -> tuple[str, ...]:
+    there = STATE / "vols"
+    return gluster.own_volumes(os.listdir(there) if there.is_dir() else ())
+
+
+def _has_unconfined_daemon() -> bool:
+    """Whether the machine's own glusterd runs, and has the cluster's volume."""
+    return _is_running(PID_FILE, "glusterd") and (STATE / "vols" / gluster.VOLUME).exists()
 
 
 def _is_mounted(folder: Path) -> bool:
@@ -411,17 +530,6 @@ def _check_peers(peers: str) -> None:
             socket.create_connection((address, GLUSTER_PORT), ANSWER_S).close()
         except OSError:
             raise Retryable(f"Gluster has yet to notice that {address} is away") from None
-
-
-def _check_replaceable(brick: str, connected: Sequence[str]) -> None:
-    """Raise Retryable if a brick may have files that others need: managers have decided by reports
-    that are seconds old."""
-    if not gluster.is_at(brick, connected):
-        # Nothing is written without both of the others, and the question would take long.
-        return
-    summary = _gluster("--xml", "volume", "heal", gluster.VOLUME, "info", "summary")
-    if reason := gluster.why_not_replace(summary, brick):
-        raise Retryable(reason)
 
 
 def _pid_of(pid_file: Path) -> int:
@@ -459,22 +567,6 @@ def _end(pid_file: Path) -> None:
     ends = time.monotonic() + MOUNT_DEADLINE_S
     while _is_running(pid_file, "gluster") and time.monotonic() < ends:
         time.sleep(PERIOD_S)
-
-
-def _gluster(*arguments: str) -> str:
-    return _run("gluster", "--mode=script", *arguments)
-
-
-def _seen() -> tuple[str, str]:
-    """Gluster's answers about its volume and about its peers. Starting its command takes longer
-    than both questions."""
-    command = ("gluster", "--mode=script", "--xml")
-    output = _run(*command, given="volume info\npeer status\n", is_checked=False)
-    _, *answers = output.split("<?xml")
-    if len(answers) != 2:
-        raise Retryable(f"gluster: {gluster.why(output)}")
-    volume, peers = answers
-    return f"<?xml{volume}", f"<?xml{peers}"
 
 
 def _run(*command: str, given: str = "", is_checked: bool = True) -> str:

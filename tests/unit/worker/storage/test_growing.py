@@ -37,12 +37,12 @@ def test_all_that_has_changed_since_is_noted_once_all_nodes_write_to_all_copies(
     os.utime(growing, (OLD_S, OLD_S))
     storage = gluster.Gluster(NodeId("n"), tmp_path, tmp_path / "mount", tmp_path)
 
-    monkeypatch.setattr(gluster, "_gluster", lambda *_: f"<a>{CLIENTS}</a>")
+    monkeypatch.setattr(storage, "_gluster", lambda *_: f"<a>{CLIENTS}</a>")
     with pytest.raises(Retryable, match="not all nodes"):
         storage._complete(growing)
     assert not list(index.iterdir())
 
-    monkeypatch.setattr(gluster, "_gluster", lambda *_: f"<a>{CLIENTS * 3}</a>")
+    monkeypatch.setattr(storage, "_gluster", lambda *_: f"<a>{CLIENTS * 3}</a>")
     storage._complete(growing)
     assert {UUID(path.name) for path in index.iterdir()} == set(gfids.values())
     assert all(is_behind(os.getxattr(written, ACCUSATION.format(place))) for place in (1, 2))

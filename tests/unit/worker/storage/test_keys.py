@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import ssl
 import time
 from pathlib import Path
 from random import Random
 
-from skep.domain.base import ClusterId
+import pytest
+
+from skep.domain.base import ClusterId, replace
 from skep.domain.identity import Identity, Role
+from skep.errors import Rejected
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import write_identity
 from skep.runtime.env import RandomIds
-from skep.worker.storage.adapters.keys import write_keys
+from skep.worker.storage.adapters.keys import OwnKeys, write_keys
 
 CLUSTER = ClusterId("c1")
 
@@ -55,3 +59,32 @@ def test_nodes_know_each_other_during_an_exchange_of_the_root(tmp_path: Path) ->
         write_keys(folder / "identity", folder)
     connect(old, new)
     connect(new, old)
+
+
+def test_a_confined_glusterfs_has_a_key_that_is_no_identity(tmp_path: Path) -> None:
+    ids, now_ns = RandomIds(Random("keys")), time.time_ns()
+    first = authority.found(CLUSTER, now_ns, ids)
+    identity, own, key = tmp_path / "identity", tmp_path / "keys", certificates.new_key()
+    who = Identity(cluster_id=CLUSTER, role=Role.WORKER, name="n1")
+    issued = authority.issue(first, certificates.public_key(key), who, now_ns)
+    write_identity(identity, issued, key)
+    write_keys(identity, tmp_path)
+    keys = OwnKeys(identity, own, os.getuid())
+    # The response of a manager of release 0.2.0.
+    keys.accept(issued)
+    assert keys.are_nodes
+    assert not keys.key_to_certify()
+
+    keys = OwnKeys(identity, own, os.getuid())
+    for issuer in (first, authority.with_new_root(first, now_ns, ids)):
+        issued = authority.issue(issuer, certificates.public_key(key), who, now_ns)
+        write_identity(identity, issued)
+        chain = authority.issue_storage(issuer, keys.key_to_certify(), who.name)
+        keys.accept(replace(issued, storage=chain))
+        assert not keys.key_to_certify()
+        assert (own / "glusterfs.key").read_bytes() != key
+        # With an unconfined node that knows only the first root.
+        connect(own, tmp_path)
+        connect(tmp_path, own)
+        with pytest.raises(Rejected, match="names no identity"):
+            certificates.read_caller(chain)

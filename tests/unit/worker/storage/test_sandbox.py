@@ -1,0 +1,71 @@
+"""What a confined program can reach, tried by a real one."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from skep.worker.storage.adapters.confined import CLIENT_UID, _wrap, move_state
+from skep.worker.storage.adapters.sandbox import Sandbox
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can confine a program")
+
+# Prints the attempts that succeed. $0 is a canary file, and $1 a process outside.
+PROBES = """
+attempt() { name=$1; shift; if "$@" >/dev/null 2>&1; then echo "$name"; fi; }
+attempt write cp /bin/true /data/program
+attempt read cat /keys/key
+attempt attribute python3 -c 'import os; os.setxattr("/data", "trusted.probe", b"1")'
+attempt list-process test -e "/proc/$1"
+attempt canary cat "$0"
+for pid in 1 "$1"; do attempt canary-by-proc cat "/proc/$pid/root$0"; done
+attempt shadow test -e /etc/shadow
+attempt signal kill -0 "$1"
+attempt execute /data/program
+attempt execute-in-tmp sh -c 'cp /bin/true /tmp/program && /tmp/program'
+attempt device sh -c 'mknod /data/null c 1 3 && echo >/data/null'
+attempt mount mount -t tmpfs probe /mnt
+attempt namespace unshare --user true
+attempt device-events python3 -c 'import socket; socket.socket(socket.AF_NETLINK, 2, 15)'
+attempt kernel-settings test -e /proc/sys/kernel
+for path in /usr/bin /keys /etc /dev /; do attempt "write-$path" test -w "$path"; done
+"""
+
+
+@pytest.mark.parametrize(
+    ("uid", "allowed"),
+    [(0, ["write", "read", "attribute"]), (CLIENT_UID, ["write", "read", "list-process"])],
+)
+def test_a_confined_program_reaches_only_what_it_is_given(
+    tmp_path: Path, uid: int, allowed: list[str]
+) -> None:
+    data, keys, canary = tmp_path / "data", tmp_path / "keys", tmp_path / "canary"
+    for directory in (data, keys):
+        directory.mkdir()
+        os.chown(directory, uid, uid)
+    canary.touch()
+    (keys / "key").touch()
+    sandbox = Sandbox({"/data": str(data)}, {"/keys": str(keys)}, {}, uid, uid != 0)
+    command = _wrap(sandbox, ("/bin/sh", "-c", PROBES, str(canary), str(os.getpid())))
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.stdout.split(), done.stderr) == (allowed, "")
+    assert (data / "program").exists()
+
+
+def test_state_is_moved_without_scripts_or_links(tmp_path: Path) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    for name in ("vols/skep/info", "peers/a", "glusterd.info", "hooks/1/script"):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        (source / name).write_text(name)
+    (tmp_path / "canary").touch()
+    for name in ("options", "vols/skep/link"):
+        (source / name).symlink_to(tmp_path / "canary")
+    for _ in range(2):
+        move_state(source, target)
+        moved = [str(path.relative_to(target)) for path in target.rglob("*") if path.is_file()]
+        assert sorted(moved) == ["glusterd.info", "peers/a", "vols/skep/info"]
+    assert os.listdir(source) == ["hooks"]
+    assert (tmp_path / "canary").exists()
