@@ -12,6 +12,7 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.commands import backup, restore, user
 from skep.cli.commands.autolock import explained
+from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
 from skep.cli.machine import host, layout, membership
@@ -84,6 +85,7 @@ def init(options: argparse.Namespace) -> None:
         print(f"    skep join {token.token} {_ip(node)}\n")
         print("To add a manager, run 'skep join-token manager' here, and what it prints there.")
         if options.storage:
+            output.note(SHARED_TRUST)
             await cluster.volumes.enable_shared()
         if options.autolock:
             print(f"\n{explained(await cluster.autolock.turn_on())}")

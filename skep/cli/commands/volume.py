@@ -29,6 +29,10 @@ from skep.listing.objects import labels_text, plain
 
 STDIO = "-"
 READ_BYTES = 256 * 1024
+SHARED_TRUST = (
+    "note: root on any node can read, change and delete all shared volumes, and take over nodes "
+    "that run release 0.2.0 or an unconfined GlusterFS; see docs/storage.md"
+)
 
 
 def create(options: argparse.Namespace) -> None:
@@ -255,6 +259,7 @@ async def _run(cluster: Cluster, task: Task, command: str) -> None:
 @session.on_cluster
 async def enable(cluster: Cluster, options: argparse.Namespace) -> None:
     """Have the cluster store shared volumes."""
+    output.note(SHARED_TRUST)
     await _show(
         cluster,
         await cluster.volumes.enable_shared(options.node, replace_after_s=options.replace_after),
