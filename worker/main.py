@@ -71,6 +71,7 @@ from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.cgroups import UsageReader
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.process.adapters.proc import read_boot_id
+from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.protocol import TaskLeftovers
 from skep.worker.images.adapters.node import ImageSettings, NodeImages
 from skep.worker.images.adapters.peers import node_links
@@ -170,7 +171,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
             own_storage,
             Path(shared_folder(config)),
             Path(config.identity),
-            Confined(own_storage, launcher) if config.confine_storage else None,
+            _create_confined(config, own_storage, launcher),
         ),
         lambda why: agent.fail_sharing(why),
         lambda key: membership.certify_storage(key),
@@ -340,6 +341,12 @@ def _managers(disk: RealDisk, config: ConfigFile) -> tuple[str, ...]:
     """The addresses that the cluster reported last, then the configured ones."""
     reported = manager_addresses.load(disk, ClusterId(config.cluster_id))
     return tuple(dict.fromkeys((*reported, *config.managers)))
+
+
+def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> Confined | None:
+    if not config.confine_storage:
+        return None
+    return Confined(directory, lambda argv, files: start(launcher, Program(argv=argv), files))
 
 
 def shared_folder(config: ConfigFile) -> str:

@@ -25,14 +25,14 @@ import shutil
 import signal
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Protocol
 
 from skep.domain.address import GLUSTER_BRICK_PORTS
 from skep.domain.rows.objects import TASK_UIDS
 from skep.errors import Retryable
 from skep.runtime.beneath import walk_beneath
-from skep.worker.engine.process.adapters.programs import Program, Running, start
 from skep.worker.storage.adapters.folders import delete
 from skep.worker.storage.adapters.sandbox import Sandbox
 from skep.worker.storage.adapters.syscalls import FUSE_DEV_IOC_CLONE
@@ -68,15 +68,34 @@ _FUSE_OPTIONS = (
 )
 
 
-class Confined:
-    """The confined programs of the node whose storage directory is `directory`. `launcher` starts
-    them; see `skep.worker.engine.process.adapters.programs`. They outlive the agent. Methods block
-    and raise OSError."""
+class Process(Protocol):
+    """A started program."""
 
-    def __init__(self, directory: Path, launcher: str = "") -> None:
+    @property
+    def pid(self) -> int:
+        """Its process id."""
+
+    @property
+    def pidfd(self) -> int:
+        """A descriptor that becomes readable when it ends."""
+
+    def reap(self) -> int:
+        """Wait for its end, and return its exit code."""
+
+
+Launch = Callable[[tuple[str, ...], Sequence[int]], Process]
+"""Starts a command with these stdin, stdout and stderr, as root and without the agent's
+restrictions. Raises OSError."""
+
+
+class Confined:
+    """The confined programs of the node whose storage directory is `directory`. They outlive the
+    agent. Without `launch`, they can only be found and ended. Methods block and raise OSError."""
+
+    def __init__(self, directory: Path, launch: Launch | None = None) -> None:
         self._directory = directory
-        self._launcher = launcher
-        self._children: dict[str, Running] = {}
+        self._launch = launch
+        self._children: dict[str, Process] = {}
         self.keys = directory / "keys"
         self.state = directory / "glusterd"
 
@@ -132,7 +151,8 @@ class Confined:
         argv = _wrap(self._command_sandbox(), (*_COMMAND, *arguments))
         with _memory_file() as stdin, _memory_file() as stdout, _memory_file() as stderr:
             os.pwrite(stdin, given.encode(), 0)
-            running = start(self._launcher, Program(argv=argv), (stdin, stdout, stderr))
+            assert self._launch is not None
+            running = self._launch(argv, (stdin, stdout, stderr))
             has_ended = _wait(running.pidfd, deadline_s)
             if not has_ended:
                 signal.pidfd_send_signal(running.pidfd, signal.SIGKILL)
@@ -197,11 +217,12 @@ class Confined:
     def _start(self, name: str, sandbox: Sandbox, command: Sequence[str], stdin: int) -> None:
         if (former := self._children.pop(name, None)) is not None:
             former.reap()
-        program = Program(argv=_wrap(sandbox, ("/bin/sh", "-c", _INIT, "sh", *command)))
+        assert self._launch is not None
+        argv = _wrap(sandbox, ("/bin/sh", "-c", _INIT, "sh", *command))
         path = self._directory / f"{name}.out"
         path.unlink(missing_ok=True)
         with path.open("xb") as output:
-            running = start(self._launcher, program, (stdin, output.fileno(), output.fileno()))
+            running = self._launch(argv, (stdin, output.fileno(), output.fileno()))
         self._children[name] = running
         (self._directory / f"{name}.process").write_text(f"{running.pid} {_identify(running.pid)}")
 

@@ -14,6 +14,7 @@ import logging
 import os
 import shutil
 import socket
+import struct
 import subprocess
 import tempfile
 import time
@@ -145,8 +146,9 @@ class Gluster:
             report = self._keep_copy(wanted)
         except Retryable as error:
             trouble = str(error)
-        except ParseError as error:
-            trouble = f"gluster: its response is invalid: {error}"
+        except (ParseError, LookupError, ValueError, struct.error) as error:
+            # Other nodes control its responses and the attributes in its copy.
+            trouble = f"gluster: its data is invalid: {error}"
         is_remounted = self._keep_mounted(wanted)
         if trouble and not _is_mounted(self._mount):
             raise Retryable(trouble)
