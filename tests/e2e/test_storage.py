@@ -137,6 +137,8 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
         create(first, "together", tmp_path, "--mode", "replicated-job")
         files = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes/files").strip()
         check_together(first, files, tmp_path)
+        # When two nodes create a directory at once, GlusterFS may leave one copy without it.
+        wait_stored(first, "n1", "n2", "n3")
 
         create(first, "synced", notes, "--constraint", "node.hostname!=n1")
         second.lose()

@@ -27,13 +27,13 @@ _ALLOWED = """
     mknodat mlock mmap mprotect mremap msync munlock munmap nanosleep newfstatat open openat pause
     pipe pipe2 poll ppoll pread64 preadv preadv2 prlimit64 pselect6 pwrite64 pwritev pwritev2 read
     readlink readlinkat readv recvfrom recvmmsg recvmsg removexattr rename renameat renameat2
-    restart_syscall rmdir rseq rt_sigaction rt_sigpending rt_sigprocmask rt_sigreturn rt_sigsuspend
-    rt_sigtimedwait sched_get_priority_max sched_get_priority_min sched_getaffinity sched_getparam
-    sched_getscheduler sched_setaffinity sched_yield select sendfile sendmmsg sendmsg sendto
-    set_robust_list set_tid_address setitimer setpgid setrlimit setsid setsockopt setxattr shutdown
-    sigaltstack socketpair stat statfs statx symlink symlinkat sync_file_range syncfs sysinfo tgkill
-    time timerfd_create timerfd_settime times truncate umask uname unlink unlinkat utime utimensat
-    utimes vfork wait4 waitid write writev
+    restart_syscall rmdir rseq rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo
+    rt_sigreturn rt_sigsuspend rt_sigtimedwait sched_get_priority_max sched_get_priority_min
+    sched_getaffinity sched_getparam sched_getscheduler sched_setaffinity sched_yield select
+    sendfile sendmmsg sendmsg sendto set_robust_list set_tid_address setitimer setpgid setrlimit
+    setsid setsockopt setxattr shutdown sigaltstack socketpair stat statfs statx symlink symlinkat
+    sync_file_range syncfs sysinfo tgkill time timerfd_create timerfd_settime times truncate umask
+    uname unlink unlinkat utime utimensat utimes vfork wait4 waitid write writev
 """
 _ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
 _MASKED_EQUAL, _ALL_BITS = 7, 0xFFFFFFFF
