@@ -240,13 +240,20 @@ async def attack(managers: tuple[str, ...], identity: str, divisor: int) -> None
             for start, stream in zip(starts, streams, strict=True)
             if not isinstance(stream, BaseException)
         )
-        # From now on it is another machine's: it takes what the cluster leaves.
-        os.nice(19)
+        _yield_cpu()
         print(f"accepted: {sum(tasks)} tasks, {dict(opened)}", flush=True)
         await asyncio.gather(
             *(_held(*each) for each in zip(starts, streams, strict=True)),
             *(_configs(cluster, number) for number in range(CONFIG_WRITERS)),
         )
+
+
+def _yield_cpu() -> None:
+    """Take only what the cluster leaves, as if the attack came from another machine."""
+    os.nice(19)
+    with contextlib.suppress(OSError):
+        os.setsid()
+        Path("/proc/self/autogroup").write_text("19")
 
 
 async def _first(stream: AsyncGenerator[Any, None]) -> Receive:
@@ -314,7 +321,7 @@ Send = Callable[[], Awaitable[object]]
 
 async def send_expensive_requests(managers: tuple[str, ...], home: str, divisor: int) -> None:
     """Repeat all requests until killed. A line counts the outcomes of the first round."""
-    os.nice(19)
+    _yield_cpu()
     sends: list[Send] = []
     async with contextlib.AsyncExitStack() as stack:
         for manager, user in itertools.product(managers, (ATTACKER, VIEWER)):

@@ -39,6 +39,8 @@ TIME_LIMIT_S = 0.25
 # After a long step, all limited users pause, so that heartbeats are sent before the next one.
 LONG_STEP_S = 0.05
 PAUSE_S = 0.05
+# Receiving and decrypting a request happens before any handler runs, so it is charged by size.
+RECEIVE_S_PER_MIB = 0.005
 # The requests of one user that a manager holds at a time. Small ones count as the minimum.
 PENDING_LIMIT_BYTES = 32 * 1024**2
 REQUEST_MINIMUM_BYTES = 32 * 1024
@@ -175,6 +177,7 @@ class UserMeter(Meter):
         if self._pending_bytes[user] + weight > PENDING_LIMIT_BYTES:
             raise _exhausted(f"{user} has too many requests waiting at this manager")
         self._pending_bytes[user] += weight
+        self._add_debt(user, RECEIVE_S_PER_MIB * (size or 0) / 1024**2)
         try:
             yield
         finally:
@@ -187,12 +190,15 @@ class UserMeter(Meter):
             yield
         finally:
             now, self._is_timing = self._env.now(), False
-            debt_ends_at = max(self._debt_ends_at.get(user, 0.0), now - BURST_S)
-            self._debt_ends_at[user] = debt_ends_at + TIME_FACTOR * (now - started_at)
+            self._add_debt(user, now - started_at)
             if now - started_at > LONG_STEP_S:
                 self._pause_ends_at = now + PAUSE_S
             if now - started_at > TIME_LIMIT_S:
                 log.warning("user=%s blocked the event loop for %.2f s", user, now - started_at)
+
+    def _add_debt(self, user: str, work_s: float) -> None:
+        debt_ends_at = max(self._debt_ends_at.get(user, 0.0), self._env.now() - BURST_S)
+        self._debt_ends_at[user] = debt_ends_at + TIME_FACTOR * work_s
 
     @types.coroutine
     def _time_steps(self, user: str, work: Generator[Any, Any, T]) -> Generator[Any, Any, T]:

@@ -130,6 +130,10 @@ def _serve_job(cpu_limit_s: int) -> int:
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))
     os.nice(NICENESS)
     with contextlib.suppress(OSError):
+        # With autogroups, a nice value counts only within its session; see sched(7).
+        os.setsid()
+        Path("/proc/self/autogroup").write_text(str(NICENESS))
+    with contextlib.suppress(OSError):
         # Otherwise it inherits the manager's protection from the OOM killer.
         Path("/proc/self/oom_score_adj").write_text("1000")
     function, arguments = pickle.load(sys.stdin.buffer)

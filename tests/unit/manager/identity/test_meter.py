@@ -191,3 +191,13 @@ def test_waiting_calls_do_not_block_the_link_from_a_follower() -> None:
         assert [answer.id for answer in pipe.answers] == [2]
 
     with_meter(body)
+
+
+def test_large_requests_cost_time_even_if_their_handlers_do_nothing() -> None:
+    async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
+        started_at = clock.now()
+        for _ in range(100):
+            await accounts.charge(clock.work(), 1024**2)
+        assert 2 <= clock.now() - started_at < 2.1
+
+    with_meter(body)
