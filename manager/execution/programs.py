@@ -111,7 +111,7 @@ class Execs:
             stream_id=self.env.ids.new_id(),
             task_id=task.id,
             spec=request.spec,
-            is_confined=is_limited(current_caller.get()),
+            is_confined=request.spec.is_confined or is_limited(current_caller.get()),
         )
         log.info("exec=%s task=%s node=%s", message.stream_id, task.id, task.node_id)
         self.note(METHOD, task.name, "")

@@ -18,7 +18,7 @@ from skep.client import Cluster
 from skep.domain.base import lookup
 from skep.domain.messages.execution import ExecSpec
 from skep.domain.messages.files import VolumeView
-from skep.domain.rows.objects import Task
+from skep.domain.rows.objects import Revision, Task
 from skep.domain.rows.pool import StorageView
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.storage import BACKUP_LABEL, LOCAL, SHARED
@@ -227,33 +227,66 @@ def _opened(path: str) -> Iterator[BinaryIO]:
 async def _prepared(cluster: Cluster, view: VolumeView) -> AsyncIterator[None]:
     """While a volume is saved: services that use it have run their `before` command in one task
     each, and run their `after` command at the end, also after an error."""
-    begun: list[tuple[Task, str]] = []
+    begun: list[tuple[Task, ExecSpec]] = []
     try:
         for name in view.services:
-            service = (await cluster.services.get(name)).service
-            before, after = (
-                lookup(service.spec.labels, BACKUP_LABEL + when) for when in ("before", "after")
-            )
-            tasks = await cluster.tasks.list(service=service.id) if before or after else ()
-            running = [task for task in tasks if task.status.state is TaskState.RUNNING]
-            if not running:
+            if (chosen := await _choose_task(cluster, name)) is None:
                 continue
-            if after:
-                begun.append((running[0], after))
-            if before:
-                await _run(cluster, running[0], before)
+            task, revision = chosen
+            if after := _read_command(revision, "after"):
+                begun.append((task, after))
+            if before := _read_command(revision, "before"):
+                await _run(cluster, task, before)
         yield
     finally:
         for task, command in reversed(begun):
             await _run(cluster, task, command)
 
 
-async def _run(cluster: Cluster, task: Task, command: str) -> None:
-    done = await cluster.tasks.exec(task.id, ExecSpec(argv=("/bin/sh", "-c", command)))
+async def _choose_task(cluster: Cluster, name: str) -> tuple[Task, Revision] | None:
+    """Return a service's latest running task, and the latest revision that describes that task.
+
+    Commands must not come from the service's current spec: a deployer may have written it, while an
+    outdated task still has what only an admin could give it.
+    """
+    service = (await cluster.services.get(name)).service
+    revisions = await cluster.services.history(service.id)
+    if not any(_has_commands(revision) for revision in revisions):
+        return None
+    tasks = await cluster.tasks.list(service=service.id)
+    running = {
+        task.revision: task for task in tasks[::-1] if task.status.state is TaskState.RUNNING
+    }
+    for revision in revisions:
+        if task := running.get(revision.task_revision or revision.number):
+            if _has_commands(revisions[0]) and not _has_commands(revision):
+                raise Failure(
+                    f"{name} has x-backup commands, but no running task of a revision that has "
+                    "them; wait for its update, or roll it back",
+                    Exit.REFUSED,
+                )
+            return task, revision
+    return None
+
+
+def _has_commands(revision: Revision) -> bool:
+    return any(_read_command(revision, when) for when in ("before", "after"))
+
+
+def _read_command(revision: Revision, when: str) -> ExecSpec | None:
+    command = lookup(revision.spec.labels, BACKUP_LABEL + when)
+    argv = ("/bin/sh", "-c", command or "")
+    return ExecSpec(argv=argv, is_confined=revision.is_confined) if command else None
+
+
+async def _run(cluster: Cluster, task: Task, command: ExecSpec) -> None:
+    done = await cluster.tasks.exec(task.id, command)
     if done.exit_code:
         errors = done.stderr.decode(errors="replace").strip().splitlines()[-1:]
         why = f": {errors[0]}" if errors else ""
-        raise Failure(f"'{command}' in {task.name}: exit code {done.exit_code}{why}", Exit.REFUSED)
+        raise Failure(
+            f"'{command.argv[-1]}' in {task.name}: exit code {done.exit_code}{why}", Exit.REFUSED
+        )
 
 
 @session.on_cluster

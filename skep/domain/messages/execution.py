@@ -34,6 +34,9 @@ class ExecSpec(Struct, frozen=True, kw_only=True):
     working_dir: str = ""
     env: Pairs = ()
     size: TerminalSize | None = None
+    is_confined: bool = False
+    """Whether a deployer chose the program. It is then rejected in a task with a volume that only
+    admins may use, whoever runs it."""
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True):

@@ -1,0 +1,65 @@
+"""A backup runs only the `x-backup` commands that were authorized for the task it runs them in."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+
+from skep.cli.commands import volume
+from skep.cli.errors import Failure
+from skep.domain.base import ServiceId, replace
+from skep.domain.messages.execution import ExecSpec
+from skep.domain.rows.objects import Revision
+from skep.domain.rows.states import TaskState
+from tests.unit.manager.build import service_spec, task
+
+
+def revision(number: int, task_revision: int, command: str = "", **fields: Any) -> Revision:
+    labels = (("skep.backup.before", command),) if command else ()
+    return Revision(
+        id=str(number),
+        service_id=ServiceId("s"),
+        number=number,
+        task_revision=task_revision,
+        spec=replace(service_spec(), labels=labels),
+        **fields,
+    )
+
+
+def list_commands(*history: Revision) -> list[ExecSpec]:
+    """Return what a backup runs in a service whose only running task is of revision 1."""
+    running = replace(task("t"), revision=1)
+    cluster = AsyncMock()
+    cluster.services.history.return_value = history
+    cluster.tasks.list.return_value = (
+        replace(running, status=replace(running.status, state=TaskState.RUNNING)),
+    )
+    cluster.tasks.exec.return_value.exit_code = 0
+    view: Any = SimpleNamespace(services=("db",))
+
+    async def back_up() -> None:
+        async with volume._prepared(cluster, view):
+            pass
+
+    asyncio.run(back_up())
+    return [call.args[1] for call in cluster.tasks.exec.call_args_list]
+
+
+def test_an_outdated_task_runs_its_own_command() -> None:
+    (command,) = list_commands(revision(2, 2, "new", is_confined=True), revision(1, 1, "old"))
+    assert (command.argv[-1], command.is_confined) == ("old", False)
+
+
+def test_a_command_that_needs_no_new_task_keeps_its_author_s_limits() -> None:
+    (command,) = list_commands(revision(2, 1, "new", is_confined=True), revision(1, 1, "old"))
+    assert (command.argv[-1], command.is_confined) == ("new", True)
+
+
+def test_a_backup_does_not_silently_skip_its_commands() -> None:
+    with pytest.raises(Failure, match="no running task of a revision that has them"):
+        list_commands(revision(2, 2, "new"), revision(1, 1))
+    assert list_commands(revision(2, 2), revision(1, 1)) == []
