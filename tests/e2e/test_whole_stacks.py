@@ -27,8 +27,8 @@ volumes: {site: }
 
 @pytest.fixture
 def public_path() -> Iterator[Path]:
-    """A directory that a stack's user can enter, unlike `tmp_path`."""
-    with tempfile.TemporaryDirectory() as directory:
+    """A directory that a stack's user can enter, and where a preview may have a volume."""
+    with tempfile.TemporaryDirectory(dir="/srv") as directory:
         Path(directory).chmod(0o755)
         yield Path(directory)
 

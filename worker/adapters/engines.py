@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from skep.domain.base import Struct
+from skep.domain.base import Struct, TaskId
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.runtime.env import Env
 from skep.worker.agent.actor import Equipment
@@ -55,7 +55,9 @@ class Engines:
         # The folders with the records of the agent and of its engines.
         self.records = (Path(env.disk.folder), folder, _containers(settings))
         self.storage = Storage(DriverPlaces(str(folder.parent), settings.shared))
-        defaults = TaskDefaults(settings.process_user, self.storage, settings.launcher)
+        defaults = TaskDefaults(
+            settings.process_user, self.storage, settings.launcher, bool(settings.docker)
+        )
         self.process = ProcessEngine(folder, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None
         if settings.docker:
@@ -64,8 +66,13 @@ class Engines:
         if self.docker is not None:
             engines[self.docker.name] = self.docker
         resolver = None if self.docker is None else self.docker.images
-        check = None if self.docker is None else self.docker.check_task_volumes
+        check = None if self.docker is None else self._check_confined_program
         self.equipment = Equipment(engines, dependencies, resolver, network, check_volumes=check)
+
+    async def _check_confined_program(self, task_id: TaskId) -> None:
+        assert self.docker is not None
+        await self.process.check_confined_program(task_id)
+        await self.docker.check_task_volumes(task_id)
 
     def use_images(self, images: NodeImages) -> None:
         """Have the Docker engine get images there."""

@@ -247,7 +247,8 @@ class HookRun(Struct, frozen=True, kw_only=True):
     hook: Hook
     is_before: bool = False
     is_confined: bool = False
-    """Whether it must not run in a task with an engine volume that only admins may use."""
+    """Whether it must not run in a task with an engine volume that only admins may use, or in a
+    process that could pass descriptors to a container."""
 
 
 class Execution(Protocol):

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from skep.domain.claims import ALL_HOSTS, hosts_of
+from skep.domain.options.confinement import find_unsafe_process_target
 from skep.domain.options.service import for_admins
 from skep.domain.options.templates import may_become
 from skep.domain.rows.images import Image, image_id, own_images
@@ -45,8 +46,9 @@ def check_spec(
     as its tasks don't change."""
     old = before.spec if isinstance(before, Service) else None
     kept = set(_for_admins(view, old)) if old is not None and same_tasks(old, after.spec) else None
+    allowed = (kept or set()) | _find_former_targets(view, before, after.spec)
     for field, what in _for_admins(view, after.spec):
-        if (field, what) not in (kept or ()):
+        if (field, what) not in allowed:
             raise denied(
                 f"spec.{field}: service {after.name!r} asks for {what}, which only admins may give "
                 f"it, and not {describe_user(user)}"
@@ -103,6 +105,27 @@ def _for_admins(view: View, spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     yield from for_admins(spec)
     if spec.task.engine == PROCESS and process_use(view) is not ProcessUse.DEPLOYERS:
         yield "task.engine", "a process without a container"
+    yield from _find_unsafe_targets(spec)
+
+
+def _find_unsafe_targets(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+    if spec.task.engine == PROCESS:
+        for mount in spec.task.run.mounts:
+            if what := find_unsafe_process_target(mount.target):
+                yield "task.run.mounts", what
+
+
+def _find_former_targets(
+    view: View, before: Object | None, spec: ServiceSpec
+) -> set[tuple[str, str]]:
+    """The admin-only targets of a spec's volumes, if it returns the service to a revision that an
+    admin or release 0.2.0 has stored. Nodes accept those."""
+    targets = set(_find_unsafe_targets(spec))
+    if not targets or not isinstance(before, Service):
+        return set()
+    rows = (row for row in view.revisions_of(before.id) if row.number <= before.revision)
+    is_former = any(not row.is_confined and same_tasks(row.spec, spec) for row in rows)
+    return targets if is_former else set()
 
 
 def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:

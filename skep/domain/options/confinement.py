@@ -9,6 +9,7 @@ may use at all are those without `for_all` in `skep.domain.options`.
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Iterable
 
@@ -59,6 +60,8 @@ _BCRYPT, _PASSWORD_COST = re.compile(r"\$2[a-z]?\$([0-9]+)\$"), 12
 _SCHEMES = frozenset({"http", "https", "h2c"})
 # Without a container, a task sees the node's files, so its user must own none of them.
 COMMON_USERS = frozenset({"nobody", "65534"})
+# Root runs programs after it has mounted a process's volumes, and they read nothing in these.
+_PROCESS_TARGETS = ("/srv/", "/mnt/", "/data/")
 
 
 def run_by_node(task: TaskSpec) -> str:
@@ -66,6 +69,14 @@ def run_by_node(task: TaskSpec) -> str:
     if task.engine == PROCESS and task.run.user not in COMMON_USERS:
         return "a process without a container as any user but 'nobody'"
     return ""
+
+
+def find_unsafe_process_target(target: str) -> str:
+    """Describe a target of a process's volume that may hide files that root reads; "" if it is in
+    a directory that the system does not use."""
+    if f"{posixpath.normpath(target)}/".startswith(_PROCESS_TARGETS):
+        return ""
+    return f"a process's volume outside /srv, /mnt and /data (at {target[:80]!r})"
 
 
 def mounted_of_node(mount: Mount, *, is_expanded: bool = False) -> str:

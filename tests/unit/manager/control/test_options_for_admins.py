@@ -338,6 +338,25 @@ def test_a_process_without_a_container_is_nobody() -> None:
     world.as_user(deploy_stack, process("nobody"))
 
 
+@pytest.mark.parametrize("target", ["/var/lib/extrausers", "/tmp/x", "/srv/../opt", "/srvx"])
+def test_only_admins_give_a_process_a_volume_where_root_may_read(target: str) -> None:
+    def process(at: str) -> ServiceSpec:
+        mount = Mount(kind=MountKind.VOLUME, source="shop_data", target=at)
+        run = RunSpec(command=("x",), user="nobody", mounts=(mount,))
+        return ServiceSpec(name="shop_job", task=TaskSpec(run=run))
+
+    world = World()
+    wanted = deployment("shop", process(target))
+    assert "outside /srv, /mnt and /data" in world.refused(deploy_stack, wanted)
+    world.deploy(process(target))
+    world.as_user(update_service, updated(replace(world.service("shop_job").spec, replicas=2)))
+    world.as_user(deploy_stack, deployment("shop", process("/srv/data")))
+    assert "outside /srv" in world.refused(deploy_stack, deployment("shop", process("/var/new")))
+    back = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
+    world.as_user(rollback_service, back)
+    assert world.service("shop_job").spec.task.run.mounts[0].target == target
+
+
 def test_an_administrator_decides_who_may_run_processes() -> None:
     world = World()
     job = ServiceSpec(name="shop_job", task=TaskSpec(run=RunSpec(command=("x",), user="nobody")))

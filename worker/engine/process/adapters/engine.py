@@ -201,10 +201,17 @@ class ProcessEngine:
         task = await self._get(task_id)
         if task.problem:
             return task.problem
+        if run.is_confined:
+            self._prepare.check_confined_program(task.record)
         if run.is_before:
             await self._make_cgroups(task)
             self._logs.watch(task_id, task.place)
         return await self._hooks.run(task, run)
+
+    async def check_confined_program(self, task_id: TaskId) -> None:
+        """Raise Rejected if deployers may not run programs in a task. Other engines' tasks pass."""
+        if task_id.isalnum() and (task := await self._find(task_id)) is not None:
+            self._prepare.check_confined_program(task.record)
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> execution.ProcessExecution:
         task = await self._get(task_id)

@@ -6,6 +6,7 @@ import contextlib
 import grp
 import os
 import pwd
+import re
 import shutil
 import signal
 import stat
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from skep.domain.base import Pairs, pairs, replace
+from skep.domain.options.confinement import find_unsafe_process_target
+from skep.domain.volumes import NETWORK_FILESYSTEMS
 from skep.errors import Fatal, Rejected
 from skep.worker.engine.process.adapters import acting
 from skep.worker.engine.process.adapters.programs import Program, start
@@ -52,7 +55,8 @@ def find_tools(launcher: str, shared: str = "") -> Tools:
     # Tasks' users may have no access to this process's own.
     python = shutil.which("python3", path=DEFAULT_PATH) or sys.executable
     tools = Tools(reset_signals=resets, python=python, launcher=launcher, shared=shared, **found)
-    return replace(tools, has_pids=may_mount() and _has_pids(tools))
+    socket_filter = (sys.executable, "-I", "-S", str(Path(__file__).with_name("nosockets.py")))
+    return replace(tools, has_pids=may_mount() and _has_pids(tools), socket_filter=socket_filter)
 
 
 def _has_pids(tools: Tools) -> bool:
@@ -206,6 +210,42 @@ def make_mount_point(target: str, user: UserIds | None, places: Iterable[str]) -
         if is_open and not found.st_mode & stat.S_ISVTX and folder != path:
             raise refuse(f"others may write to {folder}; choose another folder, such as /srv/NAME")
     return str(path)
+
+
+def check_confined_target(
+    target: str, user: UserIds | None, mountinfo: Path = Path("/proc/self/mountinfo")
+) -> None:
+    """Raise Rejected unless a deployer may have a volume at `target`. Root mounts it by path for
+    each program of the task, and then runs setpriv(1). So root must read nothing there, and only
+    this node's root may be able to change where the path leads."""
+
+    def reject(why: str) -> Rejected:
+        return Rejected(f"volume at {target}: {why}", field="spec.task.run.mounts")
+
+    if what := find_unsafe_process_target(target):
+        raise reject(f"only admins may use {what}")
+    path = Path(os.path.normpath(f"/{target.lstrip('/')}"))
+    types = _read_mount_types(mountinfo)
+    for directory in reversed(path.parents):
+        # Containers can mount these too, and write to them as root.
+        kind = types.get(str(directory), "") if directory.name else ""
+        if kind in NETWORK_FILESYSTEMS or kind.startswith("fuse."):
+            raise reject(f"{directory} is a network file system; choose a local directory")
+        with contextlib.suppress(OSError):  # `make_mount_point` reports it.
+            with acting.as_user(user):
+                mode = directory.lstat().st_mode
+            if stat.S_ISDIR(mode) and mode & 0o022:
+                raise reject(f"others may write to {directory}; choose another directory")
+
+
+def _read_mount_types(mountinfo: Path) -> dict[str, str]:
+    """The file system's type for each mount point; see proc(5)."""
+    types = {}
+    for line in os.fsdecode(mountinfo.read_bytes()).split("\n")[:-1]:
+        fields, _, rest = line.partition(" - ")
+        point = re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), fields.split(" ")[4])
+        types[point] = rest.partition(" ")[0]
+    return types
 
 
 def _is_there(folder: Path, user: UserIds | None) -> bool:

@@ -36,11 +36,18 @@ from skep.worker.storage.adapters.storage import Storage
 class TaskDefaults(NamedTuple):
     """Settings of tasks that their services don't specify: the `user` that they run as unless one
     is named, "" for the agent's own; the `storage` that has their volumes; and the `launcher` that
-    starts them, see `skep.worker.engine.process.core.launch.Tools`."""
+    starts them, see `skep.worker.engine.process.core.launch.Tools`. `has_containers` says that the
+    node is configured with a container engine, even if that is unavailable."""
 
     user: str = ""
     storage: Storage | None = None
     launcher: str = ""
+    has_containers: bool = False
+
+
+def _is_unprivileged(user: UserIds | None) -> bool:
+    """Whether a task runs as neither root nor the agent's user, which only admins can allow."""
+    return user is not None and user.uid != 0
 
 
 @dataclass(frozen=True)
@@ -89,6 +96,10 @@ class Prepare:
         if not default and assignment.is_preview and os.geteuid() == 0:
             default = "nobody"
         user = users.user_of(run.user, default, assignment.task.uid)
+        is_confined = assignment.is_confined and _is_unprivileged(user)
+        if is_confined:
+            for mount in run.mounts:
+                host.check_confined_target(mount.target, user)
         limits = spec.limits
         is_limited = (limits.memory_bytes, limits.cpu_nano, limits.pids) != (None, None, None)
         return TaskRecord(
@@ -108,7 +119,19 @@ class Prepare:
             network_cgroup=attached.cgroup,
             has_own_names=bool(attached.resolv_conf) and host.may_mount(),
             mounts=tuple(self._mounted(mount, user, assignment.stack) for mount in run.mounts),
+            denies_unix_sockets=is_confined and self.defaults.has_containers,
         )
+
+    def check_confined_program(self, record: TaskRecord) -> None:
+        """Raise Rejected if a deployer's program in this task could pass descriptors to a
+        container. Filtering only that program would not do: it can control the task's others."""
+        is_exposed = self.defaults.has_containers and not record.denies_unix_sockets
+        if is_exposed and _is_unprivileged(record.user):
+            raise Rejected(
+                f"task {record.task_id} may use Unix sockets on a node with containers, so only "
+                "admins may run programs in it; ask an admin, or deploy a change to its service "
+                "as a deployer"
+            )
 
     def _mounted(self, mount: Mount, user: UserIds | None, stack: str) -> TaskMount:
         """A volume of the task, and the folder of the node that it is mounted over."""

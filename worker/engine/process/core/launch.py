@@ -22,6 +22,7 @@ synced before the shim ends."""
 
 from __future__ import annotations
 
+from pathlib import PurePosixPath
 from shlex import quote
 
 from skep.domain.base import Struct
@@ -57,7 +58,8 @@ class Tools(Struct, frozen=True, kw_only=True):
     """The paths of the programs that a shim uses. `reset_signals` are the signals that the engine's
     own process ignores, and that tasks must not ignore. With `has_pids`, the kernel lets tasks have
     pid namespaces. `launcher` is the socket of the program that starts shims, or "" if the engine
-    does. `shared` is the directory that all nodes share, or ""."""
+    does. `shared` is the directory that all nodes share, or "". `socket_filter` is the command that
+    runs its arguments without Unix sockets."""
 
     setsid: str
     setpriv: str
@@ -73,6 +75,7 @@ class Tools(Struct, frozen=True, kw_only=True):
     has_pids: bool = False
     launcher: str = ""
     shared: str = ""
+    socket_filter: tuple[str, ...] = ("/bin/false",)
 
 
 def becoming(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
@@ -95,13 +98,14 @@ def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
     """The commands that enter a task's namespaces. None of them forks, so that the pid stays the
     same. The task's own files of names and users, and its volumes, are mounted in a private mount
     namespace."""
-    words: tuple[str, ...] = ()
+    words = tools.socket_filter if record.denies_unix_sockets else ()
     if record.namespace:
         words += (tools.nsenter, f"--net={record.namespace}", "--")
     # One program mounts them all, in half the time of several.
     table = (tools.mount, "--all", "--fstab", f"{folder}/{FSTAB_FILE}")
     steps = [" ".join(map(quote, table))] if _own_files(record) else []
-    steps += [step for mount in record.mounts for step in _mounting(mount, tools)]
+    for mount in record.mounts:
+        steps += [_checking_target(mount.target), *_mounting(mount, tools)]
     if steps:
         script = "".join(f"{step} || exit {EXIT_NOT_SET_UP}; " for step in steps)
         words += (tools.unshare, "--mount", "--propagation", "private", "--")
@@ -130,6 +134,20 @@ def has_own_pids(record: TaskRecord, tools: Tools) -> bool:
     """Whether a task has a pid namespace: arguments of programs, which may be secret, are open to
     all users. What admins run as another user may be there to watch the node."""
     return tools.has_pids and record.user is not None and record.user.name != ""
+
+
+def _checking_target(target: str) -> str:
+    """A command that fails if a user has replaced a directory of a mount point's path, which is
+    possible after one in a sticky directory such as /tmp was removed."""
+
+    def enter_roots(directory: str) -> str:
+        return f'cd -P {quote(directory)} && [ "$PWD" = {quote(directory)} ] && [ -O . ]'
+
+    tests = [enter_roots(str(parent)) for parent in reversed(PurePosixPath(target).parents)]
+    # Elsewhere the mount point itself may have any owner.
+    tests.append(f"{{ [ ! -k . ] || {{ {enter_roots(target)}; }}; }}")
+    message = quote(f"the mount point {target} was removed or replaced")
+    return f"( {' && '.join(tests)} || ! printf '%s\\n' {message} >&2 )"
 
 
 def _mounting(mount: TaskMount, tools: Tools) -> list[str]:

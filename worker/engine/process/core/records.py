@@ -75,7 +75,8 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
 
     `namespace` is the file of its network namespace, "" for the node's own. `network_cgroup` is a
     control group, shared with others, that identifies its connections. With `has_own_names` it has
-    a resolv.conf and hosts of its own. `mounts` are its volumes."""
+    a resolv.conf and hosts of its own. `mounts` are its volumes. With `denies_unix_sockets`, its
+    programs run under `worker/engine/process/adapters/nosockets.py`."""
 
     format: int
     task_id: TaskId
@@ -93,6 +94,7 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     network_cgroup: str = ""
     has_own_names: bool = False
     mounts: tuple[TaskMount, ...] = ()
+    denies_unix_sockets: bool = False
 
 
 class Stat(Struct, frozen=True, kw_only=True):
