@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import aiodocker
 import aiohttp
+from aiodocker.execs import Exec
 
 from skep.domain.base import Pairs
 from skep.domain.download_limits import RESPONSE_LIMIT_BYTES, check_size, read_limited
@@ -26,6 +27,7 @@ from skep.worker.engine.docker.core.errors import (
     ApiError,
     unreachable,
 )
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.state import is_live
 from skep.worker.engine.docker.core.traits import Traits, traits_of
 
@@ -43,12 +45,13 @@ ANSWER_SILENCE_S = 30.0
 # An event is a few labels.
 EVENT_LIMIT_BYTES = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
+_VERSION = ApiPath("version", is_versioned=False)
 
 
 class Api:
     """The engine at `url` ("unix:///var/run/docker.sock", "tcp://host:port"). Must be made, used
     and closed on one loop. Methods raise ApiError for what the engine refuses, and Retryable if it
-    doesn't answer. Paths are relative to the API's version, unless they begin with a slash."""
+    doesn't answer. A path with an invalid name is never sent: it is an ApiError (NOT_FOUND)."""
 
     def __init__(self, env: Env, url: str = DEFAULT_URL) -> None:
         self._env = env
@@ -58,8 +61,7 @@ class Api:
         self._traits = Traits()
 
     @property
-    def docker(self) -> aiodocker.Docker:
-        """The client, for upgraded streams. Its errors go through `ask`."""
+    def _client(self) -> aiodocker.Docker:
         if self._docker is None:
             if self.url.startswith("unix://"):
                 # Streams stay open as long as they are read, so don't limit their number.
@@ -68,6 +70,11 @@ class Api:
             else:
                 self._docker = aiodocker.Docker(self.url)
         return self._docker
+
+    def get_exec(self, exec_id: str) -> Exec:
+        """Return the client's handle of an exec, for its upgraded stream. Its errors go through
+        `ask`."""
+        return self._client.containers.exec(_render(ApiPath(exec_id)))
 
     async def traits(self) -> Traits:
         """The engine's peculiarities: a new object whenever it may be another engine. Raises
@@ -79,12 +86,12 @@ class Api:
         """The engine's version, asked for once until `events` begins again. Raises Retryable."""
         if self._version is None:
             try:
-                data = await self.read("/version", deadline_s=VERSION_DEADLINE_S)
+                data = await self.read(_VERSION, deadline_s=VERSION_DEADLINE_S)
             except ApiError as error:
                 raise Retryable(f"the engine doesn't report its version: {error}") from error
             self._version = version = json.loads(data)
             self._traits = traits_of(version)
-            self.docker.api_version = f"v{version['ApiVersion']}"
+            self._client.api_version = f"v{version['ApiVersion']}"
         return self._version
 
     # --------------------------------------------------------------------------- requests
@@ -97,7 +104,7 @@ class Api:
 
     @contextlib.asynccontextmanager
     async def stream(
-        self, path: str, /, method: str = "GET", **options: Any
+        self, path: ApiPath, /, method: str = "GET", **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """The answer to a request, to be read inside the context. Options as for `begin`."""
         response = await self.begin(path, method, **options)
@@ -127,7 +134,7 @@ class Api:
 
     async def begin(
         self,
-        path: str,
+        path: ApiPath,
         /,
         method: str = "GET",
         *,
@@ -139,10 +146,10 @@ class Api:
         """The answer to a request, for the caller to read within `errors` and to close. A pause of
         more than `silence_s` in it is an error."""
         with self.errors():
-            return await self.docker._do_query(
-                path.removeprefix("/"),
+            return await self._client._do_query(
+                _render(path),
                 method,
-                versioned_api=not path.startswith("/"),
+                versioned_api=path.is_versioned,
                 params={
                     name: json.dumps(value) if isinstance(value, dict | list) else value
                     for name, value in params.items()
@@ -153,7 +160,13 @@ class Api:
             )
 
     async def read(
-        self, path: str, method: str = "GET", *, deadline_s: float | None = None, **options: Any
+        self,
+        path: ApiPath,
+        /,
+        method: str = "GET",
+        *,
+        deadline_s: float | None = None,
+        **options: Any,
     ) -> bytes:
         """The whole answer to a request. Options as for `begin`."""
 
@@ -163,7 +176,9 @@ class Api:
 
         return await self.ask(read(), deadline_s)
 
-    async def read_limited(self, path: str, what: str, limit_bytes: int, **options: Any) -> bytes:
+    async def read_limited(
+        self, path: ApiPath, what: str, limit_bytes: int, **options: Any
+    ) -> bytes:
         """The response to a GET whose content comes from a registry. Options as for `begin`. Raises
         LimitExceeded, which calls it `what`, if it is longer than `limit_bytes`."""
 
@@ -183,23 +198,25 @@ class Api:
             check_size("a message from the registry", len(rest), RESPONSE_LIMIT_BYTES)
         yield rest
 
-    async def get(self, path: str, **params: Any) -> Any:
+    async def get(self, path: ApiPath, **params: Any) -> Any:
         """The parsed answer to a GET."""
         return json.loads(await self.read(path, **params))
 
-    async def post(self, path: str, body: Mapping[str, Any] | None = None, **params: Any) -> Any:
+    async def post(
+        self, path: ApiPath, body: Mapping[str, Any] | None = None, **params: Any
+    ) -> Any:
         """The parsed answer to a POST."""
         data = await self.read(path, "POST", deadline_s=WORK_DEADLINE_S, body=body, **params)
         return json.loads(data) if data.strip() else None
 
-    async def delete(self, path: str, **params: Any) -> None:
+    async def delete(self, path: ApiPath, **params: Any) -> None:
         """Remove something."""
         await self.read(path, "DELETE", deadline_s=WORK_DEADLINE_S, **params)
 
     async def info(self) -> dict[str, Any]:
         """The engine's configuration."""
         deadline_s = VERSION_DEADLINE_S if (await self.traits()).tells_slowly else None
-        found: dict[str, Any] = json.loads(await self.read("info", deadline_s=deadline_s))
+        found: dict[str, Any] = json.loads(await self.read(ApiPath("info"), deadline_s=deadline_s))
         return found
 
     # ------------------------------------------------------------------------- containers
@@ -207,14 +224,14 @@ class Api:
     async def containers(self, label: str, **filters: list[str]) -> list[dict[str, Any]]:
         """All containers with a label ("name=value"), including ended ones."""
         found: list[dict[str, Any]] = await self.get(
-            "containers/json", all=1, filters={"label": [label], **filters}
+            ApiPath("containers", "json"), all=1, filters={"label": [label], **filters}
         )
         return found
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
         """The details of a container; None if there is none."""
         try:
-            found: dict[str, Any] = await self.get(f"containers/{container}/json")
+            found: dict[str, Any] = await self.get(ApiPath("containers", container, "json"))
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
@@ -223,23 +240,23 @@ class Api:
 
     async def create(self, name: str, body: Mapping[str, Any]) -> str:
         """Create a container; returns its id."""
-        made = await self.post("containers/create", body, name=name)
+        made = await self.post(ApiPath("containers", "create"), body, name=name)
         return str(made["Id"])
 
     async def start(self, container: str) -> None:
         """Start a container, unless it is running."""
         with _ignored(NOT_MODIFIED):
-            await self.post(f"containers/{container}/start")
+            await self.post(ApiPath("containers", container, "start"))
 
     async def kill(self, container: str, signal: str) -> None:
         """Send a signal to a container's first process, if there is one."""
         try:
-            await self.post(f"containers/{container}/kill", signal=signal)
+            await self.post(ApiPath("containers", container, "kill"), signal=signal)
         except ApiError as error:
             if await self._has_missed_end(container):
                 # The engine notices the end while it stops the container, and reports an error.
                 with contextlib.suppress(ApiError):
-                    await self.post(f"containers/{container}/stop", t=0)
+                    await self.post(ApiPath("containers", container, "stop"), t=0)
             elif error.status not in (NOT_FOUND, CONFLICT):
                 raise
 
@@ -259,7 +276,7 @@ class Api:
             await self.kill(container, "9")
         # It may be removed by others at the same time.
         with _ignored(NOT_FOUND, CONFLICT):
-            await self.delete(f"containers/{container}", force=1, v=int(not keep_volumes))
+            await self.delete(ApiPath("containers", container), force=1, v=int(not keep_volumes))
 
     # ------------------------------------------------------------------------------ events
 
@@ -270,7 +287,7 @@ class Api:
         self._version = None
         await self.version()
         # It begins at once, though it may stay silent. Errors of its reader are not the engine's.
-        response = await self.ask(self.begin("events", silence_s=None, filters=filters))
+        response = await self.ask(self.begin(ApiPath("events"), silence_s=None, filters=filters))
         try:
             yield self._parsed(response)
         finally:
@@ -296,6 +313,13 @@ class Api:
             docker, self._docker = self._docker, None
             await docker.close()
             await docker.connector.close()
+
+
+def _render(path: ApiPath) -> str:
+    try:
+        return path.render()
+    except ValueError as error:
+        raise ApiError(NOT_FOUND, str(error)) from None
 
 
 @contextlib.contextmanager

@@ -34,6 +34,7 @@ from skep.worker.engine.docker.core.cleanup import (
 )
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.image import ImageFacts
+from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
 from skep.worker.engine.docker.core.records import TASK_LABEL
 from skep.worker.engine.protocol import NodeOffers
 
@@ -146,7 +147,7 @@ class Cleaner:
         """Remove orphaned containers, and images that have long been unused. Raises Retryable,
         ApiError, OSError."""
         listed_at = self._listing_time()
-        containers = await self._listing("containers/json", list[LocalContainer], all=1)
+        containers = await self._listing(ApiPath("containers", "json"), list[LocalContainer], all=1)
         await self._remove_orphans(containers, self._env.wall())
         removals = (await self._plan(containers)).removals
         try:
@@ -159,7 +160,9 @@ class Cleaner:
         """See `skep.worker.engine.protocol.ImageLeftovers`."""
         listed_at = self._listing_time()
         try:
-            containers = await self._listing("containers/json", list[LocalContainer], all=1)
+            containers = await self._listing(
+                ApiPath("containers", "json"), list[LocalContainer], all=1
+            )
             plan_ = await self._plan(containers)
         except ApiError as error:
             raise Retryable(f"the engine can't list its images: {error}") from error
@@ -201,7 +204,7 @@ class Cleaner:
         for container in orphans(containers, own, tasks, TASK_LABEL, now_ns):
             try:
                 # Without its task, it is unknown whether its anonymous volumes are retained.
-                await self._delete(f"containers/{container}", v=0)
+                await self._delete(ApiPath("containers", container), v=0)
             except ApiError as error:
                 log.warning("container=%s removed=no why=%s", container, error.message)
                 continue
@@ -215,7 +218,7 @@ class Cleaner:
                 return False  # A task has taken it in the meantime.
             try:
                 for name in removal.names or (image.id,):
-                    await self._delete(f"images/{name}")
+                    await self._delete(ApiPath("images", ImageReference(name)))
             except ApiError as error:
                 # Another container, or an image based on this one, needs it.
                 log.info("image=%s removed=no why=%s", image.names[0], error.message)
@@ -227,7 +230,7 @@ class Cleaner:
         )
         return True
 
-    async def _delete(self, path: str, **params: Any) -> None:
+    async def _delete(self, path: ApiPath, **params: Any) -> None:
         """Remove something that may be gone already. Large images take minutes on a slow disk."""
         try:
             async with self._api.stream(path, "DELETE", silence_s=None, **params) as response:
@@ -237,9 +240,9 @@ class Cleaner:
                 raise
 
     async def _images(self) -> list[LocalImage]:
-        return await self._listing("images/json", list[LocalImage])
+        return await self._listing(ApiPath("images", "json"), list[LocalImage])
 
-    async def _listing(self, path: str, kind: type[list[Any]], **params: Any) -> list[Any]:
+    async def _listing(self, path: ApiPath, kind: type[list[Any]], **params: Any) -> list[Any]:
         answer = await self._api.read(path, deadline_s=ANSWER_SILENCE_S, **params)
         found: list[Any] = msgspec.json.decode(answer, type=kind)
         return found

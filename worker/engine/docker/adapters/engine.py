@@ -42,6 +42,7 @@ from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import data_paths, notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import (
     NODE_LABEL,
     TASK_LABEL,
@@ -114,7 +115,7 @@ class DockerEngine:
         traits = await self._api.traits()
         try:
             if traits.tells_slowly and self._notes is not None and self._notes[0] is traits:
-                await self._api.read("_ping")
+                await self._api.read(ApiPath("_ping"))
                 return self._notes[1]
             info = await self._api.info()
         except ApiError as error:
@@ -130,7 +131,7 @@ class DockerEngine:
     async def create_volume(self, name: str) -> None:
         """Create one of the engine's own volumes, unless it exists. Raises Retryable."""
         try:
-            await self._api.post("volumes/create", {"Name": name})
+            await self._api.post(ApiPath("volumes", "create"), {"Name": name})
         except ApiError as error:
             raise Retryable(f"volume {name} can't be created: {error}") from error
 
@@ -138,7 +139,7 @@ class DockerEngine:
         """The folder of one of the engine's own volumes; "" if there is none. Raises Retryable, and
         with `is_confined` Rejected for a volume that only admins may use."""
         try:
-            found = await self._api.get(f"volumes/{name}")
+            found = await self._api.get(ApiPath("volumes", name))
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return ""
@@ -166,7 +167,7 @@ class DockerEngine:
             for each in await self._api.containers(own, volume=[name]):
                 if each["State"] != "running":
                     await self._remove_container(each)
-            await self._api.delete(f"volumes/{name}")
+            await self._api.delete(ApiPath("volumes", name))
         except ApiError as error:
             if error.status == CONFLICT:
                 raise Retryable("another container has it") from error

@@ -15,6 +15,7 @@ from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters import probe
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import ApiError, refusal
+from skep.worker.engine.docker.core.paths import ApiPath
 
 STDERR = 2
 STREAM_ERRORS = (aiohttp.ClientError, aiodocker.DockerError, OSError, AssertionError)
@@ -35,7 +36,7 @@ async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> Contai
         "Env": [f"{name}={value}" for name, value in spec.env],
     }
     try:
-        made = await api.post(f"containers/{container_id}/exec", body)
+        made = await api.post(ApiPath("containers", container_id, "exec"), body)
         running = ContainerExecution(api, env, str(made["Id"]), container_id, spec)
         await running.begin()
     except ApiError as error:
@@ -54,7 +55,7 @@ class ContainerExecution:
         self._id = exec_id
         self._container_id = container_id
         self._is_tty = spec.is_tty
-        self._handle = api.docker.containers.exec(exec_id)
+        self._handle = api.get_exec(exec_id)
         self._stream: Any = self._handle.start(detach=False)
         self._is_over = False
         self._is_closed = False

@@ -28,6 +28,7 @@ from skep.worker.engine.docker.adapters.logs import read_tail
 from skep.worker.engine.docker.adapters.tasks import KnownTask
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
 from skep.worker.engine.docker.core.hooklines import BoundedOutput
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import HookRecord, step_name
 from skep.worker.engine.docker.core.state import is_live
 from skep.worker.engine.protocol import HookRun
@@ -122,7 +123,7 @@ class Hooks:
             "Privileged": of.is_privileged,
         }
         try:
-            made = await self._api.post(f"containers/{record.container_id}/exec", body)
+            made = await self._api.post(ApiPath("containers", record.container_id, "exec"), body)
         except ApiError as error:
             if error.status in (CONFLICT, NOT_FOUND):
                 await self._refuse_ended(task)
@@ -134,14 +135,14 @@ class Hooks:
 
     async def _is_unstarted(self, hook: HookRecord) -> bool:
         """Whether an agent has ended before it could start a hook."""
-        state = await self._api.get(f"exec/{hook.exec_id}/json")
+        state = await self._api.get(ApiPath("exec", hook.exec_id, "json"))
         return not state.get("Running") and state.get("ExitCode") is None
 
     async def _start(
         self, task: KnownTask, hook: HookRecord, output: bytearray
     ) -> asyncio.Task[None]:
         """Start a hook. Returns the work that reads its output."""
-        stream = self._api.docker.containers.exec(hook.exec_id).start(detach=False)
+        stream = self._api.get_exec(hook.exec_id).start(detach=False)
         await self._api.ask(stream.__aenter__())
         reading = self._read(stream, task, output)
         return self._work.keep(f"docker-hook-{task.record.task_id}-output", reading)
@@ -179,7 +180,7 @@ class Hooks:
                     await self._env.clock.within(delay_s, asyncio.wait((reading,)))
             delay_s = min(2 * delay_s, LONGEST_LOOK_S)
             try:
-                state: dict[str, Any] = await self._api.get(f"exec/{exec_id}/json")
+                state: dict[str, Any] = await self._api.get(ApiPath("exec", exec_id, "json"))
             except ApiError:
                 return None
             if not state.get("Running") and state.get("ExitCode") is not None:

@@ -44,6 +44,7 @@ from skep.worker.engine.docker.adapters.cleanup import Cleaner
 from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.image import ImageFacts, facts_of, runs_on
+from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
 from skep.worker.engine.docker.core.pull import (
     Choice,
     DiskFull,
@@ -162,7 +163,7 @@ class Images:
 
     async def _inspect(self, name: ImageName) -> ImageFacts | None:
         wanted = replace(name, tag="") if name.digest else name
-        path = f"{(await self._api.traits()).images}/{wanted.text}/json"
+        path = (await self._api.traits()).images / ImageReference(wanted.text) / "json"
         what = f'image "{name.familiar}": its configuration'
         try:
             return facts_of(await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name)
@@ -213,7 +214,8 @@ class Images:
                 return digest
             # The engine may know other ways to the registry. What it pulls so, no other node gets.
             return (await self._shared_pull(name, login, ignore_report)).digest
-        path, headers = f"distribution/{name.text}/json", _login_header(login)
+        path = ApiPath("distribution", ImageReference(name.text), "json")
+        headers = _login_header(login)
         try:
             what = f'image "{name.familiar}": its index'
             data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
@@ -280,7 +282,7 @@ class Images:
         it."""
         for alias in (replace(name, tag=""), _local_name(name)) if name.digest else (name,):
             with contextlib.suppress(ApiError):
-                await self._api.delete(f"images/{alias.text}")
+                await self._api.delete(ApiPath("images", ImageReference(alias.text)))
 
     async def _is_public(self, name: ImageName, login: RegistryLogin) -> bool:
         if self.offers is None or not name.digest:
@@ -324,8 +326,10 @@ class Images:
         source = ImageName(server=offer.server, repository=repository, digest=digest)
         await self._load(source, offer.login, _shown(name), report, is_offered=True)
         try:
-            await self._api.post(f"images/{source.text}/tag", repo=name.name, tag=name.tag)
-            await self._api.delete(f"images/{source.text}")
+            await self._api.post(
+                ApiPath("images", ImageReference(source.text), "tag"), repo=name.name, tag=name.tag
+            )
+            await self._api.delete(ApiPath("images", ImageReference(source.text)))
         except ApiError as error:
             raise Retryable(f'image "{name.familiar}" gets no name: {error.message}') from error
 
@@ -339,7 +343,8 @@ class Images:
         is_offered: bool = False,
     ) -> None:
         """Pull an image; `shown` is its name for progress reports."""
-        path, params = "images/create", {"fromImage": name.name, "tag": name.digest or name.tag}
+        path = ApiPath("images", "create")
+        params = {"fromImage": name.name, "tag": name.digest or name.tag}
         if is_offered and (other := (await self._api.traits()).pull_without_tls):
             path, params = other, {"reference": name.text, "tlsVerify": "false"}
         try:

@@ -16,6 +16,7 @@ from skep.runtime.pieces import in_pieces
 from skep.worker.engine.adapters.generated import Generated, Outputs
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import ApiError
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.processes import USUAL, why_refused
 
 FILE_HEADER = "X-Docker-Container-Path-Stat"
@@ -31,7 +32,9 @@ def begin(api: Api, container_id: str, job: TaskJob) -> Generated:
         TaskAction.READ: _read,
         TaskAction.WRITE: _write,
     }[job.action]
-    return Generated(partial(_guarded, partial(work, api, f"containers/{container_id}", job)))
+    return Generated(
+        partial(_guarded, partial(work, api, ApiPath("containers", container_id), job))
+    )
 
 
 async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outputs:
@@ -46,26 +49,26 @@ async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outpu
         yield ExecOutput(problem=str(error))
 
 
-async def _processes(api: Api, path: str, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
+async def _processes(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
     options = _options(job).get("ps_args") or USUAL
     if why := why_refused(options):
         raise ApiError(400, why)
-    found = await api.get(f"{path}/top", ps_args=options)
+    found = await api.get(path / "top", ps_args=options)
     yield ExecOutput(data=json.dumps(found).encode(), exit_code=0)
 
 
-async def _read(api: Api, path: str, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
-    async with api.stream(f"{path}/archive", silence_s=None, path=job.path) as response:
+async def _read(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
+    async with api.stream(path / "archive", silence_s=None, path=job.path) as response:
         yield ExecOutput(data=response.headers.get(FILE_HEADER, "").encode())
         async for piece in in_pieces(response.content.iter_any()):
             yield ExecOutput(data=piece)
     yield ExecOutput(exit_code=0)
 
 
-async def _write(api: Api, path: str, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
+async def _write(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
     options = {"path": job.path, **_options(job)}
     async with api.stream(
-        f"{path}/archive", "PUT", headers=_TAR, body=given, silence_s=None, **options
+        path / "archive", "PUT", headers=_TAR, body=given, silence_s=None, **options
     ):
         pass
     yield ExecOutput(exit_code=0)

@@ -23,6 +23,7 @@ from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.adapters.removal import remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import Tasks
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
 
 log = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class ContainerLeftovers:
         mount_points = {}
         for name in names:
             try:
-                volume = await self.api.get(f"volumes/{name}")
+                volume = await self.api.get(ApiPath("volumes", name))
                 mount_points[name] = str(volume.get("Mountpoint") or "")
             except ApiError as error:
                 if error.status != NOT_FOUND:
@@ -107,7 +108,7 @@ class ContainerLeftovers:
     async def _size_bytes(self, container_id: str) -> int:
         """The size of a container's writable layer and logs."""
         try:
-            container = await self.api.get(f"containers/{container_id}/json", size=1)
+            container = await self.api.get(ApiPath("containers", container_id, "json"), size=1)
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return 0

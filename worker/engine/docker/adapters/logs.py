@@ -22,6 +22,7 @@ from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.frames import Frames, TerminalFrames
 from skep.worker.engine.docker.core.loglines import LogLines, Mark
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.protocol import LogChunk, LogQuery
 
 # As the process engine's: a page must not hold the loop for more than a millisecond.
@@ -252,7 +253,7 @@ class ContainerLog:
 
     async def _inspect(self) -> _Container | None:
         try:
-            path = f"containers/{self._container}/json"
+            path = ApiPath("containers", self._container, "json")
             answer = await self._api.read(path, deadline_s=ANSWER_SILENCE_S)
         except ApiError as error:
             if error.status == NOT_FOUND:
@@ -266,7 +267,7 @@ class ContainerLog:
         self._frames = TerminalFrames() if self._is_tty else Frames()
         try:
             self._response = await self._api.begin(
-                f"containers/{self._container}/logs",
+                ApiPath("containers", self._container, "logs"),
                 silence_s=None if is_follow else ANSWER_SILENCE_S,
                 **self._params(is_follow=is_follow),
             )

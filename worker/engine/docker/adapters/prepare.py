@@ -11,7 +11,6 @@ import posixpath
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import urlencode
 
 from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
@@ -48,6 +47,7 @@ from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, holder_of
 from skep.worker.engine.docker.core.hooks import step_body
 from skep.worker.engine.docker.core.image import ImageFacts
 from skep.worker.engine.docker.core.mounts import TaskFile, engines_volume, expanded
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
 from skep.worker.engine.docker.core.traits import Traits
 from skep.worker.engine.docker.core.unsupported import refuse_unsupported
@@ -168,7 +168,7 @@ class Preparer:
         try:
             await ensure_volumes(self.api, checked)
             for volume in traits.volumes_of(body):
-                await self.api.post("volumes/create", volume)
+                await self.api.post(ApiPath("volumes", "create"), volume)
             keep = record.retains_volumes
             container_id = await self._create(
                 record.name, traits.translated(body, record), keep_volumes=keep
@@ -295,14 +295,14 @@ def _places(found: dict[str, Any]) -> list[str]:
 async def _mode(api: Api, container_id: str, path: str, *, follows_link: bool = True) -> int | None:
     """The mode of a file in a container, also behind a link; None if there is none. To answer that,
     Docker mounts all that the container will have. Raises ApiError and Retryable."""
-    call = f"containers/{container_id}/archive?{urlencode({'path': path})}"
+    call = ApiPath("containers", container_id, "archive")
     try:
-        async with api.stream(call, "HEAD") as response:
+        async with api.stream(call, "HEAD", path=path) as response:
             stat = json.loads(base64.b64decode(response.headers[_STAT_HEADER]))
     except (ApiError, ValueError):
         # Such an answer has no message, but that to a GET has.
         try:
-            await api.read(call)
+            await api.read(call, path=path)
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None

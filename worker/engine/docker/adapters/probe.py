@@ -13,6 +13,7 @@ import aiohttp
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
+from skep.worker.engine.docker.core.paths import ApiPath
 
 # The end of a test's output, which has the error, is shown to users.
 OUTPUT_LIMIT_BYTES = 400
@@ -35,7 +36,7 @@ async def run(
     argv = (*SHELL, rest[0]) if kind == "CMD-SHELL" else tuple(rest)
     body = {"AttachStdout": True, "AttachStderr": True, "Cmd": list(argv)}
     try:
-        made = await api.post(f"containers/{container_id}/exec", body)
+        made = await api.post(ApiPath("containers", container_id, "exec"), body)
     except ApiError as error:
         if error.status in (CONFLICT, NOT_FOUND):
             return NOT_RUNNING
@@ -53,7 +54,7 @@ async def run(
 
 
 async def _code(api: Api, env: Env, exec_id: str, output: bytearray) -> int:
-    execution = api.docker.containers.exec(exec_id)
+    execution = api.get_exec(exec_id)
     async with contextlib.AsyncExitStack() as stack:
         stream = execution.start(detach=False)
         stack.push_async_callback(_close, stream)
@@ -66,7 +67,7 @@ async def _code(api: Api, env: Env, exec_id: str, output: bytearray) -> int:
 async def exit_code(api: Api, env: Env, exec_id: str) -> int:
     """The exit code of an execution whose output has ended. Raises ApiError, Retryable."""
     while True:
-        state = await api.get(f"exec/{exec_id}/json")
+        state = await api.get(ApiPath("exec", exec_id, "json"))
         if not state.get("Running") and state.get("ExitCode") is not None:
             return int(state["ExitCode"])
         await env.clock.sleep(LOOK_PERIOD_S)
@@ -82,7 +83,7 @@ async def kill(api: Api, env: Env, exec_id: str, container_id: str) -> None:
     start it only after the caller has given up."""
     until = env.now() + START_LIMIT_S
     while True:
-        state = await api.get(f"exec/{exec_id}/json")
+        state = await api.get(ApiPath("exec", exec_id, "json"))
         pid = int(state.get("Pid") or 0)
         if state.get("Running") and pid > 1:
             break

@@ -9,6 +9,7 @@ from typing import Any
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord, record_of_listed
 
 
@@ -31,7 +32,7 @@ async def remove_scratch_volumes(
     for _, name in () if record.retains_volumes else record.volumes:
         try:
             if name not in retained:
-                await api.delete(f"volumes/{name}")
+                await api.delete(ApiPath("volumes", name))
         except ApiError as error:
             # As with `docker rm --volumes`, a volume that another container uses stays.
             if error.status not in (NOT_FOUND, CONFLICT):

@@ -20,6 +20,7 @@ from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.core.errors import ApiError, refusal
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
 from skep.worker.engine.docker.core.traits import Traits
 
@@ -87,7 +88,7 @@ class Trials:
     async def _remove(self, container: str) -> None:
         """Remove a trial's container, in which nothing runs. What is left goes with the task's."""
         with contextlib.suppress(ApiError):
-            await self._api.delete(f"containers/{container}", force=1, v=1)
+            await self._api.delete(ApiPath("containers", container), force=1, v=1)
 
 
 def _of_trial(body: dict[str, Any]) -> dict[str, Any]:

@@ -14,12 +14,13 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError
 from skep.worker.engine.docker.core.mounts import as_mount, find_node_access, is_of_storage
+from skep.worker.engine.docker.core.paths import ApiPath
 
 
 async def inspect_volume(api: Api, name: str) -> Mount | None:
     """Return a volume's actual driver and options; None if it doesn't exist. Raises Retryable."""
     try:
-        return as_mount(await api.get(f"volumes/{name}"))
+        return as_mount(await api.get(ApiPath("volumes", name)))
     except ApiError as error:
         if error.status == NOT_FOUND:
             return None
@@ -56,7 +57,7 @@ async def ensure_volumes(api: Api, mounts: Iterable[Mount]) -> None:
                 "DriverOpts": dict(mount.driver_options),
                 "Labels": dict(mount.labels),
             }
-            await api.post("volumes/create", body)
+            await api.post(ApiPath("volumes", "create"), body)
             existing = await inspect_volume(api, mount.source)
         if existing is None:
             raise Retryable(f"volume {mount.source} was removed right after its creation")

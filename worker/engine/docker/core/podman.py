@@ -12,14 +12,15 @@ from typing import Any
 from skep.errors import Rejected
 from skep.worker.engine.docker.core import unsupported
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
 
 Body = dict[str, Any]
 
 # The answer at Docker's path lacks the image's health check.
-IMAGES = "/v4.0.0/libpod/images"
+IMAGES = ApiPath("v4.0.0", "libpod", "images", is_versioned=False)
 # Docker's path ignores `tlsVerify`.
-PULL = "/v4.0.0/libpod/images/pull"
+PULL = IMAGES / "pull"
 # The server in the names of images that were built on the node, or loaded without a server.
 BUILT_UNDER = "localhost"
 # More than any machine has, for "unlimited": -1 means "not given" to Podman.

@@ -11,12 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from skep.worker.engine.docker.core import podman, unsupported
+from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import ContainerRecord
 
 Body = dict[str, Any]
 
 # The first version of Docker's API with a setting, which older ones ignore.
 _SINCE = {unsupported.SUBPATH: (1, 45), unsupported.ANNOTATIONS: (1, 43)}
+_IMAGES = ApiPath("images")
 
 
 @dataclass(frozen=True)
@@ -31,11 +33,11 @@ class Traits:
     """Translates the body that creates a container with Docker."""
     volumes_of: Callable[[Body], list[Body]] = lambda _: []
     """The volumes that must be created before the container of that body."""
-    images: str = "images"
+    images: ApiPath = _IMAGES
     """The path of images' details."""
     built_under: str = ""
     """The server in the names of images that were built on the node."""
-    pull_without_tls: str = ""
+    pull_without_tls: ApiPath | None = None
     """The path of the call that pulls from a registry without TLS, where others need that also on
     loopback addresses."""
     asks_registries: bool = True

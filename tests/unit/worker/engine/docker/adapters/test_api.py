@@ -22,6 +22,8 @@ from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import RECORD_FILE, Cleaner, OwnLabel
 from skep.worker.engine.docker.adapters.prepare import check_start
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy, ImageRecord, PulledImage
+from skep.worker.engine.docker.core.errors import ApiError
+from skep.worker.engine.docker.core.paths import ApiPath, ImageReference
 from tests.unit.worker.engine.process.adapters.workbench import new_env
 
 DEADLINE_S = 20.0
@@ -143,3 +145,27 @@ def test_a_program_is_found_though_the_engine_calls_it_the_target_of_a_link(tmp_
 
     with_engine(tmp_path, answer, body)
     assert asked == ["/bin/sh", "/bin/busybox"]
+
+
+def test_a_path_with_an_invalid_name_is_never_sent(tmp_path: Path) -> None:
+    requested = []
+
+    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+        requested.append(request.raw_path.partition("/images/")[2])
+        return web.json_response({})
+
+    async def body(url: str) -> None:
+        api = Api(new_env(), url)
+        names = ("", ".", "..", "a/../b", "/a", "a?b=1", "a#b", "a%2Fb", "a b", "a\n")
+        segments: list[str | ImageReference] = [*names, *map(ImageReference, names), "a/b"]
+        try:
+            for segment in segments:
+                with pytest.raises(ApiError, match="not a valid name"):
+                    await api.delete(ApiPath("images", segment))
+            assert await api.inspect("a/../b") is None
+            await api.delete(ApiPath("images", ImageReference("example.org:5000/team/app:1")))
+        finally:
+            await api.close()
+
+    with_engine(tmp_path, answer, body)
+    assert requested == ["example.org:5000/team/app:1"]

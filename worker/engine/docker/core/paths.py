@@ -1,0 +1,44 @@
+"""Paths of the engine's API, in which no name can lead to another object or add parameters."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from skep.domain.spec.imagename import registry_of
+
+# Covers fixed words, ids, and the names of containers and volumes. None needs quoting.
+_SEGMENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]*")
+
+
+@dataclass(frozen=True)
+class ImageReference:
+    """An image's name or id in a path. Unlike other segments, it may contain slashes."""
+
+    text: str
+
+
+class ApiPath:
+    """A path as separate segments: `ApiPath("containers", name, "json")`. It is relative to the
+    negotiated API version, unless `is_versioned` is false."""
+
+    def __init__(self, *segments: str | ImageReference, is_versioned: bool = True) -> None:
+        self._segments = segments
+        self.is_versioned = is_versioned
+
+    def __truediv__(self, segment: str | ImageReference) -> ApiPath:
+        return ApiPath(*self._segments, segment, is_versioned=self.is_versioned)
+
+    def render(self) -> str:
+        """Return the path without a leading slash. Raises ValueError for an invalid segment."""
+        return "/".join(map(_render_segment, self._segments))
+
+
+def _render_segment(segment: str | ImageReference) -> str:
+    if isinstance(segment, ImageReference):
+        text, is_valid = segment.text, bool(registry_of(segment.text))
+    else:
+        text, is_valid = segment, bool(_SEGMENT.fullmatch(segment))
+    if not is_valid:
+        raise ValueError(f"{text[:80]!r} is not a valid name")
+    return text
