@@ -14,7 +14,7 @@ from skep.domain.ingress import is_router, ports_of
 from skep.domain.releases import identity
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Revision, Secret, Service, revision_id
-from skep.domain.rows.stacks import Stack
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import (
@@ -405,20 +405,35 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
             task_revision=service.task_revision,
             note=note,
             author=author_of(tx),
-            is_confined=_is_confined(tx, service),
+            is_confined=is_confined(tx, service, service.spec),
         )
     )
 
 
-def _is_confined(tx: Transaction, service: Service) -> bool:
-    """Whether a deployer chose what the tasks of a service's new revision run. Scaling, restarting
-    and rolling back never change the answer. An admin takes over a deployer's service only by
-    changing its mounts, since other changes are no review of them."""
-    earlier = sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True)
+def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> bool:
+    """Whether a deployer chose what the tasks run if `service` (None for a new one) gets this spec.
+    Scaling, restarting and rolling back never change the answer. An admin takes over a deployer's
+    service only by changing its mounts, since other changes are no review of them."""
+    rows = () if service is None else tx.revisions_of(service.id)
+    earlier = sorted(rows, key=lambda row: row.number, reverse=True)
     for row in earlier:
-        if same_tasks(row.spec, service.spec):
+        if same_tasks(row.spec, spec):
             return row.is_confined
-    mounts = service.spec.task.run.mounts
-    return is_limited(tx.caller) or any(
+    mounts = spec.task.run.mounts
+    if is_limited(tx.caller) or any(
         row.is_confined and row.spec.task.run.mounts == mounts for row in earlier[:1]
+    ):
+        return True
+    stack = None if service is None else tx.get(Stack, service.stack_id or "")
+    if stack is None:
+        return False
+    current = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    return current is not None and is_confined_in(current, spec)
+
+
+def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
+    """Whether a stack revision has a deployer's service with the name and mounts of this spec."""
+    return spec.name in revision.confined_services and any(
+        old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
+        for old in revision.spec.services
     )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.rows.updates import PartialRollback
+from skep.manager.services.revisions import is_confined, is_confined_in
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
@@ -31,11 +33,23 @@ def add_revision(  # noqa: PLR0913 - the fields of the row
             partial=partial,
             is_checked=is_checked,
             is_automatic=is_automatic,
+            confined_services=_find_confined(tx, stack),
         )
     )
     for row in revisions_of(tx, stack)[REVISIONS_KEPT:]:
         if row.number != stack.complete_revision:
             tx.remove(StackRevision, row.id)
+
+
+def _find_confined(tx: Transaction, stack: Stack) -> tuple[str, ...]:
+    """Return the names of the services in a stack's spec that a deployer chose."""
+    earlier = revisions_of(tx, stack)
+    return tuple(
+        spec.name
+        for spec in stack.spec.services
+        if is_confined(tx, tx.named(Service, spec.name), spec)
+        or any(is_confined_in(row, spec) for row in earlier)
+    )
 
 
 def revisions_of(view: View, stack: Stack) -> list[StackRevision]:

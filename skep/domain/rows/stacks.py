@@ -55,6 +55,9 @@ class StackRevision(Object, frozen=True, kw_only=True):
     is_automatic: bool = False
     """Whether an automatic rollback created it, rather than a deploy. Skep 0.2.0 did not set
     this."""
+    confined_services: tuple[str, ...] = ()
+    """The services whose specs a deployer chose; see `Revision.is_confined`. A rollback needs this
+    to recreate a service whose own revisions were removed with it."""
 
 
 def default_rollback_target(current: StackRevision) -> int:
