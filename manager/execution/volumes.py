@@ -29,7 +29,7 @@ from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import SHARED
 from skep.domain.storage import writes_to_any
-from skep.domain.volumes import can_use
+from skep.domain.volumes import can_use, why_invalid_name
 from skep.errors import CallError, Code, Retryable
 from skep.manager.control.core.audit import Note, note_denials
 from skep.manager.control.core.checks import why_needed
@@ -307,6 +307,8 @@ def engine_of(view: View, volume: Volume, node: Node) -> str:
 
 def why_refused(view: View, volume: Volume, action: VolumeAction) -> str:
     """Why this can't be done with a volume now; empty if it can."""
+    if why := why_invalid_name(volume.name):
+        return f"{why}, so it has no files; remove it: skep volume rm {volume.id}"
     if action is not VolumeAction.MEASURE and (why := restores.why_locked(volume)):
         return why
     if action is VolumeAction.DELETE:

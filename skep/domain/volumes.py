@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from skep.domain.base import Pairs, lookup, replace
+from skep.domain.options.items import VOLUME_NAME
 from skep.domain.options.templates import TemplateValues, expand_name
 from skep.domain.rows.nodes import Node, NodeDescription
 from skep.domain.rows.objects import Task
@@ -32,6 +33,12 @@ NETWORK_FILESYSTEMS = frozenset(
     )
 )
 """File system types that have the same files on every machine that mounts them."""
+
+
+def why_invalid_name(name: str) -> str:
+    """Say that no volume can have this name; "" if one can. Earlier releases stored whatever a
+    template resulted in, so stored names need this check too."""
+    return "" if VOLUME_NAME.fullmatch(name) else f"{name[:80]!r} is not a valid volume name"
 
 
 def is_node_local(mount: Mount) -> bool:
@@ -93,7 +100,8 @@ def slot_name_of(
     mount: Mount, spec: ServiceSpec, task: Task, stack: str, node: Node | None = None
 ) -> str:
     """Return the source of a mount in a task's slot, or "" if it depends on the task. Without a
-    `node`, it is also "" if it depends on the node."""
+    `node`, it is also "" if it depends on the node. A volume's template that results in no valid
+    name gives "" as well: the node rejects that task."""
     source = mount.source
     if "{{" not in source:
         return source
@@ -107,6 +115,8 @@ def slot_name_of(
     )
     try:
         name = expand_name(source, values)
+        if mount.kind is MountKind.VOLUME and why_invalid_name(name):
+            return ""
         return name if expand_name(source, elsewhere) == name else ""
     except Rejected:
         # The node that runs the task reports the error.

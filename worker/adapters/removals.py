@@ -11,6 +11,7 @@ from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.options.templates import may_become
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.storage import MountKind
+from skep.domain.volumes import why_invalid_name
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.core.agent import AgentCore
@@ -77,6 +78,11 @@ class VolumeRemovals:
                 pause_s = min(2.0 * pause_s, LONGEST_PAUSE_S)
 
     async def _try(self, volume: RemovedVolume) -> None:
+        if why := why_invalid_name(volume.name):
+            log.warning("volume=%s ignored=yes why=%s", volume.id, why)
+            self._deleted.add(_deleted(volume))
+            self._report(_deleted(volume))
+            return
         problem = self._user_of(volume.name)
         if not problem:
             try:

@@ -23,6 +23,7 @@ from skep.domain.messages.logs import LogStream
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.domain.spec.storage import LOCAL
+from skep.domain.volumes import why_invalid_name
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.core.archives import BACKUP_COMMENT, ArchiveChecker
@@ -142,6 +143,8 @@ class VolumeWork:
 
     async def begin(self, job: VolumeJob) -> Execution:
         """Begin to work; see `skep.worker.requests.exec.WorkOnVolume`."""
+        if why := why_invalid_name(job.name):
+            raise Rejected(why)
         volume = VolumeSpec(name=job.name, options=job.driver_options)
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if job.action is VolumeAction.DELETE:
@@ -158,6 +161,12 @@ class VolumeWork:
         if may_mount():
             script = f"{entering if source.type == 'none' else _MOUNTING}{_APART}"
             words = ("unshare", "--mount", "--propagation", "private", "--", *words)
+        elif source.type != "none":
+            # Its device is not where its files are, and may be any directory of the node.
+            raise Rejected(
+                f"volume {job.name} must be mounted (type {source.type[:80]!r}), which this node's "
+                "agent cannot do; use a node whose agent runs as root"
+            )
         names = (source.type, source.options, source.device)
         program = Program(argv=(*words, script, _SCRIPTS[job.action], *names))
         return await self._work.begin(f"volumes/{job.name}", self._start(job, program))

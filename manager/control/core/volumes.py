@@ -18,7 +18,7 @@ from skep.domain.rows.objects import Object, Service, Task, Volume
 from skep.domain.rows.states import TaskState, order
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
-from skep.domain.volumes import is_node_local
+from skep.domain.volumes import is_node_local, why_invalid_name
 from skep.errors import refuse
 from skep.manager.control.core.checks import NAMES_LIMIT, why_needed
 from skep.manager.control.core.find import find
@@ -137,8 +137,11 @@ def _described(row: Volume) -> str:
 
 def remove_volume(tx: Transaction, request: RemoveRequest) -> RemoveResponse:
     """Remove an unused volume, and have all nodes delete the files that they have of it. For a bind
-    mount, this only forgets where its data is."""
+    mount, this only forgets where its data is. A row with an invalid name has no files or users."""
     row = find(tx, Volume, request.ref)
+    if not row.is_bind and why_invalid_name(row.name):
+        tx.remove(Volume, row.id)
+        return RemoveResponse(id=row.id, name=row.name)
     why = why_needed(tx, f"volume {row.name!r}", VolumeMatcher(row.name).is_used_by)
     if why := why or _why_retained(tx, row) or why_locked(row):
         raise failed_precondition(why)

@@ -22,7 +22,7 @@ from skep.domain.storage import (
     normalize_path,
     storage_of,
 )
-from skep.domain.volumes import slot_name_of
+from skep.domain.volumes import slot_name_of, why_invalid_name
 from skep.manager.scheduler.core.filters import Demand, StorageGroup, VolumeUse
 from skep.manager.services.anonymous import volumes_of_service, volumes_of_slot
 from skep.manager.services.revisions import stack_name
@@ -193,6 +193,8 @@ def write_places(
             if volume.anonymous is not None:
                 volume = replace(volume, anonymous=replace(volume.anonymous, slot=where[-1].slot))
             tx.update(replace(volume, places=where, former_places=_vacated(volume, where)))
+            continue
+        if not name.startswith("/") and why_invalid_name(name):
             continue
         service = tx.named(Service, where[0].service_name) if where else None
         tx.create(

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from skep.domain.base import SECOND_NS
 from skep.domain.options import mountoptions
 from skep.domain.spec.container import BlockLimit, DeviceRequest, Ulimit
-from skep.domain.spec.service import PROCESS, TaskSpec
+from skep.domain.spec.service import PROCESS, RunSpec, TaskSpec
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
 from skep.errors import Rejected
 
@@ -91,6 +91,24 @@ def mounted_of_node(mount: Mount, *, is_expanded: bool = False) -> str:
     if mount.driver not in ("", LOCAL, SHARED):
         return f"the volume driver {mount.driver!r}"
     return mountoptions.find_unsafe_volume_options(mount.driver_options, is_expanded=is_expanded)
+
+
+def check_expanded_run(declared: RunSpec, expanded: RunSpec) -> None:
+    """Raise Rejected if templates result in a mount that is for admins, a mount over the root
+    directory, or text that would add lines to /etc/hosts."""
+    check_expanded_mounts(declared.mounts, expanded.mounts)
+    for mount in expanded.mounts:
+        if "\0" in mount.target or not posixpath.normpath(mount.target).strip("/"):
+            field = "spec.task.run.mounts"
+            raise Rejected(f"{field}: nothing can be mounted at {mount.target[:80]!r}", field=field)
+    container = expanded.container
+    for name, lines in (
+        ("hostname", (container.hostname,)),
+        ("extra_hosts", container.extra_hosts),
+    ):
+        if not all(line.isprintable() for line in lines):
+            field = f"spec.task.run.container.{name}"
+            raise Rejected(f"{field}: its templates result in control characters", field=field)
 
 
 def check_expanded_mounts(declared: Iterable[Mount], expanded: Iterable[Mount]) -> None:

@@ -10,6 +10,7 @@ empty string.
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -351,7 +352,7 @@ def _names_in(run: RunSpec) -> tuple[str, ...]:
 
 def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -> str:
     """The hostname that a service sets for a task's container on this node, with its templates
-    replaced; "" if it sets none."""
+    replaced; "" if it sets none, or if the result has characters that no hostname has."""
     hostname = spec.task.run.container.hostname
     if "{{" not in hostname:
         return hostname
@@ -373,7 +374,8 @@ def set_hostname(spec: ServiceSpec, task: Task, node: Node | None, stack: str) -
         stack_name=stack,
     )
     try:
-        return expand_name(hostname, values)
+        hostname = expand_name(hostname, values)
     except Rejected:
         # It has a virtual address, which only the node knows, or is too long to be a hostname.
         return ""
+    return hostname if re.fullmatch(r"[A-Za-z0-9_.-]*", hostname) else ""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from skep.domain.base import lookup
 from skep.domain.spec.storage import LOCAL, SHARED, Mount, MountKind
+from skep.domain.volumes import why_invalid_name
 from skep.errors import Rejected, Retryable
 from skep.runtime.beneath import open_beneath
 from skep.worker.storage.adapters.folders import local, shared
@@ -110,6 +111,8 @@ class Storage:
         """The source to mount for a task's volume, which is created first if necessary. A new one
         belongs to `owner`. Other nodes can redirect the path of a shared volume: use it only
         through `open_directory`, `pin` or `skep.worker.storage.core.entering`."""
+        if mount.source and (why := why_invalid_name(mount.source)):
+            raise Rejected(why)
         driver = self.driver(mount.driver, has_options=bool(mount.driver_options))
         if driver is None:
             raise Rejected(

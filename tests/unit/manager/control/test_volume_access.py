@@ -8,16 +8,26 @@ import pytest
 
 from skep.domain.base import Pairs, VolumeId, pairs, replace
 from skep.domain.messages.control import RollbackServiceRequest
-from skep.domain.options.confinement import check_expanded_mounts, mounted_of_node
-from skep.domain.rows.objects import Volume
+from skep.domain.messages.execution import VolumeAction
+from skep.domain.options.confinement import (
+    check_expanded_mounts,
+    check_expanded_run,
+    mounted_of_node,
+)
+from skep.domain.options.templates import set_hostname
+from skep.domain.rows.objects import Revision, Service, Volume, VolumePlace
+from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.hooks import Hook
-from skep.domain.spec.service import ServiceSpec
+from skep.domain.spec.service import RunSpec, ServiceSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError, Rejected
 from skep.manager.control.core import rights
 from skep.manager.control.core.services import rollback_service, update_service
+from skep.manager.control.core.stackrevisions import REVISIONS_KEPT
 from skep.manager.control.core.stacks import deploy_stack
+from skep.manager.control.core.volumes import remove_volume
 from skep.manager.dispatcher.core.dependencies import Dependencies
+from skep.manager.execution.volumes import why_refused
 from skep.manager.services.authors import act_for
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.engine.docker.core.mounts import (
@@ -27,8 +37,8 @@ from skep.worker.engine.docker.core.mounts import (
     is_of_storage,
 )
 from skep.worker.storage.core.driver import MountSource
-from tests.unit.manager.build import task
-from tests.unit.manager.control.deployers import ANNA, World, deployment, spec, updated
+from tests.unit.manager.build import node, task
+from tests.unit.manager.control.deployers import ANNA, World, deployment, named, spec, updated
 
 BIND = pairs({"type": "none", "o": "bind", "device": "/srv/canary"})
 MEMORY = pairs({"type": "tmpfs", "device": "tmpfs"})
@@ -153,3 +163,66 @@ def test_an_existing_volume_is_judged_by_its_actual_driver_and_options() -> None
     assert is_of_storage(existing("local", own.driver_options, own.source))
     assert not is_of_storage(existing("local", BIND, own.source))
     assert find_node_access(existing("local", own.driver_options, own.source), volume(own.source))
+
+
+def test_a_stored_volume_with_an_invalid_name_can_only_be_removed() -> None:
+    world = World()
+    world.deploy(spec("shop_web", mounts=(volume("shop_{{.Service.Labels.name}}"),)))
+    host = node("n9")
+    place = VolumePlace(service_name="shop_web", slot=1, node_id=host.id)
+    row = Volume(id=VolumeId("v"), name="shop_x/../bank_data", stack="shop", places=(place,))
+    world.do(lambda tx: tx.create(host))
+    world.do(lambda tx: tx.create(row))
+    for action in VolumeAction:
+        assert "not a valid volume name" in why_refused(world.tables, row, action)
+    assert world.as_user(remove_volume, named(row.id)).nodes == ()
+    assert world.tables.get(Volume, row.id) is None
+
+
+@pytest.mark.parametrize(
+    "expanded",
+    [
+        RunSpec(mounts=(replace(volume(), target="/v/.."),)),
+        RunSpec(container=ContainerSpec(hostname="a\nb")),
+        RunSpec(container=ContainerSpec(extra_hosts=("a\nb:10.0.0.1",))),
+    ],
+)
+def test_targets_and_hosts_are_checked_again_after_templates(expanded: RunSpec) -> None:
+    with pytest.raises(Rejected, match=r"nothing can be mounted|control characters"):
+        check_expanded_run(expanded, expanded)
+
+
+@pytest.mark.parametrize(("template", "hostname"), [('a{{"-b"}}', "a-b"), ('a{{"/ b"}}', "")])
+def test_only_a_hostname_gets_into_dns(template: str, hostname: str) -> None:
+    web = spec("shop_web", container=ContainerSpec(hostname=template))
+    assert set_hostname(web, task(), node("n1"), "shop") == hostname
+
+
+@pytest.mark.parametrize("author", [DEPLOYER, ADMIN])
+def test_a_pruned_service_is_recreated_as_confined_as_it_was(author: str) -> None:
+    world = World()
+    web, job = world.service("shop_web").spec, spec("shop_job", mounts=(volume(),))
+
+    def deploy(author: str, *services: ServiceSpec) -> None:
+        def write(tx: Transaction) -> None:
+            act_for(tx, author)
+            world.call(deploy_stack, tx, deployment("shop", *services))
+
+        world.do(write)
+
+    deploy(author, web, job)
+    # Long enough for the first revision to be forgotten.
+    for _ in range(REVISIONS_KEPT):
+        deploy(ADMIN, web)
+        world.do(lambda tx: remove_with_revisions(tx, "shop_job"))
+        deploy(ADMIN, web, job)
+        [revision] = world.tables.revisions_of(world.service("shop_job").id)
+        assert revision.is_confined is (author == DEPLOYER)
+
+
+def remove_with_revisions(tx: Transaction, name: str) -> None:
+    service = tx.named(Service, name)
+    assert service is not None
+    for revision in tuple(tx.revisions_of(service.id)):
+        tx.remove(Revision, revision.id)
+    tx.remove(Service, service.id)

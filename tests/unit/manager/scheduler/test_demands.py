@@ -9,7 +9,7 @@ import pytest
 
 from skep.domain.base import NetworkId, NodeId, ServiceId, replace
 from skep.domain.messages.control import WatchAction
-from skep.domain.rows.objects import Network, Object, Revision, Task, revision_id
+from skep.domain.rows.objects import Network, Object, Revision, Task, Volume, revision_id
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import (
     NetworkSpec,
@@ -21,6 +21,7 @@ from skep.domain.spec.service import (
     RunSpec,
     TaskSpec,
 )
+from skep.domain.spec.storage import Mount, MountKind
 from skep.manager.reconciler.loop import key_queue
 from skep.manager.scheduler.actor import Scheduler, place_pending
 from skep.manager.scheduler.core.demands import Demands
@@ -179,3 +180,26 @@ def test_changes_that_may_free_capacity_start_a_pass(row: Object, is_looked_at: 
     change = Change(version=2, action=WatchAction.UPDATE, row=row, old=None)
     starts = type(row) in scheduler.kinds and bool(scheduler.keys_for(change))
     assert starts == is_looked_at
+
+
+@pytest.mark.parametrize(
+    ("source", "names"),
+    [
+        ('shop_{{"data"}}', ["shop_data"]),
+        ('shop_x{{"/../bank_data"}}', []),
+        ('{{"/srv"}}', []),
+        ('{{"/srv/"}}{{.Node.ID}}', []),
+    ],
+)
+def test_a_template_creates_a_row_only_for_a_valid_volume_name(
+    source: str, names: list[str]
+) -> None:
+    mount = Mount(kind=MountKind.VOLUME, source=source, target="/v")
+    spec = replace(service_spec(), task=TaskSpec(run=RunSpec(command=("web",), mounts=(mount,))))
+    tables = Tables()
+    for row in (service(spec=spec), task("a", TaskState.PENDING), node("n1")):
+        tables.put(row)
+    tx = Transaction(tables, 1)
+    [placed] = place_pending(tx, usage_of(tables), lambda: "new", frozenset())
+    assert placed.node_id == "n1"
+    assert [volume.name for volume in tx.all(Volume)] == names

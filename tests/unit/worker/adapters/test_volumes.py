@@ -11,14 +11,17 @@ import subprocess
 import tarfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from skep.domain.base import VolumeId, pairs, replace
 from skep.domain.messages.execution import ExecOutput, VolumeAction, VolumeJob
+from skep.domain.messages.session import NodeDirective, VolumeDeleted
 from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import Rejected, Retryable
+from skep.worker.adapters.removals import VolumeRemovals
 from skep.worker.adapters.volumes import _SCRIPTS, FileWork, VolumeWork
 from skep.worker.engine.protocol import Execution
 from skep.worker.storage.adapters.storage import Storage
@@ -369,5 +372,50 @@ def test_what_has_to_be_mounted_is_mounted_for_the_moment(tmp_path: Path) -> Non
         size, end = await finished(await volumes.begin(measured))
         assert (size, end.exit_code) == (b"0\n", 0)
         assert " /mnt " not in Path("/proc/mounts").read_text()
+
+    on_volumes(tmp_path, body)
+
+
+@pytest.mark.parametrize("action", VolumeAction)
+def test_a_job_with_an_invalid_name_reaches_no_engine(tmp_path: Path, action: VolumeAction) -> None:
+    docker = mock.AsyncMock()
+
+    async def go() -> None:
+        volumes = VolumeWork(new_env(), Storage(DriverPlaces(str(tmp_path))), docker, "")
+        with pytest.raises(Rejected, match="not a valid volume name"):
+            await volumes.begin(job(action, "a/../data", driver=""))
+
+    asyncio.run(go())
+    assert not docker.mock_calls
+
+
+def test_a_removed_volume_with_an_invalid_name_is_only_confirmed() -> None:
+    remove = mock.AsyncMock()
+
+    async def go() -> None:
+        reports: asyncio.Queue[VolumeDeleted] = asyncio.Queue()
+        removals = VolumeRemovals(
+            new_env(), remove, lambda: mock.Mock(tasks=()), reports.put_nowait
+        )
+        removed = RemovedVolume(id=VolumeId("v"), name="a/../data")
+        removals.directed(mock.Mock(NodeDirective, removed_volumes=(removed,)))
+        running = asyncio.create_task(removals.run())
+        assert await reports.get() == VolumeDeleted(id=removed.id)
+        running.cancel()
+
+    asyncio.run(go())
+    assert not remove.mock_calls
+
+
+def test_an_agent_that_cannot_mount_does_not_take_a_device_for_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("skep.worker.adapters.volumes.may_mount", lambda: False)
+    options = pairs({"type": "tmpfs", "device": str(tmp_path)})
+
+    async def body(volumes: VolumeWork) -> None:
+        for action in (VolumeAction.BACKUP, VolumeAction.RESTORE, VolumeAction.MEASURE):
+            with pytest.raises(Rejected, match="must be mounted"):
+                await volumes.begin(replace(job(action, driver=""), driver_options=options))
 
     on_volumes(tmp_path, body)

@@ -159,7 +159,7 @@ def test_options_mean_what_they_mean_to_docker(storage: Storage) -> None:
 
 @pytest.mark.parametrize("name", ["..", "a/b", ".removed-x", ""])
 def test_a_template_leads_to_no_other_folder(storage: Storage, name: str) -> None:
-    with pytest.raises(Rejected, match="can't be a volume's name"):
+    with pytest.raises(Rejected, match=r"volume('s)? name"):
         storage.source(volume(name))
 
 

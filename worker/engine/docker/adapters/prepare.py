@@ -16,7 +16,7 @@ from skep.domain.base import Pairs, TaskId, replace
 from skep.domain.checks.container import file_target
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
-from skep.domain.options.confinement import check_expanded_mounts
+from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import TemplateValues, expand_run
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook, per_replica
@@ -93,7 +93,7 @@ class Preparer:
         values = values_of(assignment, node, attached)
         run = expand_run(assignment.spec.task.run, values)
         if assignment.is_confined:
-            check_expanded_mounts(assignment.spec.task.run.mounts, run.mounts)
+            check_expanded_run(assignment.spec.task.run, run)
         refuse_unsupported(run, traits.unsupported)
         files = self._files(run, values)
         stack = assignment.stack

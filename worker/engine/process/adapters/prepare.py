@@ -10,7 +10,7 @@ from typing import NamedTuple
 from skep.domain.base import Pairs, TaskId, lookup, pairs
 from skep.domain.messages.attach import AttachResponse
 from skep.domain.messages.session import Assignment
-from skep.domain.options.confinement import check_expanded_mounts
+from skep.domain.options.confinement import check_expanded_run
 from skep.domain.options.templates import expand_run
 from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.signals import parse_signal
@@ -91,7 +91,7 @@ class Prepare:
         values = values_of(assignment, node, attached)
         run = expand_run(spec.run, values)
         if assignment.is_confined:
-            check_expanded_mounts(spec.run.mounts, run.mounts)
+            check_expanded_run(spec.run, run)
         default = self.defaults.user
         if not default and assignment.is_preview and os.geteuid() == 0:
             default = "nobody"
