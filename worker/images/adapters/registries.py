@@ -24,6 +24,7 @@ V = TypeVar("V")
 # Users choose the names of servers and repositories. A TLS context takes about 1 MB.
 TOKENS_LIMIT, CONTEXTS_LIMIT = 256, 32
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
+_PATH = re.compile(r"(manifests|blobs)/[A-Za-z0-9_][A-Za-z0-9_.:+-]*")
 _MANIFESTS = ", ".join(
     (
         *INDEX_TYPES,
@@ -116,7 +117,10 @@ class Registries:
         offset: int = 0,
         method: str = "GET",
     ) -> AsyncIterator[Response]:
-        """The answer to a request, with a login or a token if the registry wants one."""
+        """The answer to a request, with a login or a token if the registry wants one. Raises
+        ValueError for a path that does not end in a single tag or digest."""
+        if not _PATH.fullmatch(path):
+            raise ValueError(f"{path[:100]!r} names no manifest or blob")
         tls = False if reach.is_insecure(name.server) else await self._context(address)
         route = Route(tls=tls, proxy=reach.proxy(address), follow_redirects=True)
         key = (address, name.repository, "" if login is None else login.server)
