@@ -219,7 +219,9 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
     host.mkdir()
     (host / "canary").write_text("canary")
     options = {"type": "none", "o": "bind", "device": str(host)}
-    engine = site.engines["w1"]
+    # Another test removes one of the nodes.
+    node = min(site.engines.keys() & {row.name for row in site.cluster.sdk.nodes.list()})
+    engine = site.engines[node]
     engine.call("POST", "/volumes/create", {"Name": "own_host", "DriverOpts": options})
     site.deployed(
         "own",
@@ -227,9 +229,9 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
         services:
           agent:
             {COMMON, volumes: ["own_host:/data"],
-             deploy: {QUICK, placement: {constraints: [node.hostname == w1]}}}
+             deploy: {QUICK, placement: {constraints: [node.hostname == NODE]}}}
         volumes: {own_host: {external: true}}
-        """,
+        """.replace("NODE", node),
     )
     assert site.inside("own_agent.1", "cat /data/canary") == "canary"
     key = certificates.new_key()
