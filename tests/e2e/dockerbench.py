@@ -19,6 +19,7 @@ from skep.domain.rows.states import TaskState
 from skep.domain.spec.container import ContainerSpec
 from skep.domain.spec.service import PROCESS, HealthCheck, Resources, RunSpec, ServiceSpec, TaskSpec
 from skep.runtime.env import Env, LoopClock, LoopSpawn, Random, RandomIds
+from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.engine import DockerEngine
@@ -131,11 +132,19 @@ class Bench:
         self.network = Namespaces(self.env, plane)
         self.dependencies = Dependencies()
         self.storage = Storage(DriverPlaces(str(root), str(root)))
+        self.filler: ConfinedFiller | None = ConfinedFiller(self.env, self.node_id, "")
         self.engine = self._engine()
 
     def _engine(self) -> DockerEngine:
         owner = Owner(self.node_id, "cluster")
-        setting = Setting(owner, self.places, self.network, self.dependencies, storage=self.storage)
+        setting = Setting(
+            owner,
+            self.places,
+            self.network,
+            self.dependencies,
+            storage=self.storage,
+            filler=self.filler,
+        )
         return DockerEngine(self.env, Api(self.env, self.dockerd.url), setting)
 
     async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:

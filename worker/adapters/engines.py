@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 from skep.domain.base import Struct, TaskId
 from skep.domain.spec.service import ENGINES, PROCESS
 from skep.runtime.env import Env
+from skep.worker.adapters.filling import ConfinedFiller
 from skep.worker.agent.actor import Equipment
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
 from skep.worker.engine.docker.core.create import Owner
 from skep.worker.engine.network import TaskNetwork
 from skep.worker.engine.process.adapters.engine import ProcessEngine
+from skep.worker.engine.process.adapters.host import may_mount
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.protocol import Engine
 from skep.worker.storage.adapters.storage import Storage
@@ -111,5 +113,6 @@ def _docker(
 
     owner = Owner(settings.node_id, settings.cluster_id)
     places = Places(_containers(settings), settings.node_id)
-    setting = Setting(owner, places, network, dependencies, settings.cleanup, storage)
+    filler = ConfinedFiller(env, settings.node_id, settings.launcher) if may_mount() else None
+    setting = Setting(owner, places, network, dependencies, settings.cleanup, storage, filler)
     return DockerEngine(env, Api(env, settings.docker), setting)

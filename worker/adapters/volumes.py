@@ -104,8 +104,9 @@ _MOUNTING = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _ENTERING = 'set -e\ncd -- "$3"\n'
 # Tasks, or a file server, may also put links in place of folders while tar works in them. So it
 # sees nothing but the volume, the node's programs, and the user names that ACLs need. It can write
-# only to the volume, and can't open devices anywhere.
-_APART = """
+# only to the volume, and can't open devices anywhere. With a fourth argument, it can also read the
+# directory that is open as descriptor 8, at /source.
+CONFINING = """
 mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
 mkdir /mnt/mnt /mnt/etc
 for path in /usr /bin /sbin /lib /lib64; do
@@ -120,6 +121,12 @@ done
 for path in /etc/passwd /etc/group /etc/ld.so.cache; do
   if [ -f "$path" ]; then cp "$path" /mnt/etc; fi
 done
+if [ -n "$4" ]; then
+  mkdir /mnt/source
+  mount --no-canonicalize --bind /proc/self/fd/8 /mnt/source
+  mount -o remount,bind,ro,nodev,nosuid /mnt/source
+  exec 8<&-
+fi
 mount -o remount,bind,ro /mnt
 mount --no-canonicalize --bind . /mnt/mnt
 mount -o remount,bind,nodev,nosuid /mnt/mnt
@@ -159,7 +166,7 @@ class VolumeWork:
             entering = f"set -e\n{enter_command(shared, below)} || exit 2\n"
         script = f'{entering}exec sh -c "$0"'
         if may_mount():
-            script = f"{entering if source.type == 'none' else _MOUNTING}{_APART}"
+            script = f"{entering if source.type == 'none' else _MOUNTING}{CONFINING}"
             words = ("unshare", "--mount", "--propagation", "private", "--", *words)
         elif source.type != "none":
             # Its device is not where its files are, and may be any directory of the node.
@@ -169,19 +176,8 @@ class VolumeWork:
             )
         names = (source.type, source.options, source.device)
         program = Program(argv=(*words, script, _SCRIPTS[job.action], *names))
-        return await self._work.begin(f"volumes/{job.name}", self._start(job, program))
-
-    async def _start(self, job: VolumeJob, program: Program) -> FileWork:
-        streams = Streams()
-        try:
-            await streams.open(ExecSpec(argv=program.argv, has_input=True))
-            running = await self._work.in_thread(start, self._launcher, program, streams.theirs)
-        except BaseException:
-            streams.close()
-            raise
-        finally:
-            streams.close_theirs()
-        return FileWork(self._env, running, streams, job)
+        starting = start_work(self._env, self._work, self._launcher, job, program)
+        return await self._work.begin(f"volumes/{job.name}", starting)
 
     async def remove(self, removed: RemovedVolume) -> None:
         """Delete the files that this node alone has of a volume. Raises Retryable if that is not
@@ -219,6 +215,22 @@ class VolumeWork:
         if source.type == "none" and not await self._work.in_thread(os.path.isdir, source.device):
             raise Rejected(f"volume {job.name} has no files on this node yet")
         return source
+
+
+async def start_work(
+    env: Env, work: Work, launcher: str, job: VolumeJob, program: Program
+) -> FileWork:
+    """Start the program of a job through `launcher`. Raises OSError."""
+    streams = Streams()
+    try:
+        await streams.open(ExecSpec(argv=program.argv, has_input=True))
+        running = await work.in_thread(start, launcher, program, streams.theirs)
+    except BaseException:
+        streams.close()
+        raise
+    finally:
+        streams.close_theirs()
+    return FileWork(env, running, streams, job)
 
 
 async def _once(work: Callable[[], Awaitable[None]], given: AsyncIterator[bytes]) -> Outputs:

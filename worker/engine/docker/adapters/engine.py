@@ -33,6 +33,7 @@ from skep.worker.engine.docker.adapters.hooks import Hooks
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.leftovers import ContainerLeftovers
 from skep.worker.engine.docker.adapters.logs import open_log
+from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
@@ -100,7 +101,10 @@ class DockerEngine:
         self.images = Images(api, env, self.cleaner)
         self.watch = Watch(api, env, f"{NODE_LABEL}={node_id}")
         self._trials = Trials(api, self._files, self._work)
-        self._preparer = Preparer(api, self.images, self._files, self._work, setting, self._trials)
+        populator = Populator(api, self._work, setting.filler)
+        self._preparer = Preparer(
+            api, self.images, self._files, self._work, setting, self._trials, populator
+        )
         self._hooks = Hooks(env, api, self._files, self._work)
         self._watching: asyncio.Task[None] | None = None
         self._notes: tuple[Traits, Pairs] | None = None

@@ -29,6 +29,7 @@ from skep.worker.engine.core.facts import values_of
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.adapters.images import Images
+from skep.worker.engine.docker.adapters.populate import Populator
 from skep.worker.engine.docker.adapters.tasks import Setting
 from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
@@ -67,6 +68,7 @@ class Preparer:
     work: Work
     setting: Setting
     trials: Trials
+    populator: Populator
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
 
     async def attach(self, assignment: Assignment) -> AttachResponse:
@@ -169,10 +171,7 @@ class Preparer:
             await ensure_volumes(self.api, checked)
             for volume in traits.volumes_of(body):
                 await self.api.post(ApiPath("volumes", "create"), volume)
-            keep = record.retains_volumes
-            container_id = await self._create(
-                record.name, traits.translated(body, record), keep_volumes=keep
-            )
+            container_id = await self._create(record.name, body, record, traits)
             record = replace(record, container_id=container_id)
             # Only now does the container keep its volumes from being replaced.
             await ensure_volumes(self.api, checked)
@@ -183,7 +182,7 @@ class Preparer:
             for number, (step, image) in enumerate(steps):
                 name = step_name(record.name, number)
                 body = step_body(creation, step, image, record, name)
-                await self._create(name, traits.translated(body, record), keep_volumes=keep)
+                await self._create(name, body, record, traits)
         except ApiError as error:
             raise refusal(error, "its container can't be created") from error
         await self.work.in_thread(self.files.write, record)
@@ -213,7 +212,15 @@ class Preparer:
                 files.append(file)
         return expanded(files, values, run.env)
 
-    async def _create(self, name: str, body: dict[str, Any], *, keep_volumes: bool) -> str:
+    async def _create(
+        self, name: str, body: dict[str, Any], record: ContainerRecord, traits: Traits
+    ) -> str:
+        """Create the container of a task or of one of its steps, with populated volumes."""
+        async with self.populator.guard(record.name, body) as guarded:
+            translated = traits.translated(guarded, record)
+            return await self._replace(name, translated, keep_volumes=record.retains_volumes)
+
+    async def _replace(self, name: str, body: dict[str, Any], *, keep_volumes: bool) -> str:
         try:
             return await self.api.create(name, body)
         except ApiError as error:

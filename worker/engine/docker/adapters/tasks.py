@@ -21,6 +21,7 @@ from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files, Places
 from skep.worker.engine.docker.adapters.logs import last_lines
+from skep.worker.engine.docker.adapters.populate import Filler
 from skep.worker.engine.docker.core import errors
 from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.cleanup import CleanupPolicy
@@ -86,7 +87,8 @@ class KnownTask:
 @dataclass(frozen=True)
 class Setting:
     """The containers' owner, the places of their files, and what their tasks depend on. Without a
-    `cleanup` policy nothing is cleaned up. `storage` has the volumes that the engine hasn't."""
+    `cleanup` policy nothing is cleaned up. `storage` has the volumes that the engine hasn't.
+    `filler` populates empty volumes; an agent that is not root has none."""
 
     owner: Owner
     places: Places
@@ -94,6 +96,7 @@ class Setting:
     dependencies: Dependencies
     cleanup: CleanupPolicy | None = None
     storage: Storage | None = None
+    filler: Filler | None = None
 
 
 class Tasks:

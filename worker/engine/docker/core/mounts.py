@@ -73,9 +73,8 @@ def _mount(mount: Mount) -> dict[str, Any]:
 
 
 def engines_volume(mount: Mount, source: MountSource) -> Mount:
-    """A volume of Skep's storage as one of the engine's own driver. So the engine fills an empty
-    one with what the image has there, and mounts it when the container starts: if the source is
-    gone by then, it doesn't start.
+    """A volume of Skep's storage as one of the engine's own driver. So the engine mounts it when
+    the container starts: if the source is gone by then, it doesn't start.
 
     The engine takes an existing volume of the same name as it is, whatever the options say. The
     name therefore depends on them.

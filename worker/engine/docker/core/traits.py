@@ -58,6 +58,8 @@ class Traits:
     """It doesn't notice a container's end if its own process for the container was killed too."""
     stops_at_removal: bool = False
     """It waits for a running container to stop before it removes it, instead of killing it."""
+    confines_copies: bool = False
+    """It populates a volume when a container first mounts it, and confined to that volume."""
 
 
 def traits_of(version: Mapping[str, Any]) -> Traits:
@@ -82,6 +84,7 @@ def traits_of(version: Mapping[str, Any]) -> Traits:
             keeps_holders=True,
             misses_ends=True,
             stops_at_removal=True,
+            confines_copies=True,
         )
     return Traits(
         architecture=architecture, unsupported=_unsupported(str(version.get("ApiVersion", "")))
