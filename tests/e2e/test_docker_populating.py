@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from skep.domain.base import TaskId, pairs, replace
+from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.adapters.filling import STAGING_PREFIX, ConfinedFiller
@@ -75,6 +76,8 @@ def test_the_engine_populates_only_private_volumes(tmp_path: Path, docker: Docke
         assert len(bench.ours()) == len(mounts)
         assert len(docker.get("/volumes")["Volumes"]) == 3
         assert await show(bench, "private", anonymous) == (POPULATED, False)
+        for number in range(len(mounts)):
+            await bench.engine.remove(TaskId(f"t{number}"))
 
     on_bench(tmp_path, docker, body)
 
@@ -107,6 +110,18 @@ def test_without_root_only_unused_local_volumes_are_populated(
         assert list_no_copy(bench, bench.name("t3")) == [True]
         assert not list((tmp_path / "volumes/data").iterdir())
         assert "not populated" in caplog.text
+        await bench.engine.remove(TaskId("t3"))
+
+    on_bench(tmp_path, docker, body)
+
+
+def test_preparing_creates_no_mount_points_in_volumes(tmp_path: Path, docker: Dockerd) -> None:
+    async def body(bench: Bench) -> None:
+        nested = replace(LOCAL, source="nested", target="/data/nested")
+        new = assignment("t1", "true", mounts=(LOCAL, nested))
+        waiting = replace(new, task=replace(new.task, desired_state=DesiredState.READY))
+        await bench.engine.prepare(waiting, NODE)
+        assert not list(Path(docker.get("/volumes/local")["Mountpoint"]).iterdir())
 
     on_bench(tmp_path, docker, body)
 

@@ -47,7 +47,12 @@ from skep.worker.engine.docker.core.create import (
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, holder_of_name, refusal
 from skep.worker.engine.docker.core.hooks import step_body
 from skep.worker.engine.docker.core.image import ImageFacts
-from skep.worker.engine.docker.core.mounts import TaskFile, engines_volume, expanded
+from skep.worker.engine.docker.core.mounts import (
+    TaskFile,
+    engines_volume,
+    expanded,
+    has_mount_in_volume,
+)
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
 from skep.worker.engine.docker.core.traits import Traits
@@ -188,7 +193,10 @@ class Preparer:
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
         # Others may have a volume's storage mounted, and only they know whether that can be shared.
-        if is_waiting and not any(mount.driver_options for mount in run.mounts):
+        has_options = any(mount.driver_options for mount in run.mounts)
+        # The check creates mount points, and the engine is not safe against concurrent writers.
+        targets = (*(file.target for file in creation.files), *creation.image.volumes)
+        if is_waiting and not has_options and not has_mount_in_volume(run.mounts, targets):
             await check_start(self.api, container_id)
         return record
 

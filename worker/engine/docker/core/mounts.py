@@ -12,6 +12,7 @@ from skep.domain.options.items import MOUNTS, VOLUME_NAME
 from skep.domain.options.template_budget import FILES_LIMIT, TemplateBudget
 from skep.domain.options.templates import TemplateValues, expand_file
 from skep.domain.spec.storage import LOCAL, FileReference, Mount, MountKind
+from skep.domain.storage import normalize_path
 from skep.errors import Rejected
 from skep.worker.storage.core.driver import MountSource
 
@@ -38,6 +39,14 @@ def mounts_of(mounts: tuple[Mount, ...], files: tuple[FileMount, ...]) -> dict[s
         for file in files
     ]
     return {"Binds": binds, "Mounts": others} | ({"Tmpfs": memory} if memory else {})
+
+
+def has_mount_in_volume(mounts: Sequence[Mount], other_targets: Sequence[str]) -> bool:
+    """Whether one of the mounts or `other_targets` is below the target of a named volume."""
+    targets = [normalize_path(path) for path in (*(m.target for m in mounts), *other_targets)]
+    volumes = (mount for mount in mounts if mount.kind is MountKind.VOLUME and mount.source)
+    prefixes = tuple(f"{normalize_path(volume.target)}/" for volume in volumes)
+    return any(target.startswith(prefixes) for target in targets)
 
 
 def _has_options(mount: Mount) -> bool:
