@@ -197,22 +197,6 @@ def test_a_step_warns_of_anonymous_volumes_and_stays_removed_after_a_rollback(si
     site.remove("crm")
 
 
-def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
-    """This test removes a node, so it comes last."""
-    site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")
-    site.inside("bank_db.1", "echo money >/data/file")
-    volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
-    [other], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
-    site.skep("volume", "backup", volume, archive)
-    site.skep("node", "rm", "--force", home)
-    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other)
-    assert (rejected.returncode, "no files on this node" in rejected.stderr) == (5, True)
-    assert site.cluster.running("bank_db") == []
-    site.skep("volume", "restore", volume, archive)
-    site.skep("service", "wait", "bank_db")
-    assert site.inside("bank_db.1", "cat /data/file") == "money\n"
-
-
 def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site) -> None:
     """The volume is created by hand, so managers know nothing of its options."""
     host = site.directory / "host"
@@ -280,3 +264,19 @@ def test_a_deployer_gets_no_directory_of_the_node_by_naming_a_volume(site: Site)
     eventually(lambda: not any(node.removed_volumes for node in nodes.list()), WITHIN_S)
     assert "own_host" in site.engine_volumes()
     engine.clear()
+
+
+def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
+    """This test removes a node, so it comes last."""
+    site.deployed("bank", "services: {db: {COMMON, deploy: {QUICK}}}")
+    site.inside("bank_db.1", "echo money >/data/file")
+    volume, home = site.skep("volume", "ls", "-q").strip(), site.node_of("bank_db")
+    [other], archive = site.engines.keys() - {home}, str(site.directory / "bank.tar")
+    site.skep("volume", "backup", volume, archive)
+    site.skep("node", "rm", "--force", home)
+    rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other)
+    assert (rejected.returncode, "no files on this node" in rejected.stderr) == (5, True)
+    assert site.cluster.running("bank_db") == []
+    site.skep("volume", "restore", volume, archive)
+    site.skep("service", "wait", "bank_db")
+    assert site.inside("bank_db.1", "cat /data/file") == "money\n"
