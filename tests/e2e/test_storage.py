@@ -137,6 +137,8 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
         create(first, "together", tmp_path, "--mode", "replicated-job")
         files = first.execute("sh", "-c", "echo /run/skep-shared/*/volumes/files").strip()
         check_together(first, files, tmp_path)
+        # Nothing looks this up again, so only a heal from the root finds it.
+        first.execute("sh", "-c", f"cd {files}/../.. && mkdir cold && echo kept >cold/file")
         # When two nodes create a directory at once, GlusterFS may leave one copy without it.
         wait_stored(first, "n1", "n2", "n3")
 
@@ -148,6 +150,10 @@ def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:
         # GlusterFS is slow to complete a file that is written all the time.
         first.skep("service", "scale", "synced=0", within_s=READY_S)
         wait_stored(first, "n1", "n4", "n3")
+        assert (fourth.brick.parent / "cold/file").read_text() == "kept\n"
+        for machine in (first, third, fourth):
+            has_accused = "storage=accused places=[1]" in (machine.folder / "agent.log").read_text()
+            assert has_accused == (machine is not fourth)
         for noted in notes.iterdir():
             acknowledged = set(noted.read_text().split())
             assert acknowledged

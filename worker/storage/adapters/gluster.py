@@ -30,7 +30,7 @@ from skep.domain.base import NodeId
 from skep.domain.rows.pool import StorageDirective, StorageReport
 from skep.errors import Retryable
 from skep.runtime import unreadable
-from skep.worker.storage.adapters.brick import accuse_changed
+from skep.worker.storage.adapters.brick import accuse_changed, accuse_new_copies, find_behind
 from skep.worker.storage.adapters.confined import CLIENT, CLIENT_UID, DAEMON, Confined, move_state
 from skep.worker.storage.adapters.folders import VOLUMES, delete
 from skep.worker.storage.adapters.keys import OwnKeys, remove_keys, write_keys
@@ -56,8 +56,6 @@ NEEDS_RESTART = "it was started unconfined; restart the machine"
 OLD_MANAGERS = "it has the node's key until all managers are upgraded"
 PERIOD_S = 0.1
 FIRST_HEAL_S, LONGEST_HEAL_S = 4.0, 60.0
-# More would take long, and say the same.
-CHECKED_LIMIT = 2000
 # File systems keep the time of the kernel's last tick.
 CLOCK_STEP_S = 0.1
 # A change needs a dozen commands at most.
@@ -191,11 +189,31 @@ class Gluster:
         if wanted.coordinator_id == self._node_id and matters != self._done:
             self._change(wanted, growing)
             self._done = matters
+        self._accuse_new_copies(wanted, places[0])
         if growing.exists():
             self._complete(growing)
         report = self._checked(wanted, places[0])
         self._heal([wanted.bricks[place].address for place in report.behind])
         return report
+
+    def _accuse_new_copies(self, wanted: StorageDirective, own: int) -> None:
+        """Have new copies healed. Every surviving node does so before it reports, since any one of
+        them may be lost next. Raises Retryable."""
+        node_ids = [brick.node_id for brick in wanted.bricks]
+        is_applied = wanted.serial in (wanted.applied, self._applied)
+        try:
+            places = accuse_new_copies(
+                self._folder / "brick",
+                self._folder / "copies",
+                node_ids,
+                own,
+                is_applied=is_applied,
+            )
+        except OSError as error:
+            raise Retryable(f"new copies can't be marked as empty: {error}") from error
+        if places:
+            log.info("storage=accused places=%s", places)
+            self._heal_at = 0.0
 
     def _secure(self) -> None:
         """Have Gluster encrypt everything, and accept only the cluster's nodes. Raises Retryable if
@@ -280,6 +298,7 @@ class Gluster:
         for name in ("vols", "peers"):
             shutil.rmtree(STATE / name, ignore_errors=True)
         delete(self._confined.state)
+        (self._folder / "copies").unlink(missing_ok=True)
         former = self._folder / "former-brick"
         with contextlib.suppress(OSError):
             delete(former)
@@ -390,23 +409,12 @@ class Gluster:
         """Reports which other copies lack changes that this one has."""
         if wanted.applied != wanted.serial:
             return StorageReport(applied=self._applied)
-        brick = self._folder / "brick" / "files" / ".glusterfs"
-        behind = set()
         others = [place for place in range(len(wanted.bricks)) if place != own]
         try:
-            names = os.listdir(brick / "indices" / "xattrop")
+            behind = find_behind(self._folder / "brick", others)
         except OSError as error:
             raise Retryable(f"this node's copy can't be read: {error}") from error
-        for name in [name for name in names if not name.startswith("xattrop")][:CHECKED_LIMIT]:
-            for place in others:
-                # The file may be gone, or have no such attribute.
-                with contextlib.suppress(OSError):
-                    path = brick / name[:2] / name[2:4] / name
-                    if gluster.is_behind(os.getxattr(path, gluster.ACCUSATION.format(place))):
-                        behind.add(place)
-        return StorageReport(
-            applied=self._applied, checked=wanted.round, behind=tuple(sorted(behind))
-        )
+        return StorageReport(applied=self._applied, checked=wanted.round, behind=behind)
 
     def stop(self) -> None:
         """Unmount the volume and end what runs here, while there is no agent. The node's copy

@@ -45,6 +45,8 @@ CLIENT_OPTIONS = (
 _STARTED = "1"
 # Of a file and of a folder: how much more its copies lack.
 _OF_FILE, _OF_FOLDER = (1, 1, 0), (0, 1, 1)
+# On a directory, the first count requests a comparison of all names, not only of recorded ones.
+_ALL_NAMES = (1, 0, 1)
 _COUNTS = struct.Struct(">3I")
 
 # A second copy is complete only after a while. Until then, everything is read from the first one.
@@ -163,7 +165,16 @@ def have_same_clients(status: str) -> bool:
 def accused(counts: bytes, *, is_folder: bool) -> bytes:
     """An attribute like `ACCUSATION` that says more than `counts`: that a copy lacks all of a file,
     or all names in a folder."""
-    more = _OF_FOLDER if is_folder else _OF_FILE
+    return _add_counts(counts, _OF_FOLDER if is_folder else _OF_FILE)
+
+
+def accuse_of_all_names(counts: bytes) -> bytes:
+    """Add to a directory's `ACCUSATION` that a copy may lack any name in it. Unlike its attributes,
+    names cannot end in a split brain: copies that accuse each other are merged."""
+    return _add_counts(counts, _ALL_NAMES)
+
+
+def _add_counts(counts: bytes, more: tuple[int, int, int]) -> bytes:
     known = _COUNTS.unpack(counts) if counts else (0, 0, 0)
     return _COUNTS.pack(*(old + new for old, new in zip(known, more, strict=True)))
 

@@ -1,4 +1,4 @@
-"""What a first copy notes when it gets others."""
+"""What a copy records about new ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from skep.domain.base import NodeId
 from skep.errors import Retryable
-from skep.worker.storage.adapters import gluster
+from skep.worker.storage.adapters import brick, gluster
 from skep.worker.storage.core.gluster import ACCUSATION, is_behind
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can write such attributes")
@@ -47,3 +47,57 @@ def test_all_that_has_changed_since_is_noted_once_all_nodes_write_to_all_copies(
     assert {UUID(path.name) for path in index.iterdir()} == set(gfids.values())
     assert all(is_behind(os.getxattr(written, ACCUSATION.format(place))) for place in (1, 2))
     assert not growing.exists()
+
+
+def make_copy(directory: Path) -> Path:
+    """Create a copy with the directory of all volumes, and return its root."""
+    files = directory / "files"
+    for name in ("volumes", ".glusterfs/indices/xattrop", ".glusterfs/00/00"):
+        (files / name).mkdir(parents=True)
+    os.setxattr(files, "trusted.gfid", UUID(int=1).bytes)
+    (files / f".glusterfs/00/00/{UUID(int=1)}").symlink_to("../../..")
+    return files
+
+
+# Each step is the nodes by place, in capitals once the change is applied. This node is "a".
+@pytest.mark.parametrize(
+    ("steps", "behind"),
+    [
+        ("abc ABC ABC", ()),
+        ("A abc", ()),
+        ("A abc ABC", (1, 2)),
+        ("ABC adc", ()),
+        ("ABC adc ADC", (1,)),
+        ("BCA DCA", (0,)),
+        ("ABC adc abc ABC", (1,)),
+        ("bac BAC", ()),
+        ("bac bad BAD", ()),
+        ("ABC DAC", ()),
+    ],
+)
+def test_only_surviving_copies_accuse_and_only_new_ones(
+    tmp_path: Path, steps: str, behind: tuple[int, ...]
+) -> None:
+    make_copy(tmp_path)
+    accused = []
+    for step in steps.split():
+        node_ids = list(step.lower())
+        # The second time is as after a restart of the agent.
+        for _ in range(2):
+            accused += brick.accuse_new_copies(
+                tmp_path,
+                tmp_path / "copies",
+                node_ids,
+                node_ids.index("a"),
+                is_applied=step.isupper(),
+            )
+    assert brick.find_behind(tmp_path, range(3)) == tuple(accused) == behind
+
+
+def test_a_heal_that_moves_on_during_the_check_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    os.setxattr(make_copy(tmp_path), ACCUSATION.format(1), b"\1")
+    listings = iter([[str(uuid4())], [str(UUID(int=1))]])
+    monkeypatch.setattr(os, "listdir", lambda _: next(listings))
+    assert brick.find_behind(tmp_path, (1, 2)) == (1,)
