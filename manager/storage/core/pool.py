@@ -196,6 +196,8 @@ def _what_next(pool: StoragePool, nodes: Nodes, lost: LostBrick) -> str:
         return ", and with it all files"
     if not candidates(pool, nodes):
         return "; there is no other node to take its place"
+    if pool.applied == pool.serial and behind(pool, nodes):
+        return "; it may have the only complete copy, and is not replaced while the others differ"
     return ""
 
 

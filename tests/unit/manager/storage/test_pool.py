@@ -122,7 +122,9 @@ def test_what_is_said_of_the_pool() -> None:
     there |= nodes(storing("n1", LATER), storing("n3", LATER))
     assert list(rules.problems(pool, there)) == ["n2 is away"]
     there[NodeId("n1")] = storing("n1", StorageReport(checked=2, behind=(1, 2)))
-    assert list(rules.problems(pool, there))[1:] == ["n3 gets what it has missed"]
+    away, lacking = rules.problems(pool, there)
+    assert away.startswith("n2 is away; it may have the only complete copy")
+    assert lacking == "n3 gets what it has missed"
     assert [rules.role_of(pool, NodeId(f"n{n}")) for n in (1, 2, 3, 4)] == [
         *("copy", "copy", "arbiter", "")
     ]
