@@ -1,10 +1,11 @@
 """Runs a program that other nodes may control: `python -m ...sandbox SETTINGS COMMAND...`.
 
 SETTINGS is a `Sandbox` as a JSON list. The program sees the machine's programs and libraries
-read-only, and the directories that it is given. It cannot execute what it can write, nor open
-devices there. It shares the machine's network, but no processes, IPC objects or sockets in the file
-system. It is the first process of a pid namespace, and a child of this one, which must start as
-root. This module imports little, since each command of GlusterFS goes through it."""
+read-only, and the directories that it is given. It cannot execute files or open devices in those;
+it can execute what it writes to its standard streams, if they are files. It shares the machine's
+network, but no processes, IPC objects or sockets in the file system. It is the first process of a
+pid namespace, and a child of this one, which must start as root. This module imports little, since
+each command of GlusterFS goes through it."""
 
 from __future__ import annotations
 
