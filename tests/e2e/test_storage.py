@@ -99,6 +99,20 @@ def check_groups(machine: StoringMachine) -> None:
     machine.execute("sh", "-ec", script)
 
 
+def check_daemon_restarts(machine: StoringMachine) -> None:
+    """The copy outlives a crash of glusterd, whose successor takes it over."""
+    copy, daemon = machine.find_pid("glusterfsd"), machine.find_pid("glusterd")
+    os.kill(daemon, signal.SIGKILL)
+    eventually(lambda: daemon not in machine.pids(), READY_S)
+    command = f"{machine.root}/var/lib/skep-agent/storage/gluster"
+    eventually(
+        lambda: "<status>1</status>" in machine.execute(command, "--xml", "volume", "status"),
+        READY_S,
+        "the new daemon reports the copy as online",
+    )
+    assert machine.find_pid("glusterfsd") == copy
+
+
 def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path) -> None:
     """As after an upgrade from release 0.2.0, which started GlusterFS as the opt-out does."""
     with storing_machines(tmp_path, 1) as (machine,):
@@ -124,6 +138,7 @@ def test_an_unconfined_copy_is_confined_when_its_machine_restarts(tmp_path: Path
         eventually(lambda: machine.finds("/run/skep-shared/*/volumes/file"), READY_S)
         assert machine.execute("sh", "-c", "cat /run/skep-shared/*/volumes/file") == "kept\n"
         check_confined(machine)
+        check_daemon_restarts(machine)
 
 
 def test_shared_volumes_on_the_clusters_own_nodes(tmp_path: Path) -> None:

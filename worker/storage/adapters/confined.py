@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import json
+import math
 import os
 import select
 import shlex
@@ -25,6 +26,7 @@ import shutil
 import signal
 import stat
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
@@ -42,6 +44,7 @@ DAEMON, CLIENT = "daemon", "client"
 # The client's user, which no stack gets.
 CLIENT_UID = TASK_UIDS.start - 1
 END_DEADLINE_S = 10.0
+PROBE_DEADLINE_S, PROBE_PAUSE_S = 30.0, 60.0
 OUTPUT_LIMIT_BYTES = 16 << 20
 LOG_LIMIT_BYTES = 16 << 20
 
@@ -53,6 +56,20 @@ _COPIED = ("/etc/hosts", "/etc/resolv.conf", "/etc/glusterfs/glusterd.vol")
 _UTC_ZONE = "TZif" + "\0" * 32 + "\0\0\0\1\0\0\0\4" + "\0" * 6 + "UTC\0"
 # A sandbox's first process: it reaps orphans, and ends, with all others, when the program does.
 _INIT = 'exec 3<&0 </dev/null; trap "kill -TERM -1; wait" TERM; "$@" & wait $!'
+# The daemon's first process restarts it instead, so that the node's copy keeps running. If nothing
+# else runs, as when the daemon cannot start at all, it ends, and the agent reports that.
+_RESTARTING_INIT = """
+trap "kill -TERM -1; wait; exit" TERM
+pause=1
+while :; do
+    "$@" & wait $!
+    echo "$1 has exited with code $?"
+    rm -f /run/glusterd.socket
+    kill -0 -1 2>/dev/null || exit 1
+    sleep $pause & wait $!
+    pause=$((pause < 32 ? 2 * pause : pause))
+done
+"""
 # The first process of a pid namespace does not get signals as others do.
 _COMMAND = ("/bin/sh", "-c", 'gluster "$@"; exit', "sh")
 # The client may not mount, and so runs this in place of its helper. It attaches the client's
@@ -96,12 +113,18 @@ class Confined:
         self._directory = directory
         self._launch = launch
         self._children: dict[str, Process] = {}
+        self._sandbox_error = ""
+        self._probe_at = 0.0
         self.keys = directory / "keys"
         self.state = directory / "glusterd"
 
     def is_running(self, name: str) -> bool:
         """Whether the DAEMON or the CLIENT runs."""
         return self._find(name) is not None
+
+    def is_daemon_listening(self) -> bool:
+        """Whether glusterd has started, and has not exited since."""
+        return self.is_running(DAEMON) and os.path.lexists(self._directory / "run/glusterd.socket")
 
     def start_daemon(self, program: str) -> None:
         """Start glusterd, which starts the node's copy."""
@@ -149,6 +172,29 @@ class Confined:
         """Run `gluster`; return its exit code, output and errors. Raises Retryable at the
         deadline."""
         argv = _wrap(self._command_sandbox(), (*_COMMAND, *arguments))
+        return self._run(argv, given, deadline_s)
+
+    def find_sandbox_error(self) -> str:
+        """Return why no sandbox can be created here, and what to do; "" if one can. A success is
+        remembered, and a failure for PROBE_PAUSE_S."""
+        if time.monotonic() < self._probe_at:
+            return self._sandbox_error
+        try:
+            argv = _wrap(Sandbox({}, {}, _common_files()), ("/bin/true",))
+            code, _, errors = self._run(argv, "", PROBE_DEADLINE_S)
+        except (OSError, Retryable) as error:
+            code, errors = 1, f"it cannot be confined: {error}"
+        if code == 0:
+            self._sandbox_error, self._probe_at = "", math.inf
+        else:
+            reason = errors.strip().rpartition("\n")[2][:200] or f"its sandbox exits with {code}"
+            self._sandbox_error = (
+                f'{reason}; fix that, or set "confine_storage": false in agent.json'
+            )
+            self._probe_at = time.monotonic() + PROBE_PAUSE_S
+        return self._sandbox_error
+
+    def _run(self, argv: tuple[str, ...], given: str, deadline_s: float) -> tuple[int, str, str]:
         with _memory_file() as stdin, _memory_file() as stdout, _memory_file() as stderr:
             os.pwrite(stdin, given.encode(), 0)
             assert self._launch is not None
@@ -176,9 +222,9 @@ class Confined:
                 os.close(pidfd)
 
     def describe_failure(self, name: str) -> str:
-        """Say where to find out why the DAEMON or the CLIENT has ended."""
+        """Say why the DAEMON or the CLIENT has ended, or where to find out."""
         logs = self._directory / ("logs" if name == DAEMON else "client-logs")
-        return f"see {logs} and {self._directory / name}.out"
+        return self.find_sandbox_error() or f"see {logs} and {self._directory / name}.out"
 
     def copy_ports(self) -> Iterator[int]:
         """The ports of the copies that run here."""
@@ -218,7 +264,8 @@ class Confined:
         if (former := self._children.pop(name, None)) is not None:
             former.reap()
         assert self._launch is not None
-        argv = _wrap(sandbox, ("/bin/sh", "-c", _INIT, "sh", *command))
+        init = _RESTARTING_INIT if name == DAEMON else _INIT
+        argv = _wrap(sandbox, ("/bin/sh", "-c", init, "sh", *command))
         path = self._directory / f"{name}.out"
         path.unlink(missing_ok=True)
         with path.open("xb") as output:

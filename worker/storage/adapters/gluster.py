@@ -53,6 +53,7 @@ MOUNT_DEADLINE_S = 10.0
 NOT_MOUNTED = "GlusterFS can't be mounted; see /var/log/glusterfs"
 OPTED_OUT = "confine_storage is false in its agent.json"
 NEEDS_RESTART = "it was started unconfined; restart the machine"
+CANNOT_RESTART = "it was started unconfined, and would not start again"
 OLD_MANAGERS = "it has the node's key until all managers are upgraded"
 PERIOD_S = 0.1
 FIRST_HEAL_S, LONGEST_HEAL_S = 4.0, 60.0
@@ -162,7 +163,8 @@ class Gluster:
         if not self._confines:
             return OPTED_OUT
         if self._has_unconfined_programs():
-            return NEEDS_RESTART
+            error = self._confined.find_sandbox_error()
+            return f"{CANNOT_RESTART}: {error}" if error else NEEDS_RESTART
         return OLD_MANAGERS if self.keys.are_nodes else ""
 
     def _has_unconfined_programs(self) -> bool:
@@ -262,6 +264,10 @@ class Gluster:
         if self._confines:
             if not self._confined.is_running(DAEMON) and not _has_unconfined_daemon():
                 self._start_confined_daemon()
+            if self._confined.is_running(DAEMON) and not self._confined.is_daemon_listening():
+                raise Retryable(
+                    f"glusterd isn't running; {self._confined.describe_failure(DAEMON)}"
+                )
         elif not _is_running(PID_FILE, "glusterd"):
             log.info("glusterd=starting")
             self._confined.end(DAEMON)
@@ -278,7 +284,7 @@ class Gluster:
         move_state(STATE, self._confined.state)
         self._confined.start_daemon(self.program)
         ends = time.monotonic() + MOUNT_DEADLINE_S
-        while not os.path.lexists(self._folder / "run/glusterd.socket"):
+        while not self._confined.is_daemon_listening():
             if not self._confined.is_running(DAEMON) or time.monotonic() > ends:
                 raise Retryable(
                     f"glusterd hasn't started; {self._confined.describe_failure(DAEMON)}"

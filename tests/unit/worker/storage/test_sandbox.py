@@ -4,11 +4,21 @@ from __future__ import annotations
 
 import os
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
-from skep.worker.storage.adapters.confined import CLIENT_UID, _wrap, move_state
+from skep.domain.base import NodeId
+from skep.worker.storage.adapters import gluster
+from skep.worker.storage.adapters.confined import (
+    CLIENT,
+    CLIENT_UID,
+    DAEMON,
+    Confined,
+    _wrap,
+    move_state,
+)
 from skep.worker.storage.adapters.sandbox import Sandbox
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can confine a program")
@@ -53,6 +63,45 @@ def test_a_confined_program_reaches_only_what_it_is_given(
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.stdout.split(), done.stderr) == (allowed, "")
     assert (data / "program").exists()
+
+
+class Child:
+    """See `Process`."""
+
+    def __init__(self, argv: Sequence[str], streams: Sequence[int]) -> None:
+        self._process = subprocess.Popen(
+            argv, stdin=streams[0], stdout=streams[1], stderr=streams[2]
+        )
+        self.pid = self._process.pid
+        self.pidfd = os.pidfd_open(self.pid)
+
+    def reap(self) -> int:
+        os.close(self.pidfd)
+        return self._process.wait()
+
+
+def test_a_daemon_that_cannot_start_is_not_restarted(tmp_path: Path) -> None:
+    confined = Confined(tmp_path, Child)
+    confined.keys.mkdir()
+    confined.start_daemon("/bin/false")
+    assert confined._children[DAEMON].reap() == 1
+    assert not confined.is_daemon_listening()
+    assert confined.describe_failure(DAEMON).endswith("daemon.out")
+    assert (tmp_path / "daemon.out").read_text() == "/bin/false has exited with code 1\n"
+
+
+def test_a_machine_without_sandboxes_says_why(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    restricted = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")
+    confined = Confined(tmp_path, lambda argv, streams: Child((*restricted, *argv), streams))
+    failure = confined.describe_failure(CLIENT)
+    assert "unshare: Operation not permitted" in failure
+    assert '"confine_storage": false' in failure
+
+    monkeypatch.setattr(gluster, "_has_unconfined_daemon", lambda: True)
+    upgraded = gluster.Gluster(NodeId("n"), tmp_path, tmp_path / "mount", tmp_path, confined)
+    assert upgraded._why_unconfined() == f"{gluster.CANNOT_RESTART}: {failure}"
 
 
 def test_state_is_moved_without_scripts_or_links(tmp_path: Path) -> None:
