@@ -123,6 +123,10 @@ def next_command(
         return "volume", "create", VOLUME, *copies, *bricks, "force"
     if not volume.is_started:
         return "volume", "start", VOLUME
+    # It is on in volumes that began with three copies. It never completes the heal of a directory
+    # that only the second of two sources accuses, as happens after a replacement.
+    if volume.options.get("cluster.granular-entry-heal") in ("on", "enable"):
+        return "volume", "heal", VOLUME, "granular-entry-heal", "disable"
     if len(volume.bricks) < len(bricks):
         return "volume", "add-brick", VOLUME, *copies, *bricks[len(volume.bricks) :], "force"
     for old, new in zip(volume.bricks, bricks, strict=True):

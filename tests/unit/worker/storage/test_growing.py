@@ -9,9 +9,10 @@ from uuid import UUID, uuid4
 import pytest
 
 from skep.domain.base import NodeId
+from skep.domain.rows.pool import Brick, StorageDirective
 from skep.errors import Retryable
 from skep.worker.storage.adapters import brick, gluster
-from skep.worker.storage.core.gluster import ACCUSATION, is_behind
+from skep.worker.storage.core.gluster import ACCUSATION, SeenVolume, is_behind, next_command
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can write such attributes")
 
@@ -101,3 +102,15 @@ def test_a_heal_that_moves_on_during_the_check_is_noticed(
     listings = iter([[str(uuid4())], [str(UUID(int=1))]])
     monkeypatch.setattr(os, "listdir", lambda _: next(listings))
     assert brick.find_behind(tmp_path, (1, 2)) == (1,)
+
+
+def test_granular_healing_is_turned_off() -> None:
+    bricks = tuple(Brick(node_id=NodeId(name), address=name) for name in "abc")
+    wanted = StorageDirective(bricks=bricks, serial=1, applied=1, coordinator_id=NodeId("a"))
+    volume = SeenVolume(("a:/f", "b:/f", "c:/f"), is_started=True, options={})
+    words = next_command(wanted, "/f", volume, "bc")[3:]
+    options = dict(zip(words[::2], words[1::2], strict=True))
+    disable = ("volume", "heal", "skep", "granular-entry-heal", "disable")
+    for value, command in (("on", disable), ("off", ()), ("disable", ())):
+        volume = volume._replace(options={**options, "cluster.granular-entry-heal": value})
+        assert next_command(wanted, "/f", volume, "bc") == command
