@@ -14,6 +14,7 @@ from skep.domain.base import TaskId, pairs, replace
 from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.storage import Mount, MountKind
+from skep.errors import Rejected
 from skep.worker.adapters.filling import STAGING_PREFIX, ConfinedFiller
 from skep.worker.storage.core.driver import MountSource
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
@@ -111,6 +112,21 @@ def test_without_root_only_unused_local_volumes_are_populated(
         assert not list((tmp_path / "volumes/data").iterdir())
         assert "not populated" in caplog.text
         await bench.engine.remove(TaskId("t3"))
+
+    on_bench(tmp_path, docker, body)
+
+
+def test_the_engine_does_not_mount_the_volumes_of_a_waiting_untrusted_task(
+    tmp_path: Path, docker: Dockerd
+) -> None:
+    async def body(bench: Bench) -> None:
+        new = assignment("t1", "/missing", mounts=(LOCAL,))
+        waiting = replace(new, task=replace(new.task, desired_state=DesiredState.READY))
+        with pytest.raises(Rejected, match="no program"):
+            await bench.engine.prepare(waiting, NODE)
+        await bench.engine.remove(TaskId("t1"))
+        await bench.engine.prepare(replace(waiting, is_confined=True), NODE)
+        await bench.engine.remove(TaskId("t1"))
 
     on_bench(tmp_path, docker, body)
 

@@ -192,11 +192,7 @@ class Preparer:
             raise refusal(error, "its container can't be created") from error
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
-        # Others may have a volume's storage mounted, and only they know whether that can be shared.
-        has_options = any(mount.driver_options for mount in run.mounts)
-        # The check creates mount points, and the engine is not safe against concurrent writers.
-        targets = (*(file.target for file in creation.files), *creation.image.volumes)
-        if is_waiting and not has_options and not has_mount_in_volume(run.mounts, targets):
+        if is_waiting and _can_check_start(creation, run.mounts):
             await check_start(self.api, container_id)
         return record
 
@@ -268,6 +264,19 @@ _STAT_HEADER = "X-Docker-Container-Path-Stat"
 _FOLDER_BIT = 1 << 31
 _LINK_BIT = 1 << 27
 _EXECUTABLE_BITS = 0o111
+
+
+def _can_check_start(creation: Creation, mounts: tuple[Mount, ...]) -> bool:
+    """Whether the engine may mount a container's volumes while an earlier task still uses them."""
+    # Others may have a volume's storage mounted, and only they know whether that can be shared.
+    if any(mount.driver_options for mount in mounts):
+        return False
+    # The check creates mount points, and the engine is not safe against concurrent writers. Links
+    # in an untrusted image can lead any mount into a volume.
+    if creation.assignment.is_confined:
+        return not any(mount.kind is MountKind.VOLUME and mount.source for mount in mounts)
+    targets = (*(file.target for file in creation.files), *creation.image.volumes)
+    return not has_mount_in_volume(mounts, targets)
 
 
 async def check_start(api: Api, container_id: str) -> None:
