@@ -1,7 +1,7 @@
 """The resources, processes and files of tasks: the leader connects a client with a task's node.
 
-The way is that of programs in tasks (see `programs`), and so are the rights to files. What a task
-uses and which processes it has may be seen by those who may read its output.
+Streams are routed like those of `programs`. Users who may read a task's logs may see its resource
+usage and processes. Only admins may copy files.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from dataclasses import dataclass
 
 from skep.api import codec
 from skep.domain.base import TaskId, replace
-from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
     ExecMessage,
     ExecSpec,
@@ -26,7 +25,6 @@ from skep.manager.control.core.rights import check_program, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.execution.programs import OBSERVING, Execs
 from skep.manager.leader.client import LeaderClient
-from skep.manager.services.authors import is_limited
 from skep.manager.store.core.tables import View
 from skep.runtime.env import Stream, StreamHandler
 
@@ -62,7 +60,7 @@ class TaskJobs:
             raise _refused(job.action, OBSERVE)
         if not job.path:
             raise CallError(Code.INVALID_ARGUMENT, "job.path: which file is missing")
-        task = await self.execs.running_task(job.task, COPY, check_program)
+        task = await self.execs.running_task(job.task, COPY, _reject_copy)
         self.execs.note(COPY, task.name, "")
         await self._run(stream, task, job, sessions)
 
@@ -73,7 +71,6 @@ class TaskJobs:
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
             job=replace(job, task=task.id),
-            is_confined=job.action not in OBSERVING and is_limited(current_caller.get()),
         )
         log.info("job=%s task=%s action=%s", message.stream_id, task.id, job.action.value)
         assert task.node_id is not None
@@ -89,6 +86,17 @@ def _job_in(frame: bytes) -> TaskJob:
 
 def _refused(action: TaskAction, method: str) -> CallError:
     return CallError(Code.INVALID_ARGUMENT, f"job.action: {action.value} is work of {method}")
+
+
+def _reject_copy(view: View, user: User, task: Task) -> None:
+    """The engine prepares a copy as root on the node, along paths that the running task controls.
+    So a user who also controls the task must not be able to start one."""
+    check_program(view, user, task)
+    raise CallError(
+        Code.PERMISSION_DENIED,
+        "only admins may use `docker cp`, because the engine copies as root; run tar in the task "
+        "instead: docker exec CONTAINER tar -c PATH | tar -x",
+    )
 
 
 def _check_reader(view: View, user: User, task: Task) -> None:

@@ -36,7 +36,7 @@ class ExecSpec(Struct, frozen=True, kw_only=True):
     size: TerminalSize | None = None
     is_confined: bool = False
     """Whether a deployer chose the program. It is then rejected in a task with a volume that only
-    admins may use, whoever runs it."""
+    admins may use, even if an admin runs it."""
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True):

@@ -286,7 +286,7 @@ def test_the_stack_s_own_user_sees_the_differences() -> None:
     calls += " GetHistory Watch Logs Show Calls"
     assert find_differences(replace(ANNA, stacks=("bank",))) >= {
         *(f"Control/{name}" for name in calls.split()),
-        *(f"Execution/{name}" for name in ("Exec", "Copy", "Observe", "Volume")),
+        *(f"Execution/{name}" for name in ("Exec", "Observe", "Volume")),
         *("GET /tasks", "GET /tasks/{}", "GET /services", "GET /containers/{}/json"),
     }
 

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from skep.api import codec
 from skep.api.methods import METHODS
 from skep.domain.base import Struct, replace
@@ -182,6 +184,23 @@ async def answer(stage: Stage, who: Credentials, method: str, request: Struct) -
         return await stream.receive() or b""
     finally:
         await channel.close()
+
+
+def test_a_deployer_cannot_copy_files_even_of_its_own_task(tmp_path: Path) -> None:
+    async def test() -> None:
+        async with staged(tmp_path) as stage:
+            for name, request in CREATED.items():
+                await stage.call(stage.admin, f"{CONTROL}{name}", numbered(name, request))
+            owner = await stage.user("owner", UserRole.DEPLOYER, "bank")
+            tables = stage.node.store.tables
+            service = next(row for row in tables.all(Service) if row.name == "bank_web")
+            task = next(iter(tables.tasks_of_service(service.id)))
+            for action in (TaskAction.READ, TaskAction.WRITE):
+                message = ExecMessage(job=TaskJob(task=task.id, action=action, path="/"))
+                with pytest.raises(CallError, match="only admins may use `docker cp`"):
+                    await answer(stage, owner, "skep.v1.Execution/Copy", message)
+
+    asyncio.run(test())
 
 
 def test_no_call_changes_or_reads_what_is_of_another_stack(tmp_path: Path) -> None:

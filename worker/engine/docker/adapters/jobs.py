@@ -1,6 +1,7 @@
 """Users' work with a container besides running programs in it: its engine does the work.
 
 The engine keeps copied files inside the container, whatever links are in there or in the archive.
+It is not safe against a task that changes paths during the call, so managers let only admins copy.
 """
 
 from __future__ import annotations
