@@ -38,7 +38,10 @@ _INERT = _NOSUID | _NODEV | _NOEXEC
 _NEW_MOUNTS_IPC_UTS = 0x00020000 | 0x08000000 | 0x04000000
 _NEW_PIDS, _PR_SET_PDEATHSIG = 0x20000000, 1
 _PR_CAPBSET_READ, _PR_CAPBSET_DROP, _CAPABILITY_VERSION = 23, 24, 0x20080522
-_LANDLOCK_CREATE, _LANDLOCK_RESTRICT, _SCOPE_ABSTRACT_SOCKETS = 444, 446, 1
+_LANDLOCK_CREATE, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT = 444, 445, 446
+_LANDLOCK_VERSION, _RULE_PATH_BENEATH, _ACCESS_REFER, _SCOPE_ABSTRACT_SOCKETS = 1, 1, 1 << 13, 1
+# Linux 5.19 and 6.12. Before the first, no file in a domain can be moved to another directory.
+_ABI_WITH_REFER, _ABI_WITH_SCOPES = 2, 6
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -89,7 +92,7 @@ def _enter(sandbox: Sandbox) -> None:
     _check(_libc.pivot_root(b".", b"."), "pivot_root")
     _check(_libc.umount2(b".", _MNT_DETACH), "umount")
     os.chdir("/")
-    _hide_abstract_sockets()
+    _enter_landlock_domain()
     _drop_privileges(sandbox.uid)
     # Only now, since a change of user resets it.
     _check(_libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)), "prctl")
@@ -141,6 +144,7 @@ def _build_root(sandbox: Sandbox) -> None:
     # Last, so that nothing is done as root in a directory that the program has written to.
     for target, fd, flags in directories:
         _bind(f"/proc/self/fd/{fd}", target, flags)
+        os.close(fd)
     _mount("none", _ROOT, _REMOUNT | _BIND | _RDONLY | _NOSUID)
 
 
@@ -167,13 +171,24 @@ def _mount(source: str, target: str, flags: int, kind: str = "", options: str = 
     _check(result, f"mount {target}")
 
 
-def _hide_abstract_sockets() -> None:
-    """Abstract Unix sockets belong to the network. Linux can hide them from release 6.12 on."""
-    attributes = struct.pack("QQQ", 0, 0, _SCOPE_ABSTRACT_SOCKETS)
+def _enter_landlock_domain() -> None:
+    """Deny access to the files and memory of other processes through /proc, which the kernel
+    otherwise grants if their user is the same. Also hide abstract Unix sockets, which belong to
+    the network, where the kernel can. See landlock(7)."""
+    abi = _libc.syscall(_LANDLOCK_CREATE, None, ctypes.c_size_t(0), _LANDLOCK_VERSION)
+    if abi < _ABI_WITH_REFER:
+        raise OSError("Landlock of Linux 5.19 or later is missing or disabled")
+    scopes = _SCOPE_ABSTRACT_SOCKETS if abi >= _ABI_WITH_SCOPES else 0
+    attributes = struct.pack("QQQ", _ACCESS_REFER, 0, scopes)
     ruleset = _libc.syscall(_LANDLOCK_CREATE, attributes, ctypes.c_size_t(len(attributes)), 0)
-    if ruleset >= 0:
-        _check(_libc.syscall(_LANDLOCK_RESTRICT, ruleset, 0), "landlock")
-        os.close(ruleset)
+    _check(min(ruleset, 0), "landlock")
+    # A domain must handle some file access. This one is allowed again for the whole sandbox.
+    root = os.open("/", os.O_PATH)
+    rule = struct.pack("=Qi", _ACCESS_REFER, root)
+    _check(_libc.syscall(_LANDLOCK_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0), "landlock")
+    _check(_libc.syscall(_LANDLOCK_RESTRICT, ruleset, 0), "landlock")
+    os.close(root)
+    os.close(ruleset)
 
 
 def _drop_privileges(uid: int) -> None:

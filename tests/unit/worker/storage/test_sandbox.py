@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -63,6 +65,18 @@ def test_a_confined_program_reaches_only_what_it_is_given(
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.stdout.split(), done.stderr) == (allowed, "")
     assert (data / "program").exists()
+
+
+def test_other_processes_of_its_user_are_out_of_reach_before_linux_6_12() -> None:
+    without_scopes = (
+        f"import {Sandbox.__module__} as sandbox; sandbox._ABI_WITH_SCOPES = 1000; sandbox.main()"
+    )
+    settings = json.dumps(Sandbox({}, {}, {}, CLIENT_UID, sees_processes=True))
+    probe = 'for path in status root/etc/passwd; do test -e "/proc/$0/$path" && echo $path; done'
+    with subprocess.Popen("cat", stdin=subprocess.PIPE, user=CLIENT_UID, group=CLIENT_UID) as other:
+        command = (sys.executable, "-c", without_scopes, settings, "/bin/sh", "-c", probe)
+        done = subprocess.run((*command, str(other.pid)), capture_output=True, check=False)
+    assert (done.stdout, done.stderr) == (b"status\n", b"")
 
 
 class Child:
