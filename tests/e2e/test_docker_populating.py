@@ -15,7 +15,7 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.hooks import Hook
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.worker.adapters.filling import STAGING_PREFIX, ConfinedFiller
+from skep.worker.adapters.filling import READY, STAGING_PREFIX, ConfinedFiller
 from skep.worker.storage.core.driver import MountSource
 from tests.e2e.dockerbench import NODE, Bench, assignment, on_bench
 from tests.support import podman
@@ -146,8 +146,8 @@ def test_copies_are_completed_and_replace_nothing(tmp_path: Path) -> None:
     if reason := why_not():
         pytest.skip(reason)
     image, volume = tmp_path / "image", tmp_path / "volume"
-    staged = volume / f"interrupted/{STAGING_PREFIX}n1/ready"
-    partial = volume / f"partial/{STAGING_PREFIX}n1/new"
+    staged = volume / "interrupted" / READY
+    partial = volume / f"partial/{STAGING_PREFIX}lost-node"
     for directory in (image, staged, partial, volume / "racing", volume / "used"):
         directory.mkdir(parents=True)
     for directory in (image, staged):

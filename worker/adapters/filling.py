@@ -1,7 +1,8 @@
 """Copies an image's files into an empty volume that others may write to at the same time.
 
 The copy runs confined to the volume, like a restore. It is made in a staging directory of this
-node and then moved into place, so nothing is overwritten and an interrupted copy is repeated."""
+node, which is renamed to READY when it is complete. Any node that finds READY moves its entries
+into place before it starts a task. So nothing is overwritten, and no task sees part of a copy."""
 
 from __future__ import annotations
 
@@ -21,6 +22,7 @@ from skep.worker.storage.core.entering import enter_command
 CHECK_DEADLINE_S = 120.0
 COPY_DEADLINE_S = 900.0
 STAGING_PREFIX = ".skep-populating-"
+READY = f"{STAGING_PREFIX}ready"
 
 # The arguments are the type, options and device of the volume, and the directory to copy. That is
 # opened first, since it may be below /mnt.
@@ -32,28 +34,33 @@ cd /mnt
 """
 _COPYING = f"""
 set -e
-has_files() {{
-  [ -n "$(find . -mindepth 1 -maxdepth 1 ! -name '{STAGING_PREFIX}*' -print -quit)" ]
+ready={READY}
+is_empty() {{
+  [ ! -d "$ready" ] &&
+    [ -z "$(find . -mindepth 1 -maxdepth 1 ! -name '{STAGING_PREFIX}*' -print -quit)" ]
 }}
+# A step may fail because another node has finished first, and has removed this node's copy.
+fail_if_empty() {{ if is_empty; then exit 1; fi; }}
 exec 9<.
-# Not every file system has locks, and any task can hold this one.
+# This only saves work: not every file system has locks, and any task can hold this one.
 flock -w 60 9 2>&1 || true
-if [ ! -d "$staging/ready" ]; then
-  rm -rf "$staging"
-  if has_files; then exit 0; fi
-  trap 'rm -rf "$staging"' EXIT
-  mkdir -m 700 "$staging"
-  cp -a /source "$staging/new"
-  if has_files; then exit 0; fi
+rm -rf "$staging"
+trap 'rm -rf "$staging"' EXIT
+if is_empty; then
+  cp -a /source "$staging" && find "$staging" -type f,d -exec sync {{}} + || fail_if_empty
+fi
+if is_empty; then
   chown --reference=/source .
   chmod --reference=/source .
-  mv -T "$staging/new" "$staging/ready"
-  trap - EXIT
+  mv -T "$staging" "$ready" || fail_if_empty
 fi
-# An entry stays behind if another writer has created it meanwhile.
-find "$staging/ready" -mindepth 1 -maxdepth 1 -exec mv -n -t . {{}} + || true
-find "$staging/ready" -mindepth 1 -maxdepth 1 -printf '%f\\0' | xargs -0r stat --printf= --
-rm -rf "$staging"
+if [ -d "$ready" ]; then
+  # An entry stays behind if another writer has created it meanwhile.
+  find "$ready" -mindepth 1 -maxdepth 1 -exec mv -n -t . {{}} + || true
+  find "$ready" -mindepth 1 -maxdepth 1 -printf '%f\\0' | xargs -0r stat --printf= --
+fi
+# A node that is still copying removes the rest of its own.
+rm -rf {STAGING_PREFIX}* || true
 """
 
 
