@@ -33,6 +33,7 @@ from skep.manager.control.core.ownership import (
     engine_volumes,
     named_volumes,
 )
+from skep.manager.control.core.previews.boundary import can_write
 from skep.manager.services import revisions
 from skep.manager.services.previews import is_offered
 from skep.manager.services.revisions import same_tasks
@@ -131,7 +132,7 @@ def _find_former_targets(
 def _is_offered(view: View, service: Service, owner: str, kind: str, name: str) -> bool:
     """Whether stack `owner` offers an object to the preview that `service` belongs to."""
     mounts = service.spec.task.run.mounts
-    is_written = any(not mount.is_read_only and may_become(mount.source, name) for mount in mounts)
+    is_written = any(can_write(mount) and may_become(mount.source, name) for mount in mounts)
     suffix = READ_ONLY if kind == "volume" and not is_written else ""
     return is_offered(view, service, owner, f"{kind}:{name}{suffix}")
 

@@ -88,7 +88,7 @@ class Boundary:
 
     def find_mount_allowance(self, service: ServiceSpec, mount: Mount) -> str:
         """Return the allowance that a mount needs for its data; "" if the data is the preview's."""
-        suffix = READ_ONLY if mount.is_read_only else ""
+        suffix = "" if can_write(mount) else READ_ONLY
         if mount.kind is MountKind.BIND:
             is_harmless = mount.is_read_only and _is_time_zone_file(mount.source)
             return "" if is_harmless else f"bind:{mount.source}{suffix}"
@@ -142,6 +142,12 @@ class Boundary:
     @cached_property
     def _hosts_of_others(self) -> frozenset[str]:
         return frozenset(host for other in self._other_services for host in hosts_of(other.spec))
+
+
+def can_write(mount: Mount) -> bool:
+    """Whether a mount can change its source. An empty volume gets the image's files even if it is
+    mounted read-only."""
+    return not mount.is_read_only or (mount.kind is MountKind.VOLUME and not mount.is_no_copy)
 
 
 def find_network_stack(view: View, network: Network) -> str:

@@ -173,8 +173,11 @@ class _Isolator:
         allowance = self._boundary.find_mount_allowance(spec, mount)
         if allowance and mount.kind is MountKind.BIND and source in TIME_ZONE_FILES:
             return mount if self._boundary.allows(allowance) else replace(mount, is_read_only=True)
-        if not allowance or source not in self._replaced_sources:
+        if not allowance:
             return mount
+        if source not in self._replaced_sources:
+            is_read = mount.kind is MountKind.VOLUME and mount.is_read_only
+            return replace(mount, is_no_copy=True) if is_read else mount
         volume = self._boundary.view.named(Volume, mount.source)
         is_shared = SHARED in (mount.driver, volume and volume.driver)
         change = f"{describe_source(mount, allowance)} is replaced by a volume that starts empty"

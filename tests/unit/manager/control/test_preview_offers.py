@@ -9,7 +9,7 @@ import pytest
 from skep.domain.base import ClusterId, VolumeId
 from skep.domain.messages.control import DeployStackRequest
 from skep.domain.messages.files import CreateSecretRequest
-from skep.domain.rows.objects import Cluster, Volume
+from skep.domain.rows.objects import Cluster, Service, Volume
 from skep.domain.rows.people import User, UserRole
 from skep.domain.spec.service import PROCESS
 from skep.domain.spec.storage import SecretSpec
@@ -80,6 +80,17 @@ def test_a_read_only_offer_cannot_be_widened(shop: Shop) -> None:
     for user in (CI, OWNER):
         with pytest.raises(CallError, match=r"is limited to|has not offered"):
             deploy(shop, request_for(text, "pr-7", "volume:shop_db"), user)
+
+
+def test_a_read_only_offer_does_not_let_a_preview_populate_the_volume(shop: Shop) -> None:
+    deploy(shop, build_production("shop", "volume:shop_db:ro"))
+    with pytest.raises(CallError, match="has not offered"):
+        # With `all`, the spec is stored as it is.
+        deploy(shop, build_preview("volume:STACK_db", "shop", "all"), OWNER)
+    deploy(shop, build_preview("volume:STACK_db", "shop"), CI)
+    service = shop.tables.named(Service, "shop-pr-7_web")
+    assert service is not None
+    assert [mount.is_no_copy for mount in service.spec.task.run.mounts] == [True]
 
 
 @pytest.mark.parametrize("kind", USES)
