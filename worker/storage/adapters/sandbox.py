@@ -39,9 +39,11 @@ _NEW_MOUNTS_IPC_UTS = 0x00020000 | 0x08000000 | 0x04000000
 _NEW_PIDS, _PR_SET_PDEATHSIG = 0x20000000, 1
 _PR_CAPBSET_READ, _PR_CAPBSET_DROP, _CAPABILITY_VERSION = 23, 24, 0x20080522
 _LANDLOCK_CREATE, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT = 444, 445, 446
-_LANDLOCK_VERSION, _RULE_PATH_BENEATH, _ACCESS_REFER, _SCOPE_ABSTRACT_SOCKETS = 1, 1, 1 << 13, 1
-# Linux 5.19 and 6.12. Before the first, no file in a domain can be moved to another directory.
-_ABI_WITH_REFER, _ABI_WITH_SCOPES = 2, 6
+_LANDLOCK_VERSION, _RULE_PATH_BENEATH, _SCOPE_ABSTRACT_SOCKETS = 1, 1, 1
+# All rights from EXECUTE to REFER.
+_FILE_ACCESS, _ACCESS_TRUNCATE = (1 << 14) - 1, 1 << 14
+# Linux 5.19, 6.2 and 6.12. Before the first, no file can be moved to another directory.
+_ABI_WITH_REFER, _ABI_WITH_TRUNCATE, _ABI_WITH_SCOPES = 2, 3, 6
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -172,19 +174,19 @@ def _mount(source: str, target: str, flags: int, kind: str = "", options: str = 
 
 
 def _enter_landlock_domain() -> None:
-    """Deny access to the files and memory of other processes through /proc, which the kernel
-    otherwise grants if their user is the same. Also hide abstract Unix sockets, which belong to
-    the network, where the kernel can. See landlock(7)."""
+    """Deny opening anything outside the sandbox's root, even through a directory descriptor from
+    another sandbox, or through /proc/PID of a process with the same user. Also hide abstract Unix
+    sockets, which belong to the network, where the kernel can. See landlock(7)."""
     abi = _libc.syscall(_LANDLOCK_CREATE, None, ctypes.c_size_t(0), _LANDLOCK_VERSION)
     if abi < _ABI_WITH_REFER:
         raise OSError("Landlock of Linux 5.19 or later is missing or disabled")
     scopes = _SCOPE_ABSTRACT_SOCKETS if abi >= _ABI_WITH_SCOPES else 0
-    attributes = struct.pack("QQQ", _ACCESS_REFER, 0, scopes)
+    access = _FILE_ACCESS | (_ACCESS_TRUNCATE if abi >= _ABI_WITH_TRUNCATE else 0)
+    attributes = struct.pack("QQQ", access, 0, scopes)
     ruleset = _libc.syscall(_LANDLOCK_CREATE, attributes, ctypes.c_size_t(len(attributes)), 0)
     _check(min(ruleset, 0), "landlock")
-    # A domain must handle some file access. This one is allowed again for the whole sandbox.
     root = os.open("/", os.O_PATH)
-    rule = struct.pack("=Qi", _ACCESS_REFER, root)
+    rule = struct.pack("=Qi", access, root)
     _check(_libc.syscall(_LANDLOCK_ADD_RULE, ruleset, _RULE_PATH_BENEATH, rule, 0), "landlock")
     _check(_libc.syscall(_LANDLOCK_RESTRICT, ruleset, 0), "landlock")
     os.close(root)

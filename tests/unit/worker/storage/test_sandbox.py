@@ -79,6 +79,19 @@ def test_other_processes_of_its_user_are_out_of_reach_before_linux_6_12() -> Non
     assert (done.stdout, done.stderr) == (b"status\n", b"")
 
 
+def test_a_descriptor_of_a_directory_outside_opens_nothing(tmp_path: Path) -> None:
+    (tmp_path / "canary").write_text("canary")
+    outside = os.open(tmp_path, os.O_RDONLY)
+    probe = 'cd "/proc/self/fd/$0" && echo entered; cat canary; : >marker'
+    command = _wrap(Sandbox({}, {}, {}), ("/bin/sh", "-c", probe, str(outside)))
+    try:
+        done = subprocess.run(command, capture_output=True, pass_fds=(outside,), check=False)
+    finally:
+        os.close(outside)
+    assert done.stdout == b"entered\n"
+    assert os.listdir(tmp_path) == ["canary"]
+
+
 class Child:
     """See `Process`."""
 
