@@ -55,8 +55,12 @@ if is_empty; then
   mv -T "$staging" "$ready" || fail_if_empty
 fi
 if [ -d "$ready" ]; then
-  # An entry stays behind if another writer has created it meanwhile.
-  find "$ready" -mindepth 1 -maxdepth 1 -exec mv -n -t . {{}} + || true
+  # Entered once, since another writer may replace it with a link. An entry stays behind if such a
+  # writer has created it meanwhile.
+  (
+    cd -P "$ready" && [ "$(pwd -P)" = "/mnt/$ready" ] &&
+      find . -mindepth 1 -maxdepth 1 -exec mv -n -t /mnt {{}} +
+  ) || true
   find "$ready" -mindepth 1 -maxdepth 1 -printf '%f\\0' | xargs -0r stat --printf= --
 fi
 # A node that is still copying removes the rest of its own.

@@ -118,6 +118,10 @@ for path in /usr /bin /sbin /lib /lib64; do
     mount -o remount,bind,ro,nodev "/mnt$path"
   fi
 done
+# These may hold configuration and keys.
+for path in /mnt/usr/local /mnt/usr/lib/ssl; do
+  if [ -d "$path" ] && [ ! -L "$path" ]; then mount -t tmpfs -o ro skep "$path"; fi
+done
 for path in /etc/passwd /etc/group /etc/ld.so.cache; do
   if [ -f "$path" ]; then cp "$path" /mnt/etc; fi
 done
