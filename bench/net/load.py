@@ -33,7 +33,7 @@ WEB_PORT, BULK_PORT = 8080, 5201
 CONNECTIONS = 32
 SPAN_S, PATIENT_S = 1.0, 3.0
 PATIENCE_S = 20.0
-START_S = 10.0
+START_S = 60.0
 # The kernel counts the machine's processor time in such steps.
 TICK_S = 0.01
 TOOLS = ("wrk", "iperf3", "nginx")
