@@ -129,6 +129,8 @@ def server_of_forks() -> Iterator[None]:
     address = f"skep-tests-{os.getpid()}"
     pid = os.fork()
     if pid == 0:
+        # Its forks are commands and managers, which must not share a caller's low priority.
+        os.setsid()
         forked.serve(address)
         os._exit(0)
     os.environ[forked.SHARED] = address
