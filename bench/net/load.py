@@ -180,8 +180,7 @@ def until_open(namespace: Path, host: str, port: int) -> None:
         time.sleep(0.02)
 
 
-def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
-    """One run of one load, of `span_s`. Raises BadOutput."""
+def _run_once(load: Load, target: Target, span_s: float) -> Reading:
     before_s = busy_s()
     text = _client(target, _command(load, target, span_s))
     used_s = max(busy_s() - before_s, TICK_S)
@@ -200,16 +199,17 @@ def in_turns(
     for _ in range(rounds):
         for load in LOADS:
             for name, target in targets.items():
-                found[name][load].append(_patiently(load, target, span_s))
+                found[name][load].append(measure(load, target, span_s))
     return found
 
 
-def _patiently(load: Load, target: Target, span_s: float) -> Reading:
-    """iperf3 serves one client at a time, and may still be busy with the previous one."""
+def measure(load: Load, target: Target, span_s: float = SPAN_S) -> Reading:
+    """Run one load for `span_s`, and again for longer if that gives no result: wrk may be stopped
+    while it starts, and iperf3 may still be busy with the previous client. Raises BadOutput."""
 
     def attempt(for_s: float) -> Reading:
         time.sleep(0.0 if for_s == span_s else min(for_s, 0.5))
-        return measure(load, target, for_s)
+        return _run_once(load, target, for_s)
 
     return ever_longer(attempt, span_s)
 
