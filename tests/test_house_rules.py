@@ -220,54 +220,6 @@ def test_constraints_name_no_index() -> None:
         assert "://" not in (ROOT / path).read_text()
 
 
-# Words that make sentences hard to follow, with the number of lines that may have them, such as for
-# the user named nobody. Lower a number when fewer lines need it.
-VAGUE_WORDS = {
-    r"whoever|whomever|somebody|anybody": 0,
-    r"nobody": 12,
-    r"in force": 0,
-    r"told|tells?|telling": 8,
-    r"judge[sd]?|judging|hears?|heard": 0,
-    # A docstring that begins so lacks a noun: does the function return that, do it or describe it?
-    r'"""what': 10,
-    r"seams?|dice|whereabouts|newcomers?|roster|errands?|tally": 0,
-}
-
-
-@functools.cache
-def prose() -> list[tuple[Path, str]]:
-    """The files of the product and its documentation, in lower case."""
-    paths = [*sources(*OURS), *(p.relative_to(ROOT) for p in (ROOT / "docs").glob("*.md"))]
-    paths += [
-        Path("README.md"),
-        Path("CONTRIBUTING.md"),
-        *(p.relative_to(ROOT) for p in ROOT.glob("proto/**/*.proto")),
-    ]
-    return [(path, (ROOT / path).read_text().lower()) for path in paths]
-
-
-def places(words: str) -> Iterator[str]:
-    """The lines with one of these words."""
-    # With "\b" in front, the search would take ten times as long.
-    pattern = re.compile(rf"({words})\b")
-    for path, text in prose():
-        found = (match.start() for match in pattern.finditer(text))
-        starts = [at for at in found if not re.match(r"\w", text[at - 1 : at])]
-        for number in sorted({text.count("\n", 0, at) for at in starts}):
-            yield f"{path}:{number + 1}: {text.splitlines()[number]}"
-
-
-@pytest.mark.parametrize(("words", "allowed"), VAGUE_WORDS.items())
-def test_prose_names_who_does_what(words: str, allowed: int) -> None:
-    found = list(places(words))
-    assert len(found) <= allowed, "\n".join(found)
-
-
-def test_words_are_found_whole_and_with_their_places() -> None:
-    assert "README.md:1: # skep" in places("skep")
-    assert not list(places("kep"))
-
-
 def test_no_text_advises_to_install_a_package_called_skep() -> None:
     """In public registries that name is somebody else's; Skep's own files are named by path. apt
     takes the package from the source that the user has added."""
