@@ -21,6 +21,7 @@ from skep.manager.store.core.system import check_system_writes
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
 from skep.runtime.actor import Actor, Mailbox, Overflow, all_done
+from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Env, Timer
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class Reconciler(Actor[Hashable]):
             raise
         except Exception:
             self._faults[message] = self._faults.get(message, 0) + 1
-            put_off_s = min(FIRST_FAULT_S * 2.0 ** (self._faults[message] - 1), LONGEST_FAULT_S)
+            put_off_s = backoff_delay(self._faults[message] - 1, FIRST_FAULT_S, LONGEST_FAULT_S)
             log.exception(
                 "actor=%s key=%s failed, again in %g s", self.mailbox.name, message, put_off_s
             )

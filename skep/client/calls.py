@@ -33,6 +33,7 @@ from skep.domain.messages.control import (
     RemoveResponse,
 )
 from skep.errors import NEEDS_IDENTITY, CallError, Code, Rejected
+from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Stream
 
 SERVICE = "skep.v1.Control"
@@ -187,7 +188,7 @@ class _Attempts:
         when time is up."""
         managers = len(self._caller.addresses)
         if self._failures >= managers:
-            delay_s = min(FIRST_DELAY_S * 2 ** (self._failures // managers - 1), DELAY_LIMIT_S)
+            delay_s = backoff_delay(self._failures // managers - 1, FIRST_DELAY_S, DELAY_LIMIT_S)
             if self._last and self._last.code is Code.RESOURCE_EXHAUSTED:
                 delay_s = DELAY_LIMIT_S
             left_s = self._ends - self._caller.clock.now()

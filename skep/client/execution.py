@@ -24,6 +24,7 @@ from skep.domain.messages.execution import (
 from skep.domain.messages.images import PushRequest
 from skep.domain.messages.logs import LogStream
 from skep.errors import CallError, Rejected, StreamBroken
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Stream
 
 SERVICE = "skep.v1.Execution"
@@ -148,7 +149,7 @@ async def _open(caller: Caller, method: str, request: ExecMessage) -> Execution:
                 raise
             caller.use_next_manager()
             await caller.clock.sleep(delay_s)
-            delay_s = min(2 * delay_s, DELAY_LIMIT_S)
+            delay_s = next_delay(delay_s, DELAY_LIMIT_S)
         except BaseException:
             await stream.close()
             raise

@@ -25,6 +25,7 @@ from skep.domain.messages.control import (
 from skep.domain.messages.logs import LogEvent, LogsRequest
 from skep.domain.messages.managers import BackupPart, BackupRequest
 from skep.errors import CallError, Code, Rejected, StreamBroken
+from skep.runtime.backoff import next_delay
 
 R = TypeVar("R", bound=Struct)
 
@@ -129,7 +130,7 @@ async def watch(
         # Managers end such a stream only when they stop.
         caller.use_next_manager()
         await caller.clock.sleep(delay_s)
-        delay_s = min(max(FIRST_DELAY_S, delay_s * 2), DELAY_LIMIT_S)
+        delay_s = next_delay(delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
 class Failures:
@@ -158,7 +159,7 @@ class Failures:
             raise Unavailable(f"no manager at {where} could read the logs (last: {why})") from None
         self._caller.use_next_manager()
         await clock.sleep(self._delay_s)
-        self._delay_s = min(max(FIRST_DELAY_S, self._delay_s * 2), DELAY_LIMIT_S)
+        self._delay_s = next_delay(self._delay_s, DELAY_LIMIT_S, minimum=FIRST_DELAY_S)
 
 
 async def logs(caller: Caller, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:

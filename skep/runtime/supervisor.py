@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from skep.runtime.actor import Actor, Mailbox
+from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Env, Monotonic
 
 log = logging.getLogger(__name__)
@@ -108,8 +109,8 @@ class Supervisor:
                 self._on_escalate(failure)
                 return
             self.restarts[child.name] += 1
-            backoff_s = FIRST_BACKOFF_S * 2.0 ** (len(failures) - 1)
-            await self._env.clock.sleep(min(backoff_s, LONGEST_BACKOFF_S))
+            backoff_s = backoff_delay(len(failures) - 1, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
+            await self._env.clock.sleep(backoff_s)
 
 
 def _is_cancelled() -> bool:

@@ -18,6 +18,7 @@ from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.renewal import keep_renewed
 from skep.rpc.transport import GrpcTransport
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.session.actor import NodeRemoved
 
@@ -98,7 +99,7 @@ class Membership:
                 continue
             log.warning("role=%s not applied yet why=%s", role.value, problem)
             await self._env.clock.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
 
 
 async def _set_role(role: NodeRole) -> str:

@@ -17,6 +17,7 @@ from skep.domain.rows.pool import (
     report_text,
 )
 from skep.errors import CallError, Retryable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.storage.adapters.gluster import Gluster, Outcome
@@ -80,7 +81,9 @@ class PoolKeeper:
                 self._changed.clear()
                 await self._look(wanted)
                 is_well = not self._outcome.why
-                period_s = PERIOD_S if is_well else min(1.5 * period_s, LONGEST_PERIOD_S)
+                period_s = (
+                    PERIOD_S if is_well else next_delay(period_s, LONGEST_PERIOD_S, factor=1.5)
+                )
             try:
                 await self._env.clock.within(period_s, self._changed.wait())
             except TimeoutError:

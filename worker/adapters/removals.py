@@ -13,6 +13,7 @@ from skep.domain.rows.nodes import RemovedVolume
 from skep.domain.spec.storage import MountKind
 from skep.domain.volumes import why_invalid_name
 from skep.errors import Rejected, Retryable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.core.agent import AgentCore
 
@@ -75,7 +76,7 @@ class VolumeRemovals:
                 await self._env.clock.within(pause_s, self._changed.wait())
                 pause_s = FIRST_PAUSE_S
             except TimeoutError:
-                pause_s = min(2.0 * pause_s, LONGEST_PAUSE_S)
+                pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
 
     async def _try(self, volume: RemovedVolume) -> None:
         if why := why_invalid_name(volume.name):

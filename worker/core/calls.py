@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from skep.runtime.backoff import backoff_delay
 from skep.worker.core.events import Call
 
 # What still fails after 15 s (0.5 + 1 + 2 + 4 + 8) is unlikely to pass. Managers are then
@@ -69,4 +70,4 @@ class Calls:
         may_go_on = is_retryable and (tries < TRIES_LIMIT or call is Call.WAIT)
         if call not in _MUST_SUCCEED and not may_go_on:
             return None
-        return float(min(FIRST_DELAY_S * 2.0 ** min(tries - 1, 10), LONGEST_DELAY_S))
+        return backoff_delay(tries - 1, FIRST_DELAY_S, LONGEST_DELAY_S)

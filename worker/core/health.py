@@ -20,6 +20,7 @@ import enum
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.session import Assignment
 from skep.domain.spec.service import HealthCheck
+from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
 
 # The delay before the first test. Later ones run whenever the task's age has doubled.
@@ -58,7 +59,7 @@ class Health:
         interval_s = check.interval_ns / SECOND_NS
         grace_s = max(check.start_period_ns / SECOND_NS, interval_s)
         failing_s = check.retries * interval_s
-        start_s = min((grace_s + failing_s) * 2 ** min(failures, 20), LONGEST_START_S)
+        start_s = backoff_delay(failures, grace_s + failing_s, LONGEST_START_S)
         grace_s = max(grace_s, start_s - failing_s)
         self._grace_ends_at = started_at + grace_s
         self._is_started = is_known_healthy

@@ -28,6 +28,7 @@ from skep.domain.messages.session import (
     WorkerMessage,
 )
 from skep.domain.rows.nodes import NodeDescription
+from skep.runtime.backoff import backoff_delay, next_delay
 from skep.runtime.env import Random
 from skep.worker.core.events import (
     LeaveSession,
@@ -364,8 +365,10 @@ class SessionCore:
                 # A process that hangs still accepts connections, and would cost the whole deadline.
                 self.address = self._next_address()
         self._silent = ""
-        deadline_s = CONNECT_DEADLINE_S * 2.0 ** min(max(self._failures - PATIENT_AFTER, 0), 10)
-        deadline_s = max(min(deadline_s, LONGEST_CONNECT_DEADLINE_S), shortest_deadline_s)
+        deadline_s = backoff_delay(
+            self._failures - PATIENT_AFTER, CONNECT_DEADLINE_S, LONGEST_CONNECT_DEADLINE_S
+        )
+        deadline_s = max(deadline_s, shortest_deadline_s)
         connect = Connect(self.connection, self.address, deadline_s)
         return [connect, *self._set_timer(now + REGISTER_DEADLINE_S)]
 
@@ -387,7 +390,7 @@ class SessionCore:
         effects = self._disconnect(why, is_lost=self.session_id is not None)
         self.phase = Phase.RESTING
         self._redirects = 0
-        pause_s = min(FIRST_BACKOFF_S * 2.0 ** min(self._failures, 10), LONGEST_BACKOFF_S)
+        pause_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
         self._failures += 1
         # Workers that lost one leader must not all return at once: part of the pause is jitter.
         shortest = 0.5
@@ -470,8 +473,9 @@ class SessionCore:
             case Phase.CONNECTING | Phase.REGISTERING:
                 self._silent = self.address
                 if self.phase is Phase.REGISTERING:
-                    longer_s = 2.0 * self._register_deadline_s
-                    self._register_deadline_s = min(longer_s, LONGEST_REGISTER_DEADLINE_S)
+                    self._register_deadline_s = next_delay(
+                        self._register_deadline_s, LONGEST_REGISTER_DEADLINE_S
+                    )
                 return self._retry(now, f"{self.address} did not register this node in time")
             case Phase.IN_SESSION if self._missed >= MISSED_LIMIT:
                 self._silent = self.address

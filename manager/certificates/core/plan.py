@@ -20,6 +20,7 @@ from skep.domain.spec.routing import routing_of
 from skep.domain.spec.storage import SecretSpec
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
+from skep.runtime.backoff import backoff_delay
 
 MINUTE_NS = 60 * SECOND_NS
 HOUR_NS = 60 * MINUTE_NS
@@ -237,7 +238,7 @@ def failed(secret: Secret | None, settings: Settings, why: str, now_ns: int) -> 
     failures = int(before or 0) + 1
     pause_ns = FIRST_PAUSE_NS
     if failures > 1:
-        pause_ns = min(SECOND_PAUSE_NS * 2 ** min(failures - 2, 16), LONGEST_PAUSE_NS)
+        pause_ns = int(backoff_delay(failures - 2, SECOND_PAUSE_NS, LONGEST_PAUSE_NS))
     shown = "".join(char if char.isprintable() else " " for char in why)[:PROBLEM_LIMIT]
     return pairs(
         {

@@ -29,6 +29,7 @@ from skep.netproxy.dns.core.protocol import (
 from skep.netproxy.dns.core.zones import NetworkZone, check
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
 from skep.runtime import unreadable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -187,7 +188,7 @@ class DnsClient:
             except Retryable as error:
                 log.warning("dns=%s state=unreachable why=%r", self._path, str(error))
                 await self._env.clock.sleep(backoff_s)
-                backoff_s = min(2 * backoff_s, LONGEST_BACKOFF_S)
+                backoff_s = next_delay(backoff_s, LONGEST_BACKOFF_S)
 
     async def _connected(self) -> DnsConnection:
         """A connection to a process of our format. Raises Retryable."""

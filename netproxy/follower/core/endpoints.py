@@ -17,6 +17,7 @@ from skep.domain.base import NetworkId, NodeId, ServiceId
 from skep.domain.messages.endpoints import EndpointUpdate, NetworkEntry, NodeEntry, ServiceEndpoints
 from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
+from skep.runtime.backoff import backoff_delay
 
 # 200,000 endpoints take about 16 MiB. More than this is a mistake.
 UPDATE_LIMIT_BYTES = 32 * 1024 * 1024
@@ -283,8 +284,8 @@ class EndpointTable:
         if not event.errors:
             self._failures = 0
             return effects
-        retry_s = min(FIRST_RETRY_S * 2.0**self._failures, LONGEST_RETRY_S)
-        self._failures = min(self._failures + 1, 16)
+        retry_s = backoff_delay(self._failures, FIRST_RETRY_S, LONGEST_RETRY_S)
+        self._failures += 1
         return [*effects, SetRetry(event.now + retry_s)]
 
     def _acknowledge(self) -> list[Effect]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from skep.domain.address import KnownManagers
+from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Random
 
 # Managers send something at least this often.
@@ -113,7 +114,7 @@ class ManagerSelector:
 
     def _leave(self, now: float, why: str) -> list[Effect]:
         self._is_following = False
-        longest_s = min(FIRST_BACKOFF_S * 2.0**self._failures, LONGEST_BACKOFF_S)
+        longest_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
         self._failures = min(self._failures + 1, 16)
         self._dial_at = now + longest_s * self._rng.uniform(0.5, 1.0)
         return [Leave(self.number, why), SetDeadline(self._dial_at)]

@@ -12,6 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from skep.domain.base import NodeId
+from skep.runtime.backoff import next_delay
 
 # A lost node whose machine is alive may still fail.
 PERIOD_S = 5.0
@@ -79,7 +80,7 @@ class Losses:
             return Step.NOTHING
         was_reset = node.is_reset
         is_away = was_reset and not answers
-        node.period_s = min(2 * node.period_s, LONGEST_PERIOD_S) if is_away else PERIOD_S
+        node.period_s = next_delay(node.period_s, LONGEST_PERIOD_S) if is_away else PERIOD_S
         node.due_at = now + node.period_s
         node.is_reset = not answers and (was_reset or not is_alone)
         if node.is_reset == was_reset:

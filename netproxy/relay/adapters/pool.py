@@ -21,6 +21,7 @@ from skep.netproxy.relay.adapters.listeners import OWNER_UID, ListenerSockets
 from skep.netproxy.relay.adapters.process import WorkerProcess
 from skep.netproxy.relay.core.counts import Totals
 from skep.netproxy.relay.core.protocol import UDP, Answer, Apply, Drain, Key, Listener, Plan, Start
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -225,7 +226,7 @@ class Relay:
             if self._is_closing:
                 return
             has_lived = self._env.now() - began_at > LIVED_S
-            pause_s = FIRST_PAUSE_S if has_lived else min(2 * pause_s, LONGEST_PAUSE_S)
+            pause_s = FIRST_PAUSE_S if has_lived else next_delay(pause_s, LONGEST_PAUSE_S)
             self.restarts += 1
             log.error(
                 "relay_worker=%d state=ended status=%d again_in_s=%g", number, status, pause_s

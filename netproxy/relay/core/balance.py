@@ -15,6 +15,7 @@ from collections.abc import Container
 from skep.domain.base import TaskId
 from skep.domain.spec.service import Balance
 from skep.netproxy.relay.core.protocol import Candidate
+from skep.runtime.backoff import next_delay
 
 # Long enough for the end of a task to arrive as an update, short enough for one that only restarts.
 FIRST_EJECTION_S = 2.0
@@ -102,7 +103,7 @@ class Balancer:
         elif now < before.until:
             return False  # It was tried for want of another, or earlier.
         else:
-            for_s = min(2 * before.for_s, LONGEST_EJECTION_S)
+            for_s = next_delay(before.for_s, LONGEST_EJECTION_S)
         self._ejected[task_id] = _Ejection(now + for_s, for_s)
         return True
 

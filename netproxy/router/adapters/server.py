@@ -36,6 +36,7 @@ from skep.netproxy.router.core.services import (
     targets,
 )
 from skep.runtime import unixsocket
+from skep.runtime.backoff import next_delay
 
 log = logging.getLogger(__name__)
 
@@ -131,7 +132,7 @@ class RouterServer:
                         if await _status((host, PING_PORT), path) == OK:
                             return
                     await asyncio.sleep(pause_s)
-                    pause_s *= LOOK_LATER
+                    pause_s = next_delay(pause_s, APPLIED_S, factor=LOOK_LATER)
         except TimeoutError:
             self._is_silent = True
             log.warning("router=silent after=%g s, and isn't waited for any more", APPLIED_S)

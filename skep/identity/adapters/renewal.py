@@ -11,6 +11,7 @@ from skep.domain.messages.joining import REMOVED
 from skep.errors import CallError, Rejected
 from skep.identity.adapters.credentials import Credentials, write_identity
 from skep.identity.certificates import BACKDATING_S
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ async def keep_renewed(
                 log.warning("identity=%s not renewed why=%s", credentials.identity.uri, error)
                 is_expired = note.expires_ns <= env.wall()
                 limit_s = LONGEST_PAUSE_EXPIRED_S if is_expired else LONGEST_PAUSE_S
-                pause_s = min(2 * pause_s, limit_s)
+                pause_s = next_delay(pause_s, limit_s)
         await env.clock.sleep(env.until_tick(pause_s) if pause_s == LOOK_PERIOD_S else pause_s)
 
 

@@ -18,6 +18,7 @@ from skep.domain.digest import Digest
 from skep.domain.download_limits import Pace
 from skep.domain.rows.images import Blob
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.images.adapters.scoped import NoRoom, ScopedBlobs
@@ -168,7 +169,7 @@ class Transfers:
             if failures >= ATTEMPTS:
                 raise Retryable(f"no one gives {blob.digest}: {why}")
             await self._env.clock.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+            pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
 
 
 def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> BinaryIO:

@@ -30,6 +30,7 @@ from skep.domain.base import NodeId
 from skep.domain.rows.pool import StorageDirective, StorageReport
 from skep.errors import Retryable
 from skep.runtime import unreadable
+from skep.runtime.backoff import next_delay
 from skep.worker.storage.adapters.brick import accuse_changed, accuse_new_copies, find_behind
 from skep.worker.storage.adapters.confined import CLIENT, CLIENT_UID, DAEMON, Confined, move_state
 from skep.worker.storage.adapters.folders import VOLUMES, delete
@@ -402,7 +403,7 @@ class Gluster:
             self._heal_pause_s, self._heal_at = FIRST_HEAL_S, now + FIRST_HEAL_S
         elif now >= self._heal_at:
             self._heal_at = now + self._heal_pause_s
-            self._heal_pause_s = min(2 * self._heal_pause_s, LONGEST_HEAL_S)
+            self._heal_pause_s = next_delay(self._heal_pause_s, LONGEST_HEAL_S)
             with contextlib.suppress(Retryable):
                 _, peers = self._seen()
                 # It would only keep others from changing the copies.

@@ -17,6 +17,7 @@ from skep.domain.messages.logs import LogLine
 from skep.domain.options.templates import expand_run
 from skep.domain.spec.service import RunSpec
 from skep.errors import Rejected, Retryable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
@@ -178,7 +179,7 @@ class Hooks:
             else:
                 with contextlib.suppress(TimeoutError):
                     await self._env.clock.within(delay_s, asyncio.wait((reading,)))
-            delay_s = min(2 * delay_s, LONGEST_LOOK_S)
+            delay_s = next_delay(delay_s, LONGEST_LOOK_S)
             try:
                 state: dict[str, Any] = await self._api.get(ApiPath("exec", exec_id, "json"))
             except ApiError:
@@ -194,7 +195,7 @@ class Hooks:
         delay_s = FIRST_LOOK_S
         while is_live(found["State"]):
             await self._env.clock.sleep(delay_s)
-            delay_s = min(2 * delay_s, LONGEST_LOOK_S)
+            delay_s = next_delay(delay_s, LONGEST_LOOK_S)
             found = await self._inspect(name)
         await self._work.in_thread(self._files.unlink, found["Id"])
         code = int(found["State"].get("ExitCode") or 0)
@@ -246,7 +247,7 @@ class Hooks:
                 with contextlib.suppress(ApiError):  # It has just ended.
                     await self._api.kill(found["Id"], "9")
                 await self._env.clock.sleep(delay_s)
-                delay_s = min(2 * delay_s, LONGEST_LOOK_S)
+                delay_s = next_delay(delay_s, LONGEST_LOOK_S)
 
     async def save_step_output(self, task: KnownTask) -> None:
         """Copy the output of a task's steps to its hook log. Idempotent until the task starts."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from skep.errors import Retryable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env, Monotonic
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import ApiError
@@ -57,7 +58,7 @@ class Watch:
                 self._gone_since, delay_s = self._env.now(), FIRST_DELAY_S
                 log.warning("docker=gone why=%r", self._why)
             await self._env.clock.sleep(delay_s)
-            delay_s = min(delay_s * 2, LONGEST_DELAY_S)
+            delay_s = next_delay(delay_s, LONGEST_DELAY_S)
 
     async def _follow(self, on_listing: OnListing, on_event: OnEvent) -> None:
         events = ["die", "oom", "kill", "start", "destroy", "remove"]

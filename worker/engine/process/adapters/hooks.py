@@ -18,6 +18,7 @@ from skep.domain.base import pairs
 from skep.domain.options.templates import expand_run
 from skep.domain.spec.service import RunSpec
 from skep.errors import Retryable
+from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.core.exits import describe_exit
@@ -57,7 +58,7 @@ class Hooks:
         delay_s = FIRST_LOOK_S
         while (why := await self.work.in_thread(_look, path)) is None:
             await self.env.clock.sleep(delay_s)
-            delay_s = min(2 * delay_s, LONGEST_LOOK_S)
+            delay_s = next_delay(delay_s, LONGEST_LOOK_S)
         if not why:
             return ""
         async with task.change:  # A stop kills the hooks first, and then says so.
