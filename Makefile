@@ -86,7 +86,7 @@ durability-test: setup  ## as root: PostgreSQL loses no commit in 30 random oper
 	@SKEP_TEST_DURABILITY=$(or $(SEED),1) $(BIN)/python -m pytest -s tests/durability $(ARGS)
 
 kernel-test: setup  ## as root: published ports on Debian's own kernel, in an emulated machine; ARGS="..." goes to pytest
-	@deploy/test-kernel $(or $(ARGS),$(addprefix tests/unit/netproxy/kernel/test_,shortcut_programs.py ingress_promises.py ingress_untracked.py))
+	@deploy/test-kernel $(or $(ARGS),$(addprefix tests/unit/netproxy/kernel/test_,fastpath_programs.py ingress_promises.py ingress_notrack.py))
 
 client-test: setup  ## as root: the docker command, Ansible, Traefik and others with a cluster; ARGS="--against swarm": with Docker's
 	@$(BIN)/python -m pytest tests/clients --against skep $(ARGS)

@@ -29,7 +29,7 @@ from skep.errors import Rejected, Retryable
 from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import open_identity
 from skep.netproxy.adapters import workercalls
-from skep.netproxy.adapters.cleaning import clean, opened_disk
+from skep.netproxy.adapters.cleanup import clean, opened_disk
 from skep.netproxy.adapters.metrics import Metrics
 from skep.netproxy.adapters.options import (
     Options,
@@ -43,7 +43,7 @@ from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.stats import Stats
 from skep.netproxy.dns.adapters.client import DnsClient
-from skep.netproxy.follower.actor import (
+from skep.netproxy.endpoint_watcher.actor import (
     FollowActor,
     Identity,
     Message,
@@ -51,7 +51,7 @@ from skep.netproxy.follower.actor import (
     RootDropped,
     make_mailbox,
 )
-from skep.netproxy.follower.core.endpoints import RetryReached
+from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork

@@ -43,7 +43,6 @@ from skep.runtime.processlog import write_log
 from skep.worker.adapters.description import NodeDescriber, StorageWatch
 from skep.worker.adapters.engines import Engines, EngineSettings
 from skep.worker.adapters.fingerprint import read_fingerprint
-from skep.worker.adapters.guard import Guards
 from skep.worker.adapters.installation import begin_installation
 from skep.worker.adapters.membership import Membership
 from skep.worker.adapters.memory import MemoryWatch
@@ -60,8 +59,9 @@ from skep.worker.adapters.pool import PoolKeeper
 from skep.worker.adapters.reclaimer import Leftovers, Reclaimer, read_usage
 from skep.worker.adapters.recorder import Recorder
 from skep.worker.adapters.removals import VolumeRemovals
-from skep.worker.adapters.taskjobs import TaskJobs, Usages
+from skep.worker.adapters.task_ops import TaskJobs, Usages
 from skep.worker.adapters.volumes import VolumeWork
+from skep.worker.adapters.watchdog import Guards
 from skep.worker.agent.actor import AgentConfig
 from skep.worker.agent.agent import Agent
 from skep.worker.core.agent import AgentCore

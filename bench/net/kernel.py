@@ -20,11 +20,11 @@ from bench.net.figures import BULK, KEPT, LOADS, NEW, Aims, BadOutput, Reading, 
 from bench.net.load import BULK_PORT, WEB_PORT, Target, programs, start_servers
 from bench.report import Effort, Row, failed, skipped
 from skep.errors import Rejected
-from skep.netproxy.kernel.ingress.adapters import means
+from skep.netproxy.kernel.ingress.adapters import mode as means
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
-from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
+from skep.netproxy.kernel.ingress.core.notrack import LOOK_PERIOD_S
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
-from skep.netproxy.kernel.ingress.core.untracked import LOOK_PERIOD_S
 from skep.netproxy.kernel.links.adapters.tasks import TaskNamespace
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import Peer, TaskLink

@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 
 from skep.domain.messages.attach import TrafficCount
 from skep.netproxy.core.stats import Stats
-from skep.netproxy.follower.actor import Progress
+from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.counts import LATENCY_BOUNDS_S
 from skep.netproxy.relay.core.pipe import CLIENT, SIDE_NAMES, TASK

@@ -26,10 +26,10 @@ from skep.domain.messages.attach import (
 from skep.domain.rows.nodes import ENCRYPTION_NOTE, NO_ENCRYPTION, SUBNETS_LIMIT, SUBNETS_NOTE
 from skep.netproxy.linux.portholders import port_holders
 from skep.netproxy.network.calls import SERVICE
-from skep.netproxy.relay.adapters.heldports import PortKeeper
 from skep.netproxy.relay.adapters.listeners import OWNER_UID
-from skep.netproxy.relay.core.heldports import ANY_HOST, ANY_HOST_6
+from skep.netproxy.relay.adapters.reserved_ports import PortKeeper
 from skep.netproxy.relay.core.protocol import Key
+from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6
 from skep.runtime import unreadable
 from skep.runtime.env import Env, Service
 

@@ -43,8 +43,8 @@ from skep.netproxy.network.core.attachments import (
     zones_of,
 )
 from skep.netproxy.network.core.names import Names, lookup
+from skep.netproxy.network.dead_nodes import LossWatch
 from skep.netproxy.network.explain import Asker
-from skep.netproxy.network.losses import LossWatch
 from skep.netproxy.network.saved import (
     ATTACHMENTS_FILE,
     ATTACHMENTS_FORMAT,

@@ -31,7 +31,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import FileReference, SecretSpec
-from skep.worker.core.ending import FORCED
+from skep.worker.core.final_status import FORCED
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX, Dockerd, dockerd
 from tests.support.images import BUSYBOX as BUSYBOX_FILE

@@ -66,7 +66,7 @@ PYTHONPATH = os.environ.get("PYTHONPATH")
 LATER = (
     "skep.rpc.transport",
     "skep.netproxy.kernel.adapters.plane",
-    "skep.netproxy.kernel.adapters.leftovers",
+    "skep.netproxy.kernel.adapters.cleanup",
     "skep.worker.engine.docker.adapters.engine",
     "cryptography.x509",
     "cryptography.hazmat.primitives.ciphers.aead",

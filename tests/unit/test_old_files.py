@@ -21,7 +21,7 @@ from skep.manager.raft.offline import Survivor
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.store.core.tables import TABLES, Tables
 from skep.manager.store.store import Store
-from skep.netproxy.follower import saved as endpoints
+from skep.netproxy.endpoint_watcher import saved as endpoints
 from skep.netproxy.network import saved as attachments
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env

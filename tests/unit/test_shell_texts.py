@@ -12,7 +12,7 @@ import yaml
 from skep.cli.completion.scripts import SCRIPTS
 from skep.cli.remote import facts, setup
 from skep.cli.remote.cloudinit import parse_source, user_data
-from skep.worker.adapters import guard, volumes
+from skep.worker.adapters import volumes, watchdog
 
 
 def _joining() -> str:
@@ -30,7 +30,7 @@ TEXTS = {
     "installation": setup.INSTALL,
     "own id": setup.OWN,
     "joining": _joining(),
-    "guard": guard._SCRIPT,
+    "guard": watchdog._SCRIPT,
     **{f"{action.value} of a volume": text for action, text in volumes._SCRIPTS.items()},
 }
 # Findings that are meant so.

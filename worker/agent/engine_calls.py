@@ -17,7 +17,6 @@ from skep.domain.messages.session import Assignment
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
 from skep.worker.core.calls import ENDING
-from skep.worker.core.ending import ERROR_LIMIT
 from skep.worker.core.events import (
     Call,
     CallFailed,
@@ -26,6 +25,7 @@ from skep.worker.core.events import (
     StartCall,
     TaskEvent,
 )
+from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.hooks import KEYS, hooks_at, limit_s
 from skep.worker.core.stopping import has_confined_hooks, policy_of
 from skep.worker.engine.network import TaskNetwork

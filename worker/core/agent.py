@@ -15,6 +15,7 @@ from skep.domain.base import SECOND_NS, SessionId, TaskId
 from skep.domain.messages.session import Assignment, AssignmentKind, AssignmentSet, LeaderMessage
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
+from skep.worker.core.assignment_sets import SequenceBroken, SetSequence
 from skep.worker.core.dependencies import WithheldCalls
 from skep.worker.core.events import (
     AgentEffect,
@@ -36,9 +37,8 @@ from skep.worker.core.events import (
     TaskEffect,
     VolumesLost,
 )
-from skep.worker.core.neighbours import obstacle
 from skep.worker.core.reports import Reports
-from skep.worker.core.sets import SequenceBroken, SetSequence
+from skep.worker.core.start_blockers import obstacle
 from skep.worker.core.state import AgentState, Change
 from skep.worker.core.stopping import assignment_of_orphan
 from skep.worker.core.task import TaskMachine

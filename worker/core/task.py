@@ -27,7 +27,6 @@ from skep.domain.rows.states import (
 )
 from skep.worker.core import stopping
 from skep.worker.core.calls import Calls
-from skep.worker.core.ending import NEVER_STARTED, Ending, Stop, StopCause, ending, gist
 from skep.worker.core.events import (
     Call,
     CallDue,
@@ -42,6 +41,7 @@ from skep.worker.core.events import (
     TaskEffect,
     TaskEvent,
 )
+from skep.worker.core.final_status import NEVER_STARTED, Ending, Stop, StopCause, ending, gist
 from skep.worker.core.health import Health, Verdict, check_of
 from skep.worker.core.hooks import LATE, hooks_at, limit_s
 from skep.worker.core.memory import with_kills

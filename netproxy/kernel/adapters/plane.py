@@ -35,10 +35,10 @@ from skep.netproxy.kernel.adapters.links import UNTRIED, Links
 from skep.netproxy.kernel.core.attached import AttachedTask, egress_addresses, ingress_links
 from skep.netproxy.kernel.core.plan import ANY_HOST, KernelPlan, Planner
 from skep.netproxy.kernel.core.subnets import check_apart, have_grown, task_links
-from skep.netproxy.kernel.ingress.adapters import means
+from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted, differences
+from skep.netproxy.kernel.ingress.core.notrack import LOOK_PERIOD_S
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
-from skep.netproxy.kernel.ingress.core.untracked import LOOK_PERIOD_S
 from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlays import TaskLink
@@ -114,7 +114,7 @@ class KernelPlane:
         """Take over what is in the kernel, or begin. Raises OSError, and Rejected with what is
         missing."""
         node = self._config.node
-        has_shortcut, ports_means = await self._blocking(means.choose, ports_mode)
+        has_shortcut, ports_means = await self._blocking(mode.choose, ports_mode)
         # It finds out whether nftables are missing, before anything is made.
         sandbox = self._config.sandbox
         ingress = Ingress(node, None, HOST_INGRESS, has_shortcut=has_shortcut, sandbox=sandbox)

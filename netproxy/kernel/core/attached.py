@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from skep.domain.messages.attach import AttachRequest
-from skep.netproxy.kernel.ingress.core.sources import IngressLink
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink
 from skep.netproxy.kernel.links.core.overlays import TaskLink
 from skep.netproxy.kernel.vips.core.scopes import TaskScope
 

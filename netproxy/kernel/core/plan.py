@@ -16,7 +16,7 @@ from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.kernel.core.service_plan import NO_PLAN, PlanContext, ServicePlan, plan_service
 from skep.netproxy.kernel.core.subnets import common_prefix, number_on
-from skep.netproxy.kernel.ingress.core.sources import NODE_NUMBER_LIMIT, SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.names import is_address
 from skep.netproxy.kernel.links.core.overlays import Peer

@@ -11,8 +11,8 @@ from skep.netproxy.ipc.adapters.loop import READABLE, WATCH_BOTH, Loop, Timer
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.core.counts import Counts
 from skep.netproxy.relay.core.dial import CONNECT, FLOW, GIVE_UP, Dial
-from skep.netproxy.relay.core.preamble import V2_LIMIT_BYTES, ProxyHeaderError, encode, parse
 from skep.netproxy.relay.core.protocol import Start
+from skep.netproxy.relay.core.proxy_protocol import V2_LIMIT_BYTES, ProxyHeaderError, encode, parse
 from skep.netproxy.relay.core.tables import Entry
 
 # Proxies send their header at once.

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from skep.domain.address import show_address
 from skep.domain.base import NodeId
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.relay.adapters.heldports import PortKeeper
 from skep.netproxy.relay.adapters.listeners import OWNER_UID, ListenerSockets
 from skep.netproxy.relay.adapters.process import WorkerProcess
+from skep.netproxy.relay.adapters.reserved_ports import PortKeeper
 from skep.netproxy.relay.core.counts import Totals
 from skep.netproxy.relay.core.protocol import UDP, Answer, Apply, Drain, Key, Listener, Plan, Start
 from skep.runtime.backoff import next_delay

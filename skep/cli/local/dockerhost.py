@@ -11,9 +11,9 @@ from typing import Any
 
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal.output import note
+from skep.worker.engine.docker.core.capabilities import is_podman
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.description import why_unfit
-from skep.worker.engine.docker.core.traits import is_podman
 
 DEFAULT = "unix:///var/run/docker.sock"
 PODMAN = "unix:///run/podman/podman.sock"

@@ -36,7 +36,7 @@ from skep.manager.services import revisions
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.agent import state_store
 from skep.worker.agent.state_store import StateStore
-from skep.worker.core import neighbours, stopping
+from skep.worker.core import start_blockers, stopping
 from skep.worker.core.agent import AgentCore
 from skep.worker.core.health import Health
 from skep.worker.core.state import Change
@@ -234,7 +234,7 @@ def _kept_tasks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _one_of_a_slot(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(neighbours, "_predecessor", lambda *_: None)
+    patch.setattr(start_blockers, "_predecessor", lambda *_: None)
 
 
 def _stopped_alone(patch: pytest.MonkeyPatch) -> None:

@@ -23,7 +23,7 @@ from skep.manager.scheduler.core import storage as placement
 from skep.manager.scheduler.core import volumes
 from skep.manager.services import writers
 from skep.manager.store.core.tables import View
-from skep.worker.core import agent, neighbours
+from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.data import EMPTY_STORAGE, SECOND_WRITER
 from tests.sim.scenarios.replacements import replace_safely
@@ -59,7 +59,7 @@ def _discard_anonymous_volumes(patch: pytest.MonkeyPatch) -> None:
 
 
 def _start_before_recording(patch: pytest.MonkeyPatch) -> None:
-    obstacle = neighbours.obstacle
+    obstacle = start_blockers.obstacle
 
     def ignore_volumes(*args: Any, **kwargs: Any) -> str:
         reason = obstacle(*args, **kwargs)
@@ -149,7 +149,7 @@ DATA = {
     "a worker waits for a removed writer": _in_way(
         "creation after a removal on a lost node",
         SECOND_WRITER,
-        _stub(neighbours, "_removed_writer", ""),
+        _stub(start_blockers, "_removed_writer", ""),
     ),
     "anonymous volumes are retained": _in_way("update", EMPTY_STORAGE, _discard_anonymous_volumes),
     "anonymous volumes are recorded before the start": Ablation(

@@ -11,16 +11,16 @@ from skep.domain.rows.objects import Task
 from skep.manager.allocator.core import networks as allocator
 from skep.manager.endpoints.core.feed import EndpointFeed
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.follower.actor import FollowActor
-from skep.netproxy.follower.core.endpoints import PlaneApplied
+from skep.netproxy.endpoint_watcher.actor import FollowActor
+from skep.netproxy.endpoint_watcher.core.endpoints import PlaneApplied
 from skep.netproxy.kernel.core import subnets
 from skep.netproxy.network import node as network
-from skep.netproxy.network.core.losses import Losses, Step
-from skep.netproxy.network.losses import LossWatch
+from skep.netproxy.network.core.dead_nodes import Losses, Step
+from skep.netproxy.network.dead_nodes import LossWatch
 from skep.netproxy.network.saved import load_attachments
 from skep.worker.core import stopping
-from skep.worker.core.ending import NEVER_STARTED
 from skep.worker.core.events import Moment
+from skep.worker.core.final_status import NEVER_STARTED
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.network import TaskNetwork
 

@@ -19,7 +19,7 @@ from skep.domain.rows.nodes import (
 )
 from skep.domain.spec.service import PROCESS
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.follower.actor import FollowActor, Identity, Progress, make_mailbox
+from skep.netproxy.endpoint_watcher.actor import FollowActor, Identity, Progress, make_mailbox
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.runtime.env import Env

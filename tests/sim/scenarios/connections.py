@@ -8,8 +8,8 @@ own ends follow.
 from __future__ import annotations
 
 from skep.domain.rows.nodes import Node, NodeState
-from skep.netproxy.network.core.losses import PERIOD_S
-from skep.netproxy.network.losses import ANSWER_S
+from skep.netproxy.network.core.dead_nodes import PERIOD_S
+from skep.netproxy.network.dead_nodes import ANSWER_S
 from tests.sim.cluster.cluster import SimCluster, errors_are_problems
 from tests.sim.environment.world import Violation, World
 from tests.sim.scenarios.returning_nodes import strike

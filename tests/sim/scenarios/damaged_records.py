@@ -16,7 +16,7 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdatePolicy,
 )
-from skep.netproxy.follower.actor import Progress
+from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.worker.agent.actor import AgentView
 from tests.sim.cluster.cluster import WORKERS, SimCluster, errors_are_problems
 from tests.sim.cluster.machine import Worker

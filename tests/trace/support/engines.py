@@ -28,7 +28,7 @@ from skep.worker.core.events import (
     TaskEffect,
 )
 from skep.worker.core.hooks import KEYS, hooks_at
-from skep.worker.core.neighbours import obstacle
+from skep.worker.core.start_blockers import obstacle
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import Exit, Started
 from tests.trace.support import programs

@@ -36,8 +36,8 @@ from skep.domain.spec.service import Balance, Port
 from skep.errors import CallError, Code, StreamBroken
 from skep.identity.adapters.credentials import Credentials
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.follower.actor import FollowActor, Identity, Progress, make_mailbox
-from skep.netproxy.follower.core.selector import KEEPALIVE_S
+from skep.netproxy.endpoint_watcher.actor import FollowActor, Identity, Progress, make_mailbox
+from skep.netproxy.endpoint_watcher.core.selector import KEEPALIVE_S
 from skep.netproxy.relay.adapters.plane import RelayPlane
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
 from skep.netproxy.relay.core.counts import Counts, Totals

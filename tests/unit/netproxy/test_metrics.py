@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from skep.netproxy.adapters.metrics import Metrics
 from skep.netproxy.core.stats import PortStats, Stats, TrafficStats, VipStats
-from skep.netproxy.follower.actor import Progress
+from skep.netproxy.endpoint_watcher.actor import Progress
 from skep.netproxy.relay.adapters.pool import Relay
 from skep.netproxy.relay.core.counts import Totals
 from skep.netproxy.relay.core.protocol import Count, Report

@@ -31,7 +31,7 @@ from skep.worker.engine.protocol import Offer
 from skep.worker.images.adapters.endpoint import EngineEndpoint, ReadOnly
 from skep.worker.images.adapters.needs import NeedChecker
 from skep.worker.images.adapters.peers import Peers
-from skep.worker.images.adapters.pulled import PulledImages
+from skep.worker.images.adapters.pull_cache import PulledImages
 from skep.worker.images.adapters.pushes import Answer, Pushes
 from skep.worker.images.adapters.store import UNUSED_S, BlobStore
 from skep.worker.images.adapters.transfers import Transfers

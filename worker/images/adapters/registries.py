@@ -16,7 +16,7 @@ from skep.errors import Rejected, Retryable
 from skep.rpc.boundedhttp import BoundedHttp, NotConnected, Response, Route
 from skep.rpc.registries import authorization, trusted
 from skep.rpc.registry import INDEX_TYPES
-from skep.worker.images.core.reach import Reach
+from skep.worker.images.core.registry_config import Reach
 
 K = TypeVar("K")
 V = TypeVar("V")

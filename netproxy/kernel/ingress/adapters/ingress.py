@@ -1,4 +1,4 @@
-"""Applies a node's published ports by nftables; see `core.table` and `core.sources`."""
+"""Applies a node's published ports by nftables; see `core.table` and `core.return_routes`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from pathlib import Path
 
 from skep.domain.messages.endpoints import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
-from skep.netproxy.kernel.ingress.adapters import crossing, routes, shortcut
-from skep.netproxy.kernel.ingress.adapters.doorway import Doorway
-from skep.netproxy.kernel.ingress.adapters.untracked import Untracked
-from skep.netproxy.kernel.ingress.core import reader, sources, table
-from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
+from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
+from skep.netproxy.kernel.ingress.adapters.notrack import Untracked
+from skep.netproxy.kernel.ingress.adapters.return_path import Doorway
+from skep.netproxy.kernel.ingress.core import reader, return_routes, table
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import (
     Egress,
     IngressPort,
@@ -69,7 +69,7 @@ class IngressObserved:
 class Ingress:
     """Applies the ingress of one node. `namespace` is the file of the node's own namespace (None:
     this process's), and `interface` its link to the ingress network. With `has_shortcut`, open
-    connections take the shortcut of `core.shortcut`, also in the node's `sandbox`, and BPF chooses
+    connections take the shortcut of `core.fastpath`, also in the node's `sandbox`, and BPF chooses
     the tasks of busy clients while `look` is called.
 
     The last state is cached; after a start or a failure it is read again, and only differences are
@@ -129,14 +129,14 @@ class Ingress:
         if self._is_done(wanted):
             return self._in_the_way
         self._wanted = None
-        nodes = sources.check_routes(wanted.nodes)
+        nodes = return_routes.check_routes(wanted.nodes)
         ports = table.check_ports(wanted.ports)
         table.check_egress(wanted.egress)
         # Tasks need the way back first.
         jobs = {}
         udp_ports = [port for port in wanted.ports if port.protocol == "udp"]
         for task, link in wanted.tasks.items():
-            sources.check_link(link)
+            return_routes.check_link(link)
             of_task = _TaskWanted(link, nodes, table.udp_targets(udp_ports, link.address))
             jobs[task] = partial(self._apply_task, task, of_task)
         problems = attempt(ALL_PORTS, partial(self._open_doorway, wanted.tasks))
@@ -197,7 +197,7 @@ class Ingress:
         if listing is None:
             return (), 0
         ports, strays = reader.read_counters(listing)
-        passed = shortcut.traffic(self._interface, reader.tcp_ports(ports))
+        passed = fastpath.traffic(self._interface, reader.tcp_ports(ports))
         return reader.with_shortcut(ports, passed), strays
 
     def clean(self, tasks: Iterable[str] = ()) -> tuple[str, ...]:
@@ -211,7 +211,7 @@ class Ingress:
 
     def _clean_node(self) -> None:
         """To be called in the node's namespace."""
-        shortcut.remove()
+        fastpath.remove()
         self._nft.delete(self._table)
         self._nft.leave_docker(self._forwarded)
 
@@ -274,17 +274,17 @@ class Ingress:
     def _place_shortcut(self) -> None:
         """To be called in the node's namespace, once it tracks connections."""
         if self._has_shortcut:
-            shortcut.ensure(self._interface)
+            fastpath.ensure(self._interface)
         else:
             self._untracked.stop()
-            shortcut.remove()
+            fastpath.remove()
 
     def _open_doorway(self, tasks: Mapping[str, IngressLink]) -> None:
         self._doorway.open(tasks, for_new=self._has_shortcut)
 
     def _cross_sandbox(self) -> None:
         if self._sandbox is not None:
-            work = crossing.ensure if self._has_shortcut else shortcut.remove
+            work = bridge_redirect.ensure if self._has_shortcut else fastpath.remove
             run_inside(self._sandbox, work)
 
     def _on_tasks(self, jobs: Mapping[str, partial[None]]) -> tuple[str, ...]:
@@ -316,7 +316,9 @@ class Ingress:
             # Accepted sockets take the client's mark, which saves a second route lookup per packet.
             sysctl("ipv4/tcp_fwmark_accept", 1)
             seen = self._read_rules(interface)
-        change = routes.add_routing(sources.routing_of(wanted.link, wanted.nodes, wanted.udp_ports))
+        change = routes.add_routing(
+            return_routes.routing_of(wanted.link, wanted.nodes, wanted.udp_ports)
+        )
         if self._has_doorway(interface):
             self._doorway.put(interface)
             seen = self._read_rules(interface)
@@ -324,18 +326,18 @@ class Ingress:
             # Debian 12's kernel finds a packet's socket before the rules change its port. So of two
             # connections that look alike, the second one's packets would go to the first.
             sysctl("ipv4/tcp_early_demux", 0)
-            script = sources.change(self._node, interface, seen, wanted.nodes)
+            script = return_routes.change(self._node, interface, seen, wanted.nodes)
             if script:
                 self._nft.run(script)
         elif seen is not None:
-            self._nft.delete(sources.table_of(self._node))
+            self._nft.delete(return_routes.table_of(self._node))
         routes.remove_routing(change)
 
     def _has_doorway(self, interface: str) -> bool:
         """Whether the task has the programs, or gets them, as new ones do."""
         if not self._doorway.is_open:
             return False
-        has_rules = self._nft.has(sources.table_of(self._node))
+        has_rules = self._nft.has(return_routes.table_of(self._node))
         return self._doorway.is_at(interface) or (self._has_shortcut and not has_rules)
 
     def _read_task(self, interface: str) -> frozenset[SourceRoute] | None:
@@ -344,8 +346,8 @@ class Ingress:
         return self._read_rules(interface) if nodes is None else nodes
 
     def _read_rules(self, interface: str) -> frozenset[SourceRoute] | None:
-        listing = self._nft.read(sources.table_of(self._node))
-        return None if listing is None else sources.read_table(interface, listing)
+        listing = self._nft.read(return_routes.table_of(self._node))
+        return None if listing is None else return_routes.read_table(interface, listing)
 
     def _drop_task(self, task: str) -> None:
         """A task whose namespace is gone has nothing left."""
@@ -354,8 +356,8 @@ class Ingress:
         self._tasks.forget(task)
 
     def _clear_task(self) -> None:
-        shortcut.remove()
-        self._nft.delete(sources.table_of(self._node))
+        fastpath.remove()
+        self._nft.delete(return_routes.table_of(self._node))
         routes.clear_routing()
 
 

@@ -1,4 +1,4 @@
-"""Routing rules and default routes in the namespaces of tasks; see `core.sources`.
+"""Routing rules and default routes in the namespaces of tasks; see `core.return_routes`.
 
 All functions block, and work on the namespace that the calling thread is in.
 """
@@ -10,7 +10,7 @@ from typing import Any
 from pyroute2 import IPRoute
 from pyroute2.netlink.exceptions import NetlinkError
 
-from skep.netproxy.kernel.ingress.core.sources import (
+from skep.netproxy.kernel.ingress.core.return_routes import (
     NO_ROUTING,
     ROUTE_PROTOCOL,
     RULE_PRIORITIES,

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from skep.domain.messages.endpoints import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
-from skep.netproxy.kernel.ingress.core.shortcut import Traffic
+from skep.netproxy.kernel.ingress.core.fastpath import Traffic
 from skep.netproxy.kernel.ingress.core.table import (
     BASE_RULE_COUNT,
     IngressTable,
@@ -24,7 +24,7 @@ from skep.netproxy.kernel.nft.core.reader import (
     subnet_of,
     target_of,
 )
-from skep.netproxy.kernel.nft.core.rotation import found, read_backends, read_rule
+from skep.netproxy.kernel.nft.core.round_robin import found, read_backends, read_rule
 from skep.netproxy.kernel.nft.core.writer import PROTOCOL_NAMES, STRAYS
 
 

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.names import HOST_GATEWAY, check_address
 from skep.netproxy.kernel.nft.core import writer
-from skep.netproxy.kernel.nft.core.rotation import (
+from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
     Drawn,
     Rotations,

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from skep.errors import Rejected
 from skep.netproxy.kernel.nft.adapters.nft import Nft, NftFailed
 from skep.netproxy.kernel.nft.core.reader import Unfamiliar
-from skep.netproxy.kernel.nft.core.rotation import MAP_TYPES, Drawn, map_of, read_backends
+from skep.netproxy.kernel.nft.core.round_robin import MAP_TYPES, Drawn, map_of, read_backends
 from skep.netproxy.linux.netlink import (
     HEADER_BYTES,
     NETLINK_NETFILTER,

@@ -9,8 +9,8 @@ from functools import partial
 
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.deltamap import DeltaMap, changed
-from skep.netproxy.kernel.ingress.core import sources, table
-from skep.netproxy.kernel.ingress.core.sources import SourceRoute
+from skep.netproxy.kernel.ingress.core import return_routes, table
+from skep.netproxy.kernel.ingress.core.return_routes import SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack, counter
 from skep.netproxy.kernel.nft.adapters.cache import NAMESPACE_ERRORS, NamespaceCache, attempt
@@ -57,7 +57,7 @@ def _try_all(nft: Nft) -> None:
     ports, vips = table.body_of("probe", map_type()), nft_table.body_of(map_type())
     nft.run(table.change("probe", ports, None, [port], Egress()).script)
     nft.run(nft_table.change("probe", vips, None, {"192.0.2.2": ("192.0.2.1",)}).script)
-    nft.run(sources.change("probe", "probe", None, frozenset([node])))
+    nft.run(return_routes.change("probe", "probe", None, frozenset([node])))
     nft.read(table.table_of("probe"))
     conntrack.settle(UDP, [FlowTarget("192.0.2.2", None, frozenset())])
 

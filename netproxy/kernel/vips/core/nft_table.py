@@ -18,7 +18,7 @@ from skep.errors import Rejected
 from skep.netproxy.kernel.links.core.names import check_address
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.reader import Listing, Unfamiliar, target_of
-from skep.netproxy.kernel.nft.core.rotation import (
+from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
     Drawn,
     Rotations,

@@ -26,7 +26,7 @@ from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.errors import Rejected
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.worker.adapters.recorder import LONGEST_REPORT
-from skep.worker.core.ending import ERROR_LIMIT
+from skep.worker.core.final_status import ERROR_LIMIT
 from skep.worker.core.reports import BATCH_LIMIT
 from skep.worker.engine.process.adapters.logread import LINE_BYTES
 from skep.worker.images.adapters.store import PIECE_BYTES

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from skep.netproxy.kernel.ingress.adapters import means
+from skep.netproxy.kernel.ingress.adapters import mode
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from tests.support.netns import run_in
 from tests.unit.netproxy.kernel.ingress_cluster import PORT, Cluster, forget_connections
@@ -22,7 +22,7 @@ def made() -> Iterator[IngressLab]:
 
 @pytest.fixture(scope="session")
 def why_no_shortcut() -> str | None:
-    return means.supported()
+    return mode.supported()
 
 
 @pytest.fixture(params=["rules", "shortcut"])

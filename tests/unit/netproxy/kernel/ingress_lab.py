@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.links.core.names import mac_of
 from tests.support.netns import FOLDER, Lab, lab, run_in
 

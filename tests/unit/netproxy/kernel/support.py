@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from skep.domain.base import NetworkId
 from skep.domain.messages.endpoints import NetworkEntry
-from skep.netproxy.kernel.adapters.leftovers import clean_links
+from skep.netproxy.kernel.adapters.cleanup import clean_links
 from skep.netproxy.kernel.adapters.links import UNTRIED, Links
 from skep.netproxy.kernel.core.plan import KernelPlan
 from skep.netproxy.kernel.links.adapters import messages

@@ -13,7 +13,7 @@ import pytest
 from skep.errors import Rejected
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress, IngressWanted
 from skep.netproxy.kernel.ingress.core import table as ingress
-from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.ingress.core.table import Egress, IngressPort
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 from skep.netproxy.kernel.vips.adapters.nft_vips import supported

@@ -18,7 +18,7 @@ from skep.netproxy.kernel.nft.core.reader import (
     read_forward_drops,
     read_listing,
 )
-from skep.netproxy.kernel.nft.core.rotation import MAP_TYPES
+from skep.netproxy.kernel.nft.core.round_robin import MAP_TYPES
 
 WEB = IngressPort("tcp", 8000, 80, ("10.255.0.11", "10.255.0.12"))
 DNS = IngressPort("udp", 53, 53, ())

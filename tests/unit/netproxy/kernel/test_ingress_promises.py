@@ -8,7 +8,7 @@ import struct
 
 import pytest
 
-from skep.netproxy.kernel.ingress.adapters import shortcut
+from skep.netproxy.kernel.ingress.adapters import fastpath
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.vips.adapters.nft_vips import supported
@@ -38,7 +38,7 @@ def use(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None
     """Use the connections, until each takes the shortcut if there is one."""
 
     def passed() -> int:
-        found = run_in(cluster.lab.path(node), shortcut.traffic, INTERFACE, [PORT])
+        found = run_in(cluster.lab.path(node), fastpath.traffic, INTERFACE, [PORT])
         return found[PORT].packets if found else 0
 
     for connected in connections:
@@ -138,8 +138,8 @@ def flood(cluster: Cluster, count: int) -> None:
 
 def forget_all() -> None:
     """As if others had filled the table of the shortcut."""
-    shortcut.remove()
-    shortcut.ensure(INTERFACE)
+    fastpath.remove()
+    fastpath.ensure(INTERFACE)
 
 
 def test_large_datagrams_come_and_go_in_fragments(echo: Cluster) -> None:
@@ -242,7 +242,7 @@ def test_an_interface_works_from_its_first_moment(echo: Cluster) -> None:
                 assert says(connected)
             # Found by the regular comparison.
             echo.ingresses["n1"].observe({})
-            assert ("late" in run_in(node, shortcut.interfaces)) is echo.has_shortcut
+            assert ("late" in run_in(node, fastpath.interfaces)) is echo.has_shortcut
             use(echo, connected)
             assert says(connected, bytes(LARGE))
     finally:

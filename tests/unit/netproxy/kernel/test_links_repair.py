@@ -12,7 +12,7 @@ import pytest
 
 from skep.domain.base import replace
 from skep.errors import Rejected, Retryable
-from skep.netproxy.kernel.adapters.leftovers import clean_links
+from skep.netproxy.kernel.adapters.cleanup import clean_links
 from skep.netproxy.kernel.links.core.names import GATEWAY_BRIDGE, HOST_INGRESS
 from skep.netproxy.kernel.links.core.overlay_plan import wanted_overlays
 from skep.netproxy.kernel.links.core.overlays import Bridge, Peer, TaskLink, Vxlan, diff

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from skep.netproxy.kernel.nft.core.rotation import MAP_TYPES
+from skep.netproxy.kernel.nft.core.round_robin import MAP_TYPES
 from skep.netproxy.kernel.vips.core import nft_table
 from skep.netproxy.kernel.vips.core.nft_table import VipTable
 

@@ -22,7 +22,7 @@ from skep.errors import Retryable
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.kernel.core.plan import KernelPlan, Planner
 from skep.netproxy.kernel.core.subnets import check_apart
-from skep.netproxy.kernel.ingress.core.sources import SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import SourceRoute
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.links.core.overlays import Peer
 from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, text_of

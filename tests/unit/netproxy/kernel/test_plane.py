@@ -23,8 +23,8 @@ from skep.domain.spec.service import Port, Protocol
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.core.stats import Stats
-from skep.netproxy.kernel.adapters import leftovers
-from skep.netproxy.kernel.adapters.leftovers import clean
+from skep.netproxy.kernel.adapters import cleanup
+from skep.netproxy.kernel.adapters.cleanup import clean
 from skep.netproxy.kernel.adapters.plane import KernelPlane
 from skep.netproxy.kernel.bpf.adapters import cgroup
 from skep.netproxy.kernel.ingress.adapters import ingress
@@ -339,7 +339,7 @@ def test_modes_are_switched_without_a_gap(node: Node) -> None:
         with connecting(first, VIP) as one_more:
             plane = await restarted(plane, "nft", 11, 12)
             await asyncio.to_thread(one_more)
-            assert f"control group {node.cgroup} (0 BPF programs)" in leftovers.look(node.config)
+            assert f"control group {node.cgroup} (0 BPF programs)" in cleanup.look(node.config)
             # One that has started meanwhile is in no control group, and never will be.
             await node.attach(plane, 13)
             await node.apply(plane)

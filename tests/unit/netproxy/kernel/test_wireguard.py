@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from skep.errors import Retryable
-from skep.netproxy.kernel.adapters import leftovers
-from skep.netproxy.kernel.adapters.leftovers import clean_links
+from skep.netproxy.kernel.adapters import cleanup
+from skep.netproxy.kernel.adapters.cleanup import clean_links
 from skep.netproxy.kernel.adapters.links import Links
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.adapters.sandbox import Sandbox
@@ -532,12 +532,12 @@ def test_it_goes_with_the_last_encrypted_network(two: Two) -> None:
 
 def test_cleaning_up_names_the_device_and_removes_it(two: Two) -> None:
     node = two.nodes[0]
-    there = node.lab.run("n1", leftovers.look, node.config)
+    there = node.lab.run("n1", cleanup.look, node.config)
     assert f"network namespace {node.config.tunnel} (1 WireGuard device" in there[1]
     two.paths.clear()
     do(node.links.close())
     clean_links(node.config)
-    assert node.lab.run("n1", leftovers.look, node.config) == ()
+    assert node.lab.run("n1", cleanup.look, node.config) == ()
     assert not node.config.tunnel.exists()
     eventually(lambda: not two.pid(0))
     node.links = do(Links.open(node.config, node.encryption))

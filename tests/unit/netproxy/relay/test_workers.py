@@ -16,7 +16,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.netproxy.relay.adapters import pool as relay_module
 from skep.netproxy.relay.adapters.listeners import ListenerSockets
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
-from skep.netproxy.relay.core import preamble, protocol
+from skep.netproxy.relay.core import protocol, proxy_protocol
 from skep.netproxy.relay.core.protocol import TCP, UDP, Apply, Candidate, Key, Listener
 from tests.support.suspended import suspend
 from tests.unit.netproxy.support import (
@@ -300,7 +300,7 @@ class ProxyHeaderTask(FakeTask):
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         data = b""
-        while (parsed := preamble.parse(data)) is None:
+        while (parsed := proxy_protocol.parse(data)) is None:
             data += await reader.read(1)
         writer.write(f"{parsed.source} {parsed.destination}\n".encode())
         writer.write(await reader.readline())
@@ -356,7 +356,7 @@ def test_proxy_header_of_a_client_is_passed_on() -> None:
             await add(of, proxying(task, host, sends_proxy="v2", accepts_proxy=True))
             source, destination = ("10.1.2.3", 5), ("10.9.9.9", 443)
             reader, writer = await asyncio.open_connection(host, PORT)
-            writer.write(preamble.encode("v1", source, destination) + b"hello\n")
+            writer.write(proxy_protocol.encode("v1", source, destination) + b"hello\n")
             assert await reader.readline() == f"{source} {destination}\n".encode()
             assert await reader.read() == b"hello\n"
             writer.close()

@@ -17,9 +17,9 @@ from skep.domain.messages.session import (
 )
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.storage import FileReference
+from skep.worker.core.assignment_sets import FILES_LIMIT_BYTES, SequenceBroken, SetSequence
 from skep.worker.core.dependencies import WithheldCalls
 from skep.worker.core.events import Call, UpdateDependencies
-from skep.worker.core.sets import FILES_LIMIT_BYTES, SequenceBroken, SetSequence
 from skep.worker.engine.dependencies import Dependencies
 from skep.worker.engine.protocol import ExistingState
 from tests.unit.worker.fakes import assignment

@@ -12,7 +12,6 @@ from skep.domain.rows.objects import Attachment, TaskStatus
 from skep.domain.rows.states import DesiredState, IllegalMove, TaskState
 from skep.domain.spec.service import HealthCheck
 from skep.worker.core.calls import TRIES_LIMIT
-from skep.worker.core.ending import FORCED, gist
 from skep.worker.core.events import (
     Call,
     CallDue,
@@ -25,6 +24,7 @@ from skep.worker.core.events import (
     StartCall,
     TaskEffect,
 )
+from skep.worker.core.final_status import FORCED, gist
 from skep.worker.core.stopping import DRAIN_DEADLINE_S, DRAIN_WINDOW_S
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Healthy, Started

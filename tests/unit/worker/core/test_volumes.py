@@ -10,7 +10,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.worker.core.events import Call
 from skep.worker.core.stopping import ORPHANED, retained_volumes
 from skep.worker.engine.protocol import Prepared
-from tests.unit.worker.core.test_neighbours import end, running, starts
+from tests.unit.worker.core.test_start_blockers import end, running, starts
 from tests.unit.worker.fakes import assignment
 
 GENERATED = "0123456789abcdef" * 4

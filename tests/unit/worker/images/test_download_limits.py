@@ -34,7 +34,7 @@ from skep.worker.images.adapters.transfers import Transfers
 from tests.support.images import digest_of, image_of, layer_of
 from tests.support.registry import Registry, serving
 from tests.unit.worker.images import test_transfers
-from tests.unit.worker.images.test_pulled import Cluster, run
+from tests.unit.worker.images.test_pull_cache import Cluster, run
 
 ROOT = Path(__file__).parents[4]
 IMAGE = image_of((layer_of({"marker": b"canary"}),))
@@ -106,7 +106,7 @@ def test_indexes_are_limited_in_depth_and_in_total(
         await read_manifests(cluster, *chain)
         with pytest.raises(RegistryError, match="nesting of indexes exceeds"):
             await read_manifests(cluster, encode_index(chain[0]), *chain)
-        monkeypatch.setattr("skep.worker.images.adapters.pulled.IMAGE_BLOBS_LIMIT", 4)
+        monkeypatch.setattr("skep.worker.images.adapters.pull_cache.IMAGE_BLOBS_LIMIT", 4)
         with pytest.raises(RegistryError, match="number of blobs in the image exceeds"):
             await read_manifests(cluster, encode_index(IMAGE.manifest, b"other"), IMAGE.manifest)
 

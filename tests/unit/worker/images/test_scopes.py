@@ -20,13 +20,13 @@ from skep.domain.rows.images import Blob
 from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import CallError, Rejected, Retryable
 from skep.rpc.registry import RegistryError
-from skep.worker.images.adapters import pulled, transfers
+from skep.worker.images.adapters import pull_cache, transfers
 from skep.worker.images.adapters.store import BlobStore
 from tests.support.images import Image, digest_of, image_of, layer_of, list_of
 from tests.support.registry import Registry, serving
 from tests.unit.worker.images import test_transfers
 from tests.unit.worker.images.test_needs import node_images
-from tests.unit.worker.images.test_pulled import LOGIN, Cluster, Node, run
+from tests.unit.worker.images.test_pull_cache import LOGIN, Cluster, Node, run
 
 CANARY = image_of((layer_of({"canary": b"the bank's canary"}),))
 BLOBS = references(CANARY.manifest).blobs
@@ -38,7 +38,7 @@ FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
 @pytest.fixture(autouse=True)
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfers, "ATTEMPTS", 1)
-    monkeypatch.setattr(pulled, "KNOWN_WITHIN_S", 0.0)
+    monkeypatch.setattr(pull_cache, "KNOWN_WITHIN_S", 0.0)
 
 
 def private_registry() -> Registry:

@@ -19,6 +19,7 @@ from skep.domain.base import Pairs
 from skep.domain.download_limits import RESPONSE_LIMIT_BYTES, check_size, read_limited
 from skep.errors import Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.docker.core.capabilities import Traits, traits_of
 from skep.worker.engine.docker.core.errors import (
     CONFLICT,
     NOT_FOUND,
@@ -29,7 +30,6 @@ from skep.worker.engine.docker.core.errors import (
 )
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.state import is_live
-from skep.worker.engine.docker.core.traits import Traits, traits_of
 
 T = TypeVar("T")
 

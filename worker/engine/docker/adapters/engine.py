@@ -34,11 +34,12 @@ from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.leftovers import ContainerLeftovers
 from skep.worker.engine.docker.adapters.logs import open_log
 from skep.worker.engine.docker.adapters.populate import Populator
+from skep.worker.engine.docker.adapters.preflight import Trials
 from skep.worker.engine.docker.adapters.prepare import Preparer
 from skep.worker.engine.docker.adapters.removal import remove_container, remove_scratch_volumes
 from skep.worker.engine.docker.adapters.tasks import KnownTask, Setting, Tasks
-from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.watch import Watch
+from skep.worker.engine.docker.core.capabilities import Traits
 from skep.worker.engine.docker.core.create import stop_signal
 from skep.worker.engine.docker.core.description import data_paths, notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import CONFLICT, NOT_FOUND, ApiError, refusal
@@ -51,7 +52,6 @@ from skep.worker.engine.docker.core.records import (
     start_in,
 )
 from skep.worker.engine.docker.core.state import is_live, started_of
-from skep.worker.engine.docker.core.traits import Traits
 from skep.worker.engine.protocol import (
     ExistingState,
     ExistingTask,

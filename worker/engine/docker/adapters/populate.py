@@ -21,7 +21,7 @@ from skep.domain.storage import normalize_path
 from skep.errors import Retryable
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.api import Api
-from skep.worker.engine.docker.adapters.trial import PROGRAM
+from skep.worker.engine.docker.adapters.preflight import PROGRAM
 from skep.worker.engine.docker.core.anonymous import generated_volumes
 from skep.worker.engine.docker.core.errors import NOT_FOUND, ApiError, refusal
 from skep.worker.engine.docker.core.paths import ApiPath

@@ -30,8 +30,8 @@ from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
 from skep.worker.engine.docker.adapters.images import Images
 from skep.worker.engine.docker.adapters.populate import Populator
+from skep.worker.engine.docker.adapters.preflight import Trials
 from skep.worker.engine.docker.adapters.tasks import Setting
-from skep.worker.engine.docker.adapters.trial import Trials
 from skep.worker.engine.docker.adapters.volumes import ensure_volumes
 from skep.worker.engine.docker.core.anonymous import (
     anonymous_targets,
@@ -39,6 +39,7 @@ from skep.worker.engine.docker.core.anonymous import (
     name_volumes,
     with_volumes,
 )
+from skep.worker.engine.docker.core.capabilities import Traits
 from skep.worker.engine.docker.core.create import (
     Creation,
     create_body,
@@ -55,7 +56,6 @@ from skep.worker.engine.docker.core.mounts import (
 )
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import NODE_LABEL, ContainerRecord, step_name
-from skep.worker.engine.docker.core.traits import Traits
 from skep.worker.engine.docker.core.unsupported import refuse_unsupported
 from skep.worker.engine.network import KERNEL
 from skep.worker.engine.protocol import NodeFacts, Report

@@ -7,8 +7,8 @@ from typing import Any
 
 from skep.domain.base import Pairs, Struct, pairs
 from skep.domain.options.constraints import ENGINE_LABELS
+from skep.worker.engine.docker.core.capabilities import is_podman
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
-from skep.worker.engine.docker.core.traits import is_podman
 
 NOTE = "docker"
 # With the containerd image store, layers are not in Docker's data root. The API doesn't report

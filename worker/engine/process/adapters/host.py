@@ -19,7 +19,7 @@ from skep.domain.base import Pairs, pairs, replace
 from skep.domain.options.confinement import find_unsafe_process_target
 from skep.domain.volumes import NETWORK_FILESYSTEMS
 from skep.errors import Fatal, Rejected
-from skep.worker.engine.process.adapters import acting
+from skep.worker.engine.process.adapters import impersonate
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
 from skep.worker.engine.process.core.records import HOSTS_FILE, RESOLV_FILE, UserIds
@@ -120,7 +120,7 @@ def home_of(user: UserIds | None) -> str:
 
 def check_folder(folder: str, user: UserIds | None) -> None:
     """Raise Rejected unless the user can enter the working folder."""
-    with acting.as_user(user):
+    with impersonate.as_user(user):
         # Only those who may enter it find its own ".".
         is_there = os.path.exists(f"{folder}/.")
     if not is_there:
@@ -138,7 +138,7 @@ def _for(user: UserIds | None) -> str:
 def check_program(program: str, path: str, working_dir: str, user: UserIds | None = None) -> None:
     """Raise Rejected unless the user finds `program` as execvp(3) does, and it is executable."""
     folders = [""] if "/" in program else path.split(":")
-    with acting.as_user(user):
+    with impersonate.as_user(user):
         found = any(_is_program(Path(working_dir) / folder / program) for folder in folders)
     if not found:
         where = "" if "/" in program else f" in PATH ({path})"
@@ -232,7 +232,7 @@ def check_confined_target(
         if kind in NETWORK_FILESYSTEMS or kind.startswith("fuse."):
             raise reject(f"{directory} is a network file system; choose a local directory")
         with contextlib.suppress(OSError):  # `make_mount_point` reports it.
-            with acting.as_user(user):
+            with impersonate.as_user(user):
                 mode = directory.lstat().st_mode
             if stat.S_ISDIR(mode) and mode & 0o022:
                 raise reject(f"others may write to {directory}; choose another directory")
@@ -250,7 +250,7 @@ def _read_mount_types(mountinfo: Path) -> dict[str, str]:
 
 def _is_there(folder: Path, user: UserIds | None) -> bool:
     """Whether the user finds this folder. Raises OSError if the one above is closed to the user."""
-    with acting.as_user(user):
+    with impersonate.as_user(user):
         try:
             folder.lstat()
         except FileNotFoundError:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from skep.runtime.env import Clock
 from skep.worker.engine.adapters.work import Work
-from skep.worker.engine.process.adapters import acting, proc
+from skep.worker.engine.process.adapters import impersonate, proc
 from skep.worker.engine.process.adapters.task import KnownTask
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord, UserIds
 from skep.worker.engine.protocol import Healthy
@@ -94,7 +94,7 @@ def _written(
         flags = int(info.partition("flags:")[2].split(maxsplit=1)[0], 8)
         if not flags & (os.O_WRONLY | os.O_RDWR) or flags & os.O_APPEND:
             return ""
-    with acting.as_user(user):
+    with impersonate.as_user(user):
         status = os.lstat(path)
     if fd is None:
         return path if status.st_uid == process.stat().st_uid else ""

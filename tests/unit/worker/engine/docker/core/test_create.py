@@ -21,6 +21,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected
+from skep.worker.engine.docker.core.capabilities import traits_of
 from skep.worker.engine.docker.core.create import (
     Creation,
     Owner,
@@ -30,7 +31,6 @@ from skep.worker.engine.docker.core.create import (
 from skep.worker.engine.docker.core.image import ImageFacts
 from skep.worker.engine.docker.core.mounts import FileMount, owner_of
 from skep.worker.engine.docker.core.records import decode_record
-from skep.worker.engine.docker.core.traits import traits_of
 from skep.worker.engine.docker.core.unsupported import refuse_unsupported
 
 IMAGE = ImageFacts(id="sha256:1", reference="nginx:1", command=("nginx",))

@@ -11,11 +11,11 @@ from skep.domain.spec.container import ContainerSpec, DeviceRequest
 from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.docker.core.capabilities import traits_of
 from skep.worker.engine.docker.core.description import notes_of, why_unfit
 from skep.worker.engine.docker.core.errors import ApiError, holder_of_name, refusal
 from skep.worker.engine.docker.core.podman import translated, volumes_of
 from skep.worker.engine.docker.core.records import RECORD_FORMAT, ContainerRecord
-from skep.worker.engine.docker.core.traits import traits_of
 from skep.worker.engine.docker.core.unsupported import refuse_unsupported
 
 VERSION = {

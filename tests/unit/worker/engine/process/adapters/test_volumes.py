@@ -17,7 +17,7 @@ from skep.domain.rows.objects import TASK_UIDS
 from skep.domain.spec.service import HealthCheck
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected
-from skep.worker.engine.process.adapters import acting, host, users
+from skep.worker.engine.process.adapters import host, impersonate, users
 from skep.worker.engine.process.adapters.engine import THREADS, ProcessEngine
 from skep.worker.engine.process.adapters.prepare import TaskDefaults
 from skep.worker.engine.process.core.launch import Tools, _mounting
@@ -186,7 +186,7 @@ def test_the_rights_of_a_tasks_user_are_taken_for_a_moment(open_folder: Path) ->
     os.chown(of_group, 0, 4712)
     of_group.chmod(0o750)
     for given, may_enter in (((), False), ((4712,), True)):
-        with acting.as_user(UserIds(uid=4711, gid=4711, groups=given)):
+        with impersonate.as_user(UserIds(uid=4711, gid=4711, groups=given)):
             assert os.path.exists(f"{of_group}/.") is may_enter
             (open_folder / f"{may_enter}").touch()
     assert {(open_folder / name).stat().st_uid for name in ("True", "False")} == {4711}

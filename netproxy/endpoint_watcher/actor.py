@@ -26,9 +26,9 @@ from skep.domain.messages.endpoints import (
 from skep.errors import CallError, Rejected, Retryable, StreamBroken
 from skep.netproxy.core.dataplane import Network, of_all_ports
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.follower.core import endpoints, selector
-from skep.netproxy.follower.core.endpoints import RetryReached
-from skep.netproxy.follower.saved import STATE_FILE, STATE_FORMAT, SavedState, load
+from skep.netproxy.endpoint_watcher.core import endpoints, selector
+from skep.netproxy.endpoint_watcher.core.endpoints import RetryReached
+from skep.netproxy.endpoint_watcher.saved import STATE_FILE, STATE_FORMAT, SavedState, load
 from skep.runtime.actor import Actor, Mailbox, Overflow
 from skep.runtime.env import Env, Stream
 

@@ -9,14 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.address import Address
-from skep.netproxy.relay.core.preamble import (
+from skep.netproxy.relay.core.protocol import ProxyVersion
+from skep.netproxy.relay.core.proxy_protocol import (
     V2_SIGNATURE,
     Parsed,
     ProxyHeaderError,
     encode,
     parse,
 )
-from skep.netproxy.relay.core.protocol import ProxyVersion
 
 HEX_V4 = "0d0a0d0a000d0a515549540a 21 11 000c 0a010203 c0a80001 dc04 01bb"
 HEX_V6 = (

@@ -11,8 +11,8 @@ from skep.domain.messages.endpoints import Endpoint, NodeEntry, ServiceEndpoints
 from skep.domain.rows.objects import Attachment
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
-from skep.netproxy.network.core.losses import PERIOD_S
-from skep.netproxy.network.losses import ANSWER_S, LossWatch
+from skep.netproxy.network.core.dead_nodes import PERIOD_S
+from skep.netproxy.network.dead_nodes import ANSWER_S, LossWatch
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.netproxy.network.test_network import APP, BACK

@@ -13,7 +13,7 @@ from collections.abc import Collection
 from skep.domain.base import NodeId
 from skep.netproxy.core.dataplane import Dataplane
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, lost_nodes
-from skep.netproxy.network.core.losses import Losses, Step
+from skep.netproxy.network.core.dead_nodes import Losses, Step
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)

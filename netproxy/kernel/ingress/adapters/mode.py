@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from skep.errors import Rejected
-from skep.netproxy.kernel.ingress.adapters import crossing, doorway, shortcut
+from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, return_path
 
 
 def choose(wanted: str) -> tuple[bool, str]:
@@ -23,7 +23,7 @@ def choose(wanted: str) -> tuple[bool, str]:
 def supported() -> str | None:
     """None, or why this machine can't have them by BPF."""
     try:
-        for kit in (shortcut.KIT, crossing.KIT, doorway.KIT):
+        for kit in (fastpath.KIT, bridge_redirect.KIT, return_path.KIT):
             kit.try_out()
     except OSError as error:
         if error.errno == errno.EPERM:

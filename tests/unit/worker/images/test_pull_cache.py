@@ -28,7 +28,7 @@ from skep.rpc.registry import RegistryError
 from skep.runtime.env import Listener, real_env
 from skep.worker.engine.adapters.work import Work
 from skep.worker.images.adapters.peers import Peers, node_links
-from skep.worker.images.adapters.pulled import PulledImages
+from skep.worker.images.adapters.pull_cache import PulledImages
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
 from tests.support.identities import Identities

@@ -1,4 +1,4 @@
-"""Puts the programs of `core.crossing` on the ports of the ingress network's bridge."""
+"""Puts the programs of `core.bridge_redirect` on the ports of the ingress network's bridge."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 from skep.netproxy.kernel.bpf.adapters import bpf, classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.bpf.adapters.kit import Kit
-from skep.netproxy.kernel.ingress.core.crossing import MAPS, Port, build, name
+from skep.netproxy.kernel.bpf.adapters.collection import Kit
+from skep.netproxy.kernel.ingress.core.bridge_redirect import MAPS, Port, build, name
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.kernel.links.core.names import INGRESS
 from skep.netproxy.kernel.links.core.observed import LinkRecord

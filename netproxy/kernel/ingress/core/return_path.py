@@ -27,7 +27,7 @@ from skep.netproxy.kernel.bpf.core import (
     format_of,
 )
 from skep.netproxy.kernel.ingress.core import packets
-from skep.netproxy.kernel.ingress.core.sources import NODE_NUMBER_LIMIT, SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, SourceRoute
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 

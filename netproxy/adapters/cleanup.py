@@ -82,7 +82,7 @@ async def _remove(env: Env, socket: Path, config: NodeConfig | None) -> tuple[st
     except Retryable as error:
         problems += (f"names: {error}",)
     if config is not None:
-        from skep.netproxy.kernel.adapters.leftovers import clean as clean_kernel
+        from skep.netproxy.kernel.adapters.cleanup import clean as clean_kernel
 
         problems += await clean_kernel(config)
     env.disk.remove(ATTACHMENTS_FILE)
@@ -92,17 +92,17 @@ async def _remove(env: Env, socket: Path, config: NodeConfig | None) -> tuple[st
 def _leftovers(config: NodeConfig | None) -> tuple[str, ...]:
     if config is None:
         return ()
-    from skep.netproxy.kernel.adapters import leftovers
+    from skep.netproxy.kernel.adapters import cleanup
 
-    return leftovers.look(config)
+    return cleanup.look(config)
 
 
 def _check_idle(disk: RealDisk, node_id: NodeId, config: NodeConfig | None) -> None:
     namespaces: dict[str, Path] = {}
     if config is not None:
-        from skep.netproxy.kernel.adapters import leftovers
+        from skep.netproxy.kernel.adapters import cleanup
 
-        namespaces = leftovers.namespaces(config)
+        namespaces = cleanup.namespaces(config)
     attached = [each.request.task_id for each in load_attachments(disk, node_id)[0]]
     running = _running(attached, namespaces)
     if running:

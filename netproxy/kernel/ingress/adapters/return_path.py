@@ -1,4 +1,4 @@
-"""Puts the programs of `core.doorway` into the namespaces of tasks."""
+"""Puts the programs of `core.return_path` into the namespaces of tasks."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from functools import partial
 
 from skep.netproxy.kernel.bpf.adapters import classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Filter
-from skep.netproxy.kernel.bpf.adapters.kit import Kit, Maps
-from skep.netproxy.kernel.ingress.core.doorway import (
+from skep.netproxy.kernel.bpf.adapters.collection import Kit, Maps
+from skep.netproxy.kernel.ingress.core.return_path import (
     MAPS,
     Way,
     build,
@@ -18,7 +18,7 @@ from skep.netproxy.kernel.ingress.core.doorway import (
     node_entries,
     read_nodes,
 )
-from skep.netproxy.kernel.ingress.core.sources import IngressLink, SourceRoute
+from skep.netproxy.kernel.ingress.core.return_routes import IngressLink, SourceRoute
 from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.linux.netlink import Netlink
 from skep.netproxy.linux.netns import run_inside, sysctl

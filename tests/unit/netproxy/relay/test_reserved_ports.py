@@ -13,8 +13,8 @@ from skep.domain.base import replace
 from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT, ServiceEndpoints
 from skep.domain.spec.service import PortMode, Protocol
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.relay.core.heldports import HELD_LIMIT, HeldPort, HeldPorts
 from skep.netproxy.relay.core.protocol import Key
+from skep.netproxy.relay.core.reserved_ports import HELD_LIMIT, HeldPort, HeldPorts
 from tests.unit.netproxy.support import PORT, MemoryDisk, Netproxy, fresh_host, service
 
 IN_USE, KEPT = (f"web: port {PORT}: {why}" for why in (PORT_IN_USE, PORT_KEPT))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from skep.netproxy.kernel.nft.core.rotation import (
+from skep.netproxy.kernel.nft.core.round_robin import (
     BACKEND_LIMIT,
     BLOCK,
     IN_PLACE_FROM,

@@ -1,5 +1,5 @@
 """Gives BPF the ports and the permit to choose tasks, and hands its connections to the kernel; see
-`core.untracked`.
+`core.notrack`.
 
 All of it blocks, and works on the namespace that the calling thread is in. Times are those of the
 kernel's monotonic clock, which the programs read.
@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 
 from skep.netproxy.kernel.bpf.adapters import bpf
-from skep.netproxy.kernel.ingress.adapters import shortcut
-from skep.netproxy.kernel.ingress.core import untracked
+from skep.netproxy.kernel.ingress.adapters import fastpath
+from skep.netproxy.kernel.ingress.core import notrack
+from skep.netproxy.kernel.ingress.core.notrack import Connection, Stage
 from skep.netproxy.kernel.ingress.core.table import IngressPort
-from skep.netproxy.kernel.ingress.core.untracked import Connection, Stage
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.nft.adapters.firewall import Firewall
 from skep.netproxy.kernel.nft.adapters.nft import Nft
@@ -46,22 +46,22 @@ class Untracked:
 
     def choose_among(self, ports: Iterable[IngressPort]) -> None:
         """New connections reach only the tasks of these ports from now on."""
-        self._wanted = {port.published: port for port in ports if untracked.can_choose(port)}
+        self._wanted = {port.published: port for port in ports if notrack.can_choose(port)}
         with contextlib.ExitStack() as stack:
-            if maps := shortcut.maps_at(self._interface, stack):
+            if maps := fastpath.maps_at(self._interface, stack):
                 self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
 
     def look(self) -> None:
         """Hand over what is due, and renew the permit or withdraw it. To be called every
         `LOOK_PERIOD_S`."""
         with contextlib.ExitStack() as stack:
-            maps = shortcut.maps_at(self._interface, stack)
+            maps = fastpath.maps_at(self._interface, stack)
             if maps is None:
                 return
             now_ns = time.monotonic_ns()
             count = _hand_over(maps.by_name["skep_untracked"], lambda each: each.is_due(now_ns))
-            if count > untracked.HANDOVERS_LIMIT:
-                self._paused_until_ns = now_ns + untracked.PAUSE_NS
+            if count > notrack.HANDOVERS_LIMIT:
+                self._paused_until_ns = now_ns + notrack.PAUSE_NS
             if self._wanted is None:
                 return
             self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
@@ -72,16 +72,16 @@ class Untracked:
                 )
             self.hindrance = hindrance
             is_permitted = not hindrance and now_ns >= self._paused_until_ns
-            until_ns = now_ns + untracked.PERMIT_NS if is_permitted else 0
-            maps.by_name["skep_permit"].update([untracked.permit_entry(until_ns)])
+            until_ns = now_ns + notrack.PERMIT_NS if is_permitted else 0
+            maps.by_name["skep_permit"].update([notrack.permit_entry(until_ns)])
 
     def stop(self) -> None:
         """Withdraw the permit and hand over all connections, so that the programs may go. Waits up
         to `STOP_NS` for those that are being opened."""
         self._wanted = None
         with contextlib.ExitStack() as stack:
-            if maps := shortcut.maps_at(self._interface, stack):
-                maps.by_name["skep_permit"].update([untracked.permit_entry(0)])
+            if maps := fastpath.maps_at(self._interface, stack):
+                maps.by_name["skep_permit"].update([notrack.permit_entry(0)])
                 _hand_over_all(maps.by_name["skep_untracked"])
 
     def _write_ports(
@@ -91,20 +91,18 @@ class Untracked:
         before: Mapping[int, IngressPort] = {}
         if written is not None and written[0] == numbers:
             before = written[1]
-            gone = set(map(untracked.port_key, before.keys() - wanted.keys()))
+            gone = set(map(notrack.port_key, before.keys() - wanted.keys()))
         else:
-            gone = {key for key, _ in there.items()} - set(map(untracked.port_key, wanted))
+            gone = {key for key, _ in there.items()} - set(map(notrack.port_key, wanted))
         there.delete(sorted(gone))
         if before is not wanted:
             changed = (port for number, port in wanted.items() if before.get(number) != port)
-            there.update(
-                [(untracked.port_key(p.published), untracked.port_value(p)) for p in changed]
-            )
+            there.update([(notrack.port_key(p.published), notrack.port_value(p)) for p in changed])
         self._written = numbers, wanted
 
 
 def _hand_over_all(flows: bpf.Map) -> None:
-    until_ns = time.monotonic_ns() + untracked.STOP_NS
+    until_ns = time.monotonic_ns() + notrack.STOP_NS
     while True:
         _hand_over(flows, lambda each: each.stage is Stage.ESTABLISHED)
         now_ns = time.monotonic_ns()
@@ -134,7 +132,7 @@ def _hand_over(flows: bpf.Map, is_due: Callable[[Connection], bool]) -> int:
 def _hand_over_one(flows: bpf.Map, key: bytes, connection: Connection) -> None:
     def is_unchanged() -> bool:
         value = flows.lookup(key)
-        return value is not None and untracked.read_connection(key, value) == connection
+        return value is not None and notrack.read_connection(key, value) == connection
 
     seen = Ends(*connection.client, *connection.node)
     # After its end, the kernel may track another one between the same ends.
@@ -147,4 +145,4 @@ def _hand_over_one(flows: bpf.Map, key: bytes, connection: Connection) -> None:
 
 
 def _connections(flows: bpf.Map) -> dict[bytes, Connection]:
-    return {key: untracked.read_connection(key, value) for key, value in flows.items()}
+    return {key: notrack.read_connection(key, value) for key, value in flows.items()}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep.domain.base import NodeId
-from skep.netproxy.network.core.losses import LONGEST_PERIOD_S, PERIOD_S, Losses, Step
+from skep.netproxy.network.core.dead_nodes import LONGEST_PERIOD_S, PERIOD_S, Losses, Step
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 

@@ -12,7 +12,7 @@ import pytest
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
-from skep.worker.adapters.guard import FOLDER, Guards
+from skep.worker.adapters.watchdog import FOLDER, Guards
 from skep.worker.core.task import TaskMachine
 from skep.worker.session.leader_contact import PATH
 from tests.unit.worker.fakes import assignment

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from skep.errors import Rejected
-from skep.netproxy.kernel.ingress.core import sources
-from skep.netproxy.kernel.ingress.core.sources import (
+from skep.netproxy.kernel.ingress.core import return_routes
+from skep.netproxy.kernel.ingress.core.return_routes import (
     NO_ROUTING,
     IngressLink,
     Rule,
@@ -22,7 +22,7 @@ LINK = IngressLink("ing0", "10.255.0.11", "10.255.0.1")
 def test_nodes_are_recognized_by_the_mac_of_their_address() -> None:
     assert SourceRoute(1, "10.255.0.171").mac == "02:42:0a:ff:00:ab"
     assert (
-        sources.change("n1", "ing0", frozenset([ONE]), frozenset([TWO]))
+        return_routes.change("n1", "ing0", frozenset([ONE]), frozenset([TWO]))
         == """\
 delete element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 }
 add element ip skepsource_n1 nodes { 02:42:0a:ff:00:02 : 2 }
@@ -31,13 +31,13 @@ add element ip skepsource_n1 nodes { 02:42:0a:ff:00:02 : 2 }
     # The address went to another node.
     other = frozenset([SourceRoute(7, "10.255.0.1")])
     assert (
-        sources.change("n1", "ing0", frozenset([ONE]), other)
+        return_routes.change("n1", "ing0", frozenset([ONE]), other)
         == """\
 delete element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 }
 add element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 : 7 }
 """
     )
-    assert sources.change("n1", "ing0", frozenset([ONE]), frozenset([ONE])) == ""
+    assert return_routes.change("n1", "ing0", frozenset([ONE]), frozenset([ONE])) == ""
 
 
 def test_the_routing_of_a_task() -> None:
@@ -50,7 +50,7 @@ def test_the_routing_of_a_task() -> None:
         Rule(31_002, 10_000, source="10.255.0.11"),
         Rule(31_003, 10_000, udp_port=53, is_sourceless=True),
     }
-    assert all(rule.priority in sources.RULE_PRIORITIES for rule in routing.rules)
+    assert all(rule.priority in return_routes.RULE_PRIORITIES for rule in routing.rules)
 
 
 def test_only_what_differs_is_changed() -> None:
@@ -82,4 +82,4 @@ def test_only_what_differs_is_changed() -> None:
 )
 def test_what_cannot_be_is_refused(routes: list[SourceRoute], says: str) -> None:
     with pytest.raises(Rejected, match=says):
-        sources.check_routes(routes)
+        return_routes.check_routes(routes)

@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from skep.netproxy.kernel.ingress.adapters import shortcut
+from skep.netproxy.kernel.ingress.adapters import fastpath
 from skep.netproxy.kernel.ingress.adapters.ingress import Ingress
-from skep.netproxy.kernel.ingress.core import untracked
+from skep.netproxy.kernel.ingress.core import notrack
 from skep.netproxy.kernel.ingress.core.table import IngressPort, table_of
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.kernel.vips.adapters.nft_vips import supported
@@ -25,18 +25,18 @@ pytestmark = [
     pytest.mark.parametrize("cluster", ["shortcut"], indirect=True),
 ]
 
-MANY = 4 * untracked.BUSY_FROM
+MANY = 4 * notrack.BUSY_FROM
 FORWARD = "table ip filter {{ chain FORWARD {{ type filter hook forward priority 0; {}; }}; }}"
 
 
 def chosen(cluster: Cluster, node: str = "n1") -> int:
     """For how many connections BPF has chosen the task."""
-    return run_in(cluster.lab.path(node), shortcut.traffic, INTERFACE, [PORT])[PORT].connections
+    return run_in(cluster.lab.path(node), fastpath.traffic, INTERFACE, [PORT])[PORT].connections
 
 
 def known_to_bpf(cluster: Cluster) -> int:
     with contextlib.ExitStack() as stack:
-        maps = run_in(cluster.lab.path("n1"), shortcut.maps_at, INTERFACE, stack)
+        maps = run_in(cluster.lab.path("n1"), fastpath.maps_at, INTERFACE, stack)
         assert maps is not None
         return len([*maps.by_name["skep_untracked"].items()])
 
@@ -52,7 +52,7 @@ def open_untracked(cluster: Cluster) -> socket.socket:
 
     def has_one() -> bool:
         cluster.ingresses["n1"].look()
-        for _ in range(untracked.BUSY_FROM):
+        for _ in range(notrack.BUSY_FROM):
             connect(cluster).close()
         before, connected = chosen(cluster), connect(cluster)
         if chosen(cluster) > before and not is_tracked(cluster, connected):
@@ -132,7 +132,7 @@ def test_after_many_handovers_the_rules_choose(
     echo: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with open_untracked(echo):
-        monkeypatch.setattr(untracked, "HANDOVERS_LIMIT", 0)
+        monkeypatch.setattr(notrack, "HANDOVERS_LIMIT", 0)
 
         def is_handed_over() -> bool:
             echo.ingresses["n1"].look()
@@ -167,7 +167,7 @@ def test_it_outlives_the_change_to_the_rules(echo: Cluster) -> None:
     with open_untracked(echo) as connected:
         after = Ingress("n1", echo.lab.node("n1"), INTERFACE)
         assert after.apply(echo.wanted("n1", port)) == ()
-        assert run_in(echo.lab.path("n1"), shortcut.interfaces) == ()
+        assert run_in(echo.lab.path("n1"), fastpath.interfaces) == ()
         assert is_tracked(echo, connected)
         assert says(connected, bytes(LARGE))
 

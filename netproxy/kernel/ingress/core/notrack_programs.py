@@ -7,10 +7,8 @@ number of a side is 0 for the client and 1 for the task.
 from __future__ import annotations
 
 from skep.netproxy.kernel.bpf.core import IF_NEW, Assembler, Helper, Register
-from skep.netproxy.kernel.ingress.core import packets, untracked
-from skep.netproxy.kernel.ingress.core.packets import ACK, FIN, RST, SYN
-from skep.netproxy.kernel.ingress.core.table import NEW_PRIORITY
-from skep.netproxy.kernel.ingress.core.untracked import (
+from skep.netproxy.kernel.ingress.core import notrack, packets
+from skep.netproxy.kernel.ingress.core.notrack import (
     AFTER_FIN,
     AFTER_SYN,
     FINS,
@@ -20,6 +18,8 @@ from skep.netproxy.kernel.ingress.core.untracked import (
     Fin,
     Stage,
 )
+from skep.netproxy.kernel.ingress.core.packets import ACK, FIN, RST, SYN
+from skep.netproxy.kernel.ingress.core.table import NEW_PRIORITY
 from skep.netproxy.kernel.links.core.names import MAC_PREFIX
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
@@ -159,7 +159,7 @@ def _follow_end(a: Assembler, side: int) -> None:
     a.jump_if(R9, "&", RST, "reset" if side == CLIENT else "over")
     if side == TASK:
         packets.load_number(a, R1, packets.ACKNOWLEDGED)
-        a.store(R8, untracked.RECEIVED, R1, 4)
+        a.store(R8, notrack.RECEIVED, R1, 4)
     a.load(R1, R8, FINS + side, 1)
     a.jump_if(R1, "!=", Fin.NONE, "acknowledges")
     a.compute(R9, "&=", FIN)
@@ -182,7 +182,7 @@ def _follow_end(a: Assembler, side: int) -> None:
         a.jump("over")
         a.label("reset")
         packets.load_number(a, R1, packets.SEQUENCES)
-        a.load(R2, R8, untracked.RECEIVED, 4)
+        a.load(R2, R8, notrack.RECEIVED, 4)
         a.compute(R1, "-=", R2)
         a.jump_if(R1, ">", _WINDOW_BYTES, "untracked", bits=32)
     a.label("over")
@@ -197,11 +197,11 @@ def _choose(a: Assembler) -> None:
     a.jump_if(R1, "!=", SYN, "tracked")
     _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
     _find_client(a, "tracked")
-    a.load(R1, R9, untracked.COUNT, 4)
-    a.jump_if(R1, "<", untracked.BUSY_FROM, "tracked")
-    a.load(R1, R9, untracked.IS_ANSWERED, 4)
+    a.load(R1, R9, notrack.COUNT, 4)
+    a.jump_if(R1, "<", notrack.BUSY_FROM, "tracked")
+    a.load(R1, R9, notrack.IS_ANSWERED, 4)
     a.jump_if(R1, "==", 0, "tracked")
-    a.load(R1, R9, untracked.LINK, 4)
+    a.load(R1, R9, notrack.LINK, 4)
     a.load(R2, R6, packets.INTERFACE, 4)
     a.jump_if(R1, "!=", R2, "tracked")
     a.store(FP, _NUMBER, 0, 4)
@@ -214,14 +214,14 @@ def _choose(a: Assembler) -> None:
     a.lookup("skep_ports", _CLIENT + 8)
     a.jump_if(R0, "==", 0, "tracked")
     a.compute(R1, "=", 1)
-    a.fetch_add(R0, untracked.TURN, R1)
-    a.load(R2, R0, untracked.TASK_COUNT, 4)
+    a.fetch_add(R0, notrack.TURN, R1)
+    a.load(R2, R0, notrack.TASK_COUNT, 4)
     a.compute(R1, "%=", R2)
-    a.compute(R1, "&=", untracked.TASKS_LIMIT - 1)  # for the verifier
+    a.compute(R1, "&=", notrack.TASKS_LIMIT - 1)  # for the verifier
     a.compute(R1, "<<=", 2)
-    a.load(R3, R0, untracked.TARGET, 2)
+    a.load(R3, R0, notrack.TARGET, 2)
     a.compute(R0, "+=", R1)
-    a.load(R2, R0, untracked.ADDRESSES, 4)
+    a.load(R2, R0, notrack.ADDRESSES, 4)
     _store_connection(a, R2, R3)
     a.update("skep_untracked", _ENDS, _VALUE, IF_NEW)
     a.jump_if(R0, "!=", 0, "tracked", bits=32)
@@ -233,27 +233,27 @@ def _choose(a: Assembler) -> None:
 def _store_connection(a: Assembler, address: Register, port: Register) -> None:
     """Puts a connection to this task on the stack; r9 is the client."""
     there, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
-    _clear(a, untracked.CONNECTION_BYTES)
+    _clear(a, notrack.CONNECTION_BYTES)
     a.store(FP, there + packets.TO_ADDRESS, address, 4)
     a.store(FP, there + packets.TO_PORTS + 2, port, 2)
     _copy(a, (R7, packets.PORTS), (FP, there + packets.TO_PORTS), 2)
     _store_mac(a, there + packets.MACS, address)
-    a.load(address, R9, untracked.INGRESS_ADDRESS, 4)
+    a.load(address, R9, notrack.INGRESS_ADDRESS, 4)
     _store_mac(a, there + packets.MACS + 6, address)
-    _copy(a, (R9, untracked.INGRESS_LINK), (FP, there + packets.SEND_BY), 4)
+    _copy(a, (R9, notrack.INGRESS_LINK), (FP, there + packets.SEND_BY), 4)
 
     _copy(a, (R7, packets.DESTINATION), (FP, back + packets.TO_ADDRESS), 4)
     _copy(a, (R7, packets.PORTS + 2), (FP, back + packets.TO_PORTS), 2)
     _copy(a, (R7, packets.PORTS), (FP, back + packets.TO_PORTS + 2), 2)
-    _copy(a, (R9, untracked.ANSWER_MACS), (FP, back + packets.MACS), 12)
-    _copy(a, (R9, untracked.LINK), (FP, back + packets.SEND_BY), 4)
+    _copy(a, (R9, notrack.ANSWER_MACS), (FP, back + packets.MACS), 12)
+    _copy(a, (R9, notrack.LINK), (FP, back + packets.SEND_BY), 4)
 
     for way in (there, back):
         _copy(a, (R7, packets.PORTS + 2), (FP, way + packets.PUBLISHED), 2)
     _load_after_syn(a, R1)
     a.store(FP, _VALUE + AFTER_SYN, R1, 4)
     a.load(R1, FP, _NOW, 8)
-    a.store(FP, _VALUE + untracked.OPENED, R1, 8)
+    a.store(FP, _VALUE + notrack.OPENED, R1, 8)
 
 
 def _store_mac(a: Assembler, at: int, address: Register) -> None:
@@ -271,20 +271,20 @@ def count_attempt(a: Assembler, key_at: int) -> None:
     a.jump_if(R1, "!=", NEW_PRIORITY, "next")
     _store_client(a, (FP, key_at), (FP, key_at + 4), (FP, key_at + 10))
     _find_client(a, "new lease")
-    a.load(R1, R9, untracked.LINK, 4)
+    a.load(R1, R9, notrack.LINK, 4)
     a.load(R2, R6, packets.CAME_BY, 4)
     a.jump_if(R1, "!=", R2, "next")
-    a.load(R1, R9, untracked.COUNT, 4)
+    a.load(R1, R9, notrack.COUNT, 4)
     a.compute(R1, "+=", 1)
-    a.store(R9, untracked.COUNT, R1, 4)
+    a.store(R9, notrack.COUNT, R1, 4)
     a.jump("next")
 
     a.label("new lease")
-    _clear(a, untracked.CLIENT_BYTES)
-    a.store(FP, _VALUE + untracked.COUNT, 1, 4)
-    _copy(a, (R6, packets.CAME_BY), (FP, _VALUE + untracked.LINK), 4)
-    _copy(a, (R6, packets.INTERFACE), (FP, _VALUE + untracked.INGRESS_LINK), 4)
-    _copy(a, (R7, packets.ADDRESS_IN_MAC), (FP, _VALUE + untracked.INGRESS_ADDRESS), 4)
+    _clear(a, notrack.CLIENT_BYTES)
+    a.store(FP, _VALUE + notrack.COUNT, 1, 4)
+    _copy(a, (R6, packets.CAME_BY), (FP, _VALUE + notrack.LINK), 4)
+    _copy(a, (R6, packets.INTERFACE), (FP, _VALUE + notrack.INGRESS_LINK), 4)
+    _copy(a, (R7, packets.ADDRESS_IN_MAC), (FP, _VALUE + notrack.INGRESS_ADDRESS), 4)
     a.compute(R1, "=", packets.LEASE_NS)
     _lease(a, R1)
     a.jump("next")
@@ -296,14 +296,14 @@ def note_answer(a: Assembler) -> None:
     _store_client(a, (R7, packets.DESTINATION), (R7, packets.SOURCE), (R7, packets.PORTS))
     _find_client(a, "next")
     for at, field in (
-        (untracked.LINK, packets.INTERFACE),
-        (untracked.INGRESS_LINK, packets.CAME_BY),
+        (notrack.LINK, packets.INTERFACE),
+        (notrack.INGRESS_LINK, packets.CAME_BY),
     ):
         a.load(R1, R9, at, 4)
         a.load(R2, R6, field, 4)
         a.jump_if(R1, "!=", R2, "next")
-    _copy(a, (R7, 0), (R9, untracked.ANSWER_MACS), 12)
-    a.store(R9, untracked.IS_ANSWERED, 1, 4)
+    _copy(a, (R7, 0), (R9, notrack.ANSWER_MACS), 12)
+    a.store(R9, notrack.IS_ANSWERED, 1, 4)
     a.jump("next")
 
 
@@ -313,7 +313,7 @@ def refuse_fragment(a: Assembler) -> None:
     a.load(R1, R7, packets.FRAGMENT, 2)
     a.jump_if(R1, "&", packets.FRAGMENT_OFFSET, "next")
     _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
-    _clear(a, untracked.CLIENT_BYTES)
+    _clear(a, notrack.CLIENT_BYTES)
     a.call(Helper.GET_COARSE_TIME)
     a.store(FP, _NOW, R0, 8)
     a.compute(R1, "=", _BARRED_FOR)
@@ -341,7 +341,7 @@ def _find_client(a: Assembler, none: str) -> None:
     a.lookup("skep_clients", _CLIENT)
     a.jump_if(R0, "==", 0, none)
     a.compute(R9, "=", R0)
-    a.load(R1, R9, untracked.UNTIL, 8)
+    a.load(R1, R9, notrack.UNTIL, 8)
     a.load(R2, FP, _NOW, 8)
     a.jump_if(R1, "<=", R2, none)
 
@@ -350,7 +350,7 @@ def _lease(a: Assembler, span_ns: Register) -> None:
     """Puts the client that is on the stack into the map."""
     a.load(R2, FP, _NOW, 8)
     a.compute(R2, "+=", span_ns)
-    a.store(FP, _VALUE + untracked.UNTIL, R2, 8)
+    a.store(FP, _VALUE + notrack.UNTIL, R2, 8)
     a.update("skep_clients", _CLIENT, _VALUE)
 
 

@@ -47,7 +47,7 @@ from skep.worker.images.adapters.registries import Registries
 from skep.worker.images.adapters.scoped import ScopedBlobs
 from skep.worker.images.adapters.store import BlobStore
 from skep.worker.images.adapters.transfers import Transfers
-from skep.worker.images.core.reach import Reach, reach_of
+from skep.worker.images.core.registry_config import Reach, reach_of
 from skep.worker.images.managers import ManagerCalls
 
 log = logging.getLogger(__name__)

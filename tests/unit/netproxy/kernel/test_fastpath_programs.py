@@ -15,10 +15,10 @@ import pytest
 
 from skep.netproxy.kernel.bpf.adapters import bpf, classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.ingress.adapters import means
-from skep.netproxy.kernel.ingress.adapters import untracked as handover
-from skep.netproxy.kernel.ingress.core import packets, untracked
-from skep.netproxy.kernel.ingress.core.shortcut import MAPS, Place, build, name, read_traffic
+from skep.netproxy.kernel.ingress.adapters import mode
+from skep.netproxy.kernel.ingress.adapters import notrack as handover
+from skep.netproxy.kernel.ingress.core import notrack, packets
+from skep.netproxy.kernel.ingress.core.fastpath import MAPS, Place, build, name, read_traffic
 from skep.netproxy.kernel.ingress.core.table import IngressPort
 from skep.netproxy.kernel.nft.adapters import conntrack
 from skep.netproxy.linux.netlink import Netlink
@@ -26,7 +26,7 @@ from tests.support.netns import lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.ingress_lab import eventually
 from tests.unit.netproxy.kernel.packets import run_on, tcp
 
-WHY_NOT = means.supported()
+WHY_NOT = mode.supported()
 pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=f"no shortcut: {WHY_NOT}")
 
 NEXT_FILTER, DROP, REDIRECT = -1, 2, 7
@@ -158,13 +158,13 @@ LOOPBACK, FAR_NS = 1, 2**62
 
 def make_busy(programs: Programs, **changes: int) -> None:
     """CLIENT has just opened many connections, by the interface on which test runs are."""
-    of = {"until": FAR_NS, "count": untracked.BUSY_FROM, "link": LOOPBACK, "answered": 1} | changes
+    of = {"until": FAR_NS, "count": notrack.BUSY_FROM, "link": LOOPBACK, "answered": 1} | changes
     value = struct.pack("<QII", of["until"], of["count"], of["link"]) + bytes(range(12))
     value += struct.pack("<I4sI", LOOPBACK, socket.inet_aton("10.255.0.1"), of["answered"])
-    programs.maps["skep_clients"].update([(KEY[:8] + untracked.port_key(NODE[1]), value)])
+    programs.maps["skep_clients"].update([(KEY[:8] + notrack.port_key(NODE[1]), value)])
     port = IngressPort("tcp", NODE[1], TASK[1], (TASK[0], OTHER_TASK[0]))
-    programs.maps["skep_ports"].update([(untracked.port_key(NODE[1]), untracked.port_value(port))])
-    programs.maps["skep_permit"].update([untracked.permit_entry(of.get("permit", FAR_NS))])
+    programs.maps["skep_ports"].update([(notrack.port_key(NODE[1]), notrack.port_value(port))])
+    programs.maps["skep_permit"].update([notrack.permit_entry(of.get("permit", FAR_NS))])
 
 
 def from_client(programs: Programs, flags: int, own: int, theirs: int, text: bytes = b"") -> int:
@@ -180,8 +180,8 @@ def from_task(programs: Programs, flags: int, theirs: int, own: int) -> int:
     return run_on(programs.loaded[Place.TASK_IN], packet)[0]
 
 
-def connections(programs: Programs) -> list[untracked.Connection]:
-    return [untracked.read_connection(*each) for each in programs.maps["skep_untracked"].items()]
+def connections(programs: Programs) -> list[notrack.Connection]:
+    return [notrack.read_connection(*each) for each in programs.maps["skep_untracked"].items()]
 
 
 def shake_hands(programs: Programs) -> None:
@@ -200,7 +200,7 @@ def test_a_handshake_is_waited_for_before_the_programs_go(programs: Programs) ->
         from_client(programs, ACK, 1, 1)
 
     with (
-        mock.patch.object(untracked, "STOP_NS", FAR_NS),
+        mock.patch.object(notrack, "STOP_NS", FAR_NS),
         mock.patch.object(time, "sleep", finish),
         mock.patch.object(conntrack, "adopt", return_value=True) as adopt,
     ):
@@ -225,7 +225,7 @@ def test_a_busy_client_gets_the_tasks_in_turn(programs: Programs) -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"until": 1}, {"count": untracked.BUSY_FROM - 1}, {"link": 2}, {"answered": 0}, {"permit": 1}],
+    [{"until": 1}, {"count": notrack.BUSY_FROM - 1}, {"link": 2}, {"answered": 0}, {"permit": 1}],
     ids=str,
 )
 def test_otherwise_the_rules_choose(programs: Programs, change: dict[str, int]) -> None:
@@ -264,7 +264,7 @@ def test_a_reset_that_the_task_would_ignore_ends_nothing(programs: Programs) -> 
 def test_packets_that_come_by_another_interface_go_by_the_rules(programs: Programs) -> None:
     shake_hands(programs)
     ((key, value),) = programs.maps["skep_untracked"].items()
-    at = untracked.TO_CLIENT + packets.SEND_BY
+    at = notrack.TO_CLIENT + packets.SEND_BY
     moved = value[:at] + struct.pack("<I", LOOPBACK + 1) + value[at + 4 :]
     programs.maps["skep_untracked"].update([(key, moved)])
     assert from_client(programs, RST, 1, 0) == NEXT_FILTER
@@ -284,7 +284,7 @@ def test_a_syn_takes_no_packets_from_an_open_connection_that_looks_alike(
     assert from_client(programs, RST, far, 0) == NEXT_FILTER
     (attempt,) = connections(programs)
     assert not attempt.is_due(FAR_NS)
-    assert attempt.is_abandoned(attempt.opened_ns + untracked.HANDSHAKE_NS)
+    assert attempt.is_abandoned(attempt.opened_ns + notrack.HANDSHAKE_NS)
 
 
 def test_a_repeated_syn_stays_only_with_a_task_that_has_answered(programs: Programs) -> None:
@@ -303,7 +303,7 @@ def test_a_full_map_keeps_its_connections_and_leaves_new_ones_to_the_rules(
 ) -> None:
     shake_hands(programs)
     room = MAPS["skep_untracked"].max_entries - 1
-    nothing = bytes(untracked.CONNECTION_BYTES)
+    nothing = bytes(notrack.CONNECTION_BYTES)
     programs.maps["skep_untracked"].update([(n.to_bytes(8), nothing) for n in range(room)])
     packet = tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN)
     assert enter(programs, packet) == (NEXT_FILTER, packet)

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from skep.domain.address import KnownManagers
-from skep.netproxy.follower.core.selector import (
+from skep.netproxy.endpoint_watcher.core.selector import (
     FIRST_BACKOFF_S,
     LONGEST_BACKOFF_S,
     SILENCE_LIMIT_S,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.netproxy.kernel.ingress.adapters import crossing, means, shortcut
+from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, mode
 from skep.netproxy.kernel.links.core.names import HOST_INGRESS
 from skep.netproxy.linux.netlink import Netlink
 from skep.netproxy.linux.netns import run_inside
@@ -25,7 +25,7 @@ from tests.unit.netproxy.kernel.support import (
     serve,
 )
 
-WHY_NOT = means.supported()
+WHY_NOT = mode.supported()
 pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(WHY_NOT is not None, reason=f"not by BPF: {WHY_NOT}"),
@@ -42,7 +42,7 @@ def nodes(tmp_path: Path) -> Iterator[list[Node]]:
         for number, node in enumerate(made, 1):
             do(node.links.ensure_ingress(link("net-a", f"10.0.1.{number}", HOST_INGRESS)))
             node.attach("t", link("net-a", f"10.0.1.1{number}"))
-            run_inside(node.config.sandbox, crossing.ensure)
+            run_inside(node.config.sandbox, bridge_redirect.ensure)
         yield made
 
 
@@ -51,7 +51,7 @@ def noted(node: Node) -> int:
 
     def look() -> int:
         with Netlink() as netlink, contextlib.ExitStack() as stack:
-            maps = crossing.maps(netlink, stack)
+            maps = bridge_redirect.maps(netlink, stack)
             return 0 if maps is None else len(list(maps["skep_places"].items()))
 
     return run_inside(node.config.sandbox, look)
@@ -80,9 +80,9 @@ def test_it_can_be_repeated_and_taken_back_with_open_connections(nodes: list[Nod
         dial(one.config.namespace, "10.0.1.12") as client,
         server.accept()[0] as accepted,
     ):
-        for work in (crossing.ensure, shortcut.remove, crossing.ensure):
+        for work in (bridge_redirect.ensure, fastpath.remove, bridge_redirect.ensure):
             exchange(client, accepted, b"hello")
             for node in nodes:
                 run_inside(node.config.sandbox, work)
             exchange(client, accepted, b"hello")
-    assert len(run_inside(two.config.sandbox, shortcut.interfaces)) == 3
+    assert len(run_inside(two.config.sandbox, fastpath.interfaces)) == 3

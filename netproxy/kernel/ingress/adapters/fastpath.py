@@ -1,4 +1,4 @@
-"""Puts the programs of `core.shortcut` on a node's interfaces.
+"""Puts the programs of `core.fastpath` on a node's interfaces.
 
 They stay when this process ends, and keep their maps, which the next one finds by them. All
 functions block, and work on the namespace that the calling thread is in.
@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping
 
 from skep.netproxy.kernel.bpf.adapters import classifier
 from skep.netproxy.kernel.bpf.adapters.classifier import Way
-from skep.netproxy.kernel.bpf.adapters.kit import Kit, Maps
-from skep.netproxy.kernel.ingress.core.shortcut import (
+from skep.netproxy.kernel.bpf.adapters.collection import Kit, Maps
+from skep.netproxy.kernel.ingress.core.fastpath import (
     MAPS,
     Place,
     Traffic,

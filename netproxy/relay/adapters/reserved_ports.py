@@ -1,4 +1,4 @@
-"""Keeps the ports of other programs free while these are away; see `core.heldports`."""
+"""Keeps the ports of other programs free while these are away; see `core.reserved_ports`."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from skep.domain.base import NodeId, Struct, decoder, encode
 from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.linux.portholders import port_holders
-from skep.netproxy.relay.core.heldports import ANY_HOST, ANY_HOST_6, HeldPort, HeldPorts
 from skep.netproxy.relay.core.protocol import Key
+from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6, HeldPort, HeldPorts
 from skep.runtime import unreadable
 from skep.runtime.env import Env
 

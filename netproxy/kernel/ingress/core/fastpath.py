@@ -42,7 +42,7 @@ from skep.netproxy.kernel.bpf.core import (
     Register,
     format_of,
 )
-from skep.netproxy.kernel.ingress.core import packets, untracked, untracked_code
+from skep.netproxy.kernel.ingress.core import notrack, notrack_programs, packets
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -62,7 +62,7 @@ MAPS: Mapping[str, MapSpec] = {
     "skep_entered": MapSpec(MapType.PERCPU_ARRAY, 4, 32, 1),
     # published port, in the order of the network -> its `Traffic`
     "skep_passed": MapSpec(MapType.ARRAY, 4, packets.COUNTERS_BYTES, 65536, MMAPABLE),
-    **untracked.MAPS,
+    **notrack.MAPS,
 }
 
 
@@ -124,7 +124,7 @@ def _written(place: Place) -> Assembler:
     a = Assembler()
     if place is Place.TASK_IN:
         # The next process finds all maps by this program, of which a node has one.
-        for each in untracked.MAPS:
+        for each in notrack.MAPS:
             a.load_map(R0, each)
     packets.begin(a)
     if place in (Place.CLIENT_IN, Place.TASK_IN):
@@ -142,7 +142,9 @@ def _enter(a: Assembler, place: Place) -> None:
     packets.pull_headers(a)
     packets.find_tcp(a, "fragment" if from_client else "next")
     packets.store_key(a, _KEY)
-    untracked_code.follow(a, untracked_code.CLIENT if from_client else untracked_code.TASK, "send")
+    notrack_programs.follow(
+        a, notrack_programs.CLIENT if from_client else notrack_programs.TASK, "send"
+    )
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.jump_if(R1, "&", _OPENS_OR_ENDS, "ends")
     a.lookup("skep_passing", _KEY)
@@ -165,7 +167,7 @@ def _enter(a: Assembler, place: Place) -> None:
 
     if from_client:
         a.label("fragment")
-        untracked_code.refuse_fragment(a)
+        notrack_programs.refuse_fragment(a)
 
     a.label("ends")
     a.lookup("skep_passing", _KEY)
@@ -265,9 +267,9 @@ def _leave(a: Assembler, place: Place) -> None:
     a.jump("next")
     a.label("opens")
     if to_task:
-        untracked_code.count_attempt(a, _KEY)
+        notrack_programs.count_attempt(a, _KEY)
     else:
-        untracked_code.note_answer(a)
+        notrack_programs.note_answer(a)
 
 
 def _require_way_back(a: Assembler) -> None:

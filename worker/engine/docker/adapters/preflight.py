@@ -19,10 +19,10 @@ from skep.domain.spec.service import RunSpec
 from skep.worker.engine.adapters.work import Work
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
+from skep.worker.engine.docker.core.capabilities import Traits
 from skep.worker.engine.docker.core.errors import ApiError, refusal
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
-from skep.worker.engine.docker.core.traits import Traits
 
 PROGRAM = "/.skep-trial"
 # Of `ContainerSpec`. The others are checked when a container is created, or work on all nodes.

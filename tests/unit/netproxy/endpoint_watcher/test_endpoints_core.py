@@ -12,7 +12,7 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.messages.endpoints import Endpoint, EndpointUpdate, NodeEntry, ServiceEndpoints
 from skep.domain.spec.service import Port
 from skep.netproxy.core.snapshot import ClusterSnapshot
-from skep.netproxy.follower.core.endpoints import (
+from skep.netproxy.endpoint_watcher.core.endpoints import (
     BEHIND_LIMIT_S,
     FIRST_RETRY_S,
     LONGEST_RETRY_S,

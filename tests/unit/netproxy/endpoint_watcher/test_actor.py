@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from skep.domain.messages.endpoints import EndpointUpdate, NetproxyApplied
-from skep.netproxy.follower.actor import RootDropped
-from skep.netproxy.follower.core.selector import SILENCE_LIMIT_S
+from skep.netproxy.endpoint_watcher.actor import RootDropped
+from skep.netproxy.endpoint_watcher.core.selector import SILENCE_LIMIT_S
 from tests.unit.netproxy.support import (
     LOOPS,
     Conversation,
