@@ -59,7 +59,7 @@ from skep.netproxy.relay.adapters.plane import DNS_PORT, HIGH_DNS_PORT, RelayPla
 from skep.netproxy.relay.adapters.pool import Relay, RelayConfig
 from skep.netproxy.router.adapters.server import RouterServer
 from skep.rpc.transport import GrpcTransport
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env, Listener, Service, real_env
 from skep.runtime.processlog import write_log
 from skep.runtime.supervisor import Child, Supervisor
@@ -194,7 +194,7 @@ async def _requests(router: RouterServer | None) -> tuple[TrafficCount, ...]:
 def _serve_metrics(options: Options, credentials: Credentials) -> None:
     telemetry.serve(options.metrics, credentials)
     telemetry.watch_certificate(credentials)
-    telemetry.watch_records(lambda: unreadable.count((Path(options.state_dir),)))
+    telemetry.watch_records(lambda: quarantine.count((Path(options.state_dir),)))
     telemetry.watch_gc()
 
 
@@ -221,7 +221,7 @@ async def _serve_router(
         await router.start()
     except OSError as error:
         # All files there are made again, and must not keep other services from their traffic.
-        unreadable.set_aside(Path(folder).parent, Path(folder), error)
+        quarantine.set_aside(Path(folder).parent, Path(folder), error)
         router = RouterServer(Path(folder), addressing, host)
         await router.start()
     metrics.requests = lambda: router.counted
@@ -246,7 +246,7 @@ async def _listen(env: Env, address: str, service: Service) -> Listener | None:
             f"--attach {address}: a socket's path has at most {SOCKET_PATH_LIMIT_BYTES}"
             " bytes; choose a shorter folder"
         )
-    unreadable.make_way(path)
+    quarantine.make_way(path)
     # Until the mode is set, the folder's mode keeps other users out.
     listener = await env.transport.listen(address, service)
     os.chmod(path, 0o600)

@@ -36,7 +36,7 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import open_identity
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.transport import GrpcTransport
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from skep.runtime.processlog import write_log
@@ -219,7 +219,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     )
     agent = Agent(env, agent_config, equipment, escalated)
     _serve_metrics(config, credentials, agent, usages, reclaimer)
-    telemetry.watch_records(lambda: unreadable.count(describer.records))
+    telemetry.watch_records(lambda: quarantine.count(describer.records))
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
     _stop_on_signals(stop)
     agent.start()

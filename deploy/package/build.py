@@ -29,7 +29,7 @@ import wheels  # noqa: E402
 
 from skep import __version__  # noqa: E402
 from skep.cli.completion.scripts import SCRIPTS  # noqa: E402
-from skep.cli.grammar import command_line  # noqa: E402
+from skep.cli.parser import command_line  # noqa: E402
 from tests.support.suite import Unavailable, suite_root, versions  # noqa: E402
 
 PYTHONS = ("3.11", "3.13")

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
 from skep import client
-from skep.cli.grammar import command_line
-from skep.cli.grammar.examples import examples
+from skep.cli.parser import command_line
+from skep.cli.parser.examples import examples
 from skep.domain.base import Struct
 from skep.domain.options.option import Option, Shape, value_at
 from skep.domain.options.service import ONLY_CONTAINERS, PLAIN, SERVICE

@@ -25,7 +25,7 @@ from skep.manager.gateway.context import Context
 from skep.manager.gateway.core.containers import task_of_container
 from skep.manager.gateway.core.stats import stats_object
 from skep.manager.gateway.messages import TAR, Answer, Request, answer
-from skep.runtime.pieces import in_pieces
+from skep.runtime.chunks import in_pieces
 
 OBSERVE = "skep.v1.Execution/Observe"
 COPY = "skep.v1.Execution/Copy"

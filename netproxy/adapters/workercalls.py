@@ -30,7 +30,7 @@ from skep.netproxy.relay.adapters.listeners import OWNER_UID
 from skep.netproxy.relay.adapters.reserved_ports import PortKeeper
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env, Service
 
 PLANE_NOTE = "network.plane"
@@ -62,7 +62,7 @@ def answering_facts(calls: Service, notes: Pairs, state_dir: Path | None = None)
 
     async def facts(data: bytes) -> bytes:
         codec.decode(FactsRequest, data)
-        aside = unreadable.notes(RECORDS_NOTE, () if state_dir is None else (state_dir,))
+        aside = quarantine.notes(RECORDS_NOTE, () if state_dir is None else (state_dir,))
         return codec.encode(FactsResponse(notes=(*notes, *aside)))
 
     return Service({**calls.calls, f"{SERVICE}/Facts": facts}, calls.streams)

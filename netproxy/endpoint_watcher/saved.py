@@ -6,7 +6,7 @@ import logging
 
 from skep.domain.base import ClusterId, NodeId, Struct, decoder
 from skep.domain.messages.endpoints import NetworkEntry, NodeEntry, ServiceEndpoints
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Disk
 
 log = logging.getLogger(__name__)
@@ -34,7 +34,7 @@ _decode = decoder(SavedState)
 
 def load(disk: Disk, cluster_id: ClusterId, node_id: NodeId) -> SavedState | None:
     """The saved state; None if there is none for this node."""
-    saved = unreadable.load(disk, STATE_FILE, _decode)
+    saved = quarantine.load(disk, STATE_FILE, _decode)
     if saved is None:
         return None
     if (saved.format, saved.cluster_id, saved.node_id) != (STATE_FORMAT, cluster_id, node_id):

@@ -6,7 +6,7 @@ import logging
 
 from skep.domain.base import ClusterId, NodeId, Struct, decoder
 from skep.netproxy.network.core.attachments import Attached
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Disk
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,7 @@ def load_attachments(
     """The tasks of this node that were attached last, in any cluster if none is given; and whether
     these are all. A file that can't be read is set aside."""
     is_there = ATTACHMENTS_FILE in disk.list("")
-    saved = unreadable.load(disk, ATTACHMENTS_FILE, _decode)
+    saved = quarantine.load(disk, ATTACHMENTS_FILE, _decode)
     if saved is None:
         return (), not is_there
     if saved.node_id != node_id or cluster_id not in (None, saved.cluster_id):

@@ -2,7 +2,7 @@
 
 Skep's programs send each other msgpack: a map by the names of the fields, without those that have
 their defaults. A newer release only adds fields with defaults, which an older one ignores. Clients
-in other languages may send protobuf; `skep.rpc.foreign` converts it where it comes in.
+in other languages may send protobuf; `skep.rpc.protobuf_codec` converts it where it comes in.
 """
 
 from __future__ import annotations

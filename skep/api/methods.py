@@ -8,7 +8,7 @@ To add a call of users, such as RestartTask:
 3. Write it: a change is a function `restart_task` in skep/manager/control/core/, which is listed in
    `skep.manager.control.service`; a read is a method of `skep.manager.control.reads`.
 4. Give it to the clients, in `skep.client.objects` and `skep.client.sync`, and to the command, in
-   skep/cli/grammar/ and skep/cli/commands/.
+   skep/cli/parser/ and skep/cli/commands/.
 A test fails for each of the first three, and for the second client, that was forgotten.
 """
 

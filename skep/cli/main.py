@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.grammar import command_line
+from skep.cli.parser import command_line
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -14,8 +14,8 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.rows.objects import Revision, Task
 from skep.explain.jobs import explain_any
 from skep.explain.services import Scene
+from skep.explain.stack_diagnosis import StackStory, explain
 from skep.explain.stacks import is_well
-from skep.explain.stackstories import StackStory, explain
 
 
 async def scene(caller: Caller, ref: str, at: str = "") -> Scene:

@@ -19,8 +19,8 @@ from skep.client.errors import (
     Unsupported,
 )
 from skep.client.objects import Nodes, Services
-from skep.client.stackwaiting import StackWaiting
 from skep.client.storage import write_files
+from skep.client.wait import StackWaiting
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
@@ -45,7 +45,7 @@ from skep.errors import Rejected
 from skep.explain.stacks import WholeStack
 
 if TYPE_CHECKING:
-    from skep.explain.stackstories import StackStory
+    from skep.explain.stack_diagnosis import StackStory
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ command. Its value is for scripts, and `text` for people, such as `ago` for a ti
 templates have another name for it, add that to `skep.cli.views.listformat`.
 
 The web page has columns of its own: services in skep/ui/page/home.js, all others in lists.js. Their
-values are fields of the documents in `skep.ui.core.shown`.
+values are fields of the documents in `skep.ui.core.viewmodels`.
 """
 
 from __future__ import annotations

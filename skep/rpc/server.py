@@ -218,18 +218,22 @@ class _Handler(grpc.GenericRpcHandler):
         if method in self._service.calls:
             is_json = JSON in handler_call_details.invocation_metadata
             # Importing protobuf takes as long as starting Python.
-            form = importlib.import_module(f"skep.rpc.{'jsoncalls' if is_json else 'foreign'}")
+            form = importlib.import_module(
+                f"skep.rpc.{'jsoncalls' if is_json else 'protobuf_codec'}"
+            )
             if not is_json:
                 form.prepare()
             serve = _serve_foreign_call(method, self._service.calls[method], self._gate, form)
             return grpc.unary_unary_rpc_method_handler(serve)
-        from skep.rpc import foreign
+        from skep.rpc import protobuf_codec
 
-        foreign.prepare()
+        protobuf_codec.prepare()
 
         def handle(stream: Stream) -> Awaitable[None]:
             convert = partial(_convert_request, self._gate.meter)
-            return self._service.streams[method](foreign.ForeignStream(stream, method, convert))
+            return self._service.streams[method](
+                protobuf_codec.ForeignStream(stream, method, convert)
+            )
 
         return grpc.stream_stream_rpc_method_handler(_serve_stream(method, handle, self._gate))
 

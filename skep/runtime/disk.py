@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from skep.errors import Rejected
-from skep.runtime import diskwork, unreadable
+from skep.runtime import diskwork, quarantine
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -169,7 +169,7 @@ class RealDisk:
             full.unlink(missing_ok=True)
 
     def set_aside(self, path: str, why: str) -> None:
-        unreadable.set_aside(self._root, self._root / path, why)
+        quarantine.set_aside(self._root, self._root / path, why)
 
     async def discard(self, path: str) -> None:
         await self._in_thread((self._root / path).unlink, True)

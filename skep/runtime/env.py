@@ -346,7 +346,7 @@ class Disk(Protocol):
 
     def set_aside(self, path: str, why: str) -> None:
         """Move a file that can't be read out of the way, and log it; see
-        `skep.runtime.unreadable`."""
+        `skep.runtime.quarantine`."""
 
     async def discard(self, path: str) -> None:
         """Remove a big file in the disk's thread, if it exists."""

@@ -21,8 +21,8 @@ from skep.client.env import ClientEnv
 from skep.client.reading import read_all
 from skep.domain.rows.nodes import Node
 from skep.ui.accounts import Account
-from skep.ui.core import figures
-from skep.ui.core.picture import Picture
+from skep.ui.core import metrics
+from skep.ui.core.view_state import Picture
 
 log = logging.getLogger(__name__)
 
@@ -250,7 +250,7 @@ class Follower:
         for node in nodes:
             try:
                 texts = await scrape(node)
-                self.picture.figures(node, figures.read(texts, clock.now()))
+                self.picture.figures(node, metrics.read(texts, clock.now()))
             except OSError:
                 self.picture.figures(node, None)
             self._changed.set()

@@ -13,7 +13,7 @@ from skep.client import Cluster
 from skep.domain.base import SECOND_NS, Struct
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
 from skep.ui.calls import Given, Wrong, number, text
-from skep.ui.core.shown import seconds
+from skep.ui.core.viewmodels import seconds
 
 # What a page shows at first; more is read by `skep service logs`.
 TAIL = 200

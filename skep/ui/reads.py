@@ -18,12 +18,12 @@ from skep.explain import diagnosis
 from skep.explain import diff as differ
 from skep.explain.jobs import explain_any
 from skep.explain.services import Finding
+from skep.explain.stack_diagnosis import StackStory
 from skep.explain.stacks import partial_note
-from skep.explain.stackstories import StackStory
-from skep.ui import output, past, stacks
+from skep.ui import backfill, output, stacks
 from skep.ui.accounts import compute
 from skep.ui.calls import Calls, Given, Wrong, number, text
-from skep.ui.core import shown
+from skep.ui.core import viewmodels
 from skep.ui.users import allowed_with
 
 # The newest tasks of a service, ended ones included.
@@ -105,7 +105,7 @@ async def service(cluster: Cluster, given: Given) -> ServiceStory:
 def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
     status = task.status
     ended_ns = task.ended_ns or task.healthy_ns or status.since_ns or task.created_ns
-    look = shown.look_of(task)
+    look = viewmodels.look_of(task)
     pinned = nodes.get(task.pinned_node_id or "", "")
     return PastTask(
         id=task.id,
@@ -116,8 +116,8 @@ def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
         state=status.state.value,
         wanted=task.desired_state.value,
         revision=task.revision,
-        created=shown.seconds(task.created_ns),
-        since=shown.seconds(ended_ns),
+        created=viewmodels.seconds(task.created_ns),
+        since=viewmodels.seconds(ended_ns),
         error=status.error or status.message,
         exit_code=status.exit_code,
         has_terminal=look in _WITH_PROGRAM and task.revision in rights.program_revisions,
@@ -133,7 +133,7 @@ def _revisions(kept: Sequence[Revision], present: int, rights: Rights) -> tuple[
         found.append(
             PastRevision(
                 number=each.number,
-                created=shown.seconds(each.created_ns),
+                created=viewmodels.seconds(each.created_ns),
                 image=each.spec.task.run.image,
                 what=each.note if each.note not in ("", "updated") else changes or each.note,
                 is_present=each.number == present,
@@ -181,7 +181,7 @@ async def stack(cluster: Cluster, given: Given) -> StackPage:
         revisions=tuple(
             PastRevision(
                 number=row.number,
-                created=shown.seconds(row.created_ns),
+                created=viewmodels.seconds(row.created_ns),
                 image="",
                 what=what,
                 is_present=row.number == found.revision,
@@ -303,7 +303,7 @@ READS: Calls = {
     "history": history,
     "images": images,
     "lines": output.around,
-    "past": past.past,
+    "past": backfill.past,
     "service": service,
     "diff": diff,
     "stack": stack,

@@ -26,7 +26,7 @@ from skep.domain.spec.service import HealthCheck, Resources
 from skep.domain.spec.stopping import StopPolicy
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.errors import Rejected, Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files, hold_in_memory, let_go_of_memory
 from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
@@ -306,7 +306,7 @@ def test_an_agent_takes_over_what_another_has_left(tmp_path: Path, docker: Docke
         (bench.places.folder / "waits" / "container.json").unlink()
         (bench.places.folder / "waits" / "container.json").mkdir()
         again = {each.task_id: each.state for each in await bench.restart()}
-        assert unreadable.count([bench.places.folder]) == 2
+        assert quarantine.count([bench.places.folder]) == 2
         assert again == {
             "runs": ExistingState.RUNNING,
             "ends": ExistingState.ENDED,

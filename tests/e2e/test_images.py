@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from skep.cli.local.namespaces import OWN_NUMBER
 from skep.client import Refused
+from skep.localcluster.namespaces import OWN_NUMBER
 from tests.support import podman
 from tests.support.dockerd import BUSYBOX
 from tests.support.imagepush import push, push_all

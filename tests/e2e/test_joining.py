@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.local import procs
 from skep.client.adapters.join import shown_chain
+from skep.discovery.local import procs
 from skep.domain.messages.joining import JoinToken, parse_token
 from tests.support.load import Load, Report
 from tests.support.local_cluster import EXAMPLE, eventually

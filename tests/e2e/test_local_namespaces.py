@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.local import core, masquerade, namespaces
+from skep.discovery.local import core
+from skep.localcluster import masquerade, namespaces
 from skep.runtime.env import RandomIds
 from tests.support.dockerd import Dockerd
 from tests.support.dockerd import why_not as no_dockerd

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.local import core, namespaces
+from skep.discovery.local import core
+from skep.localcluster import namespaces
 from skep.runtime.env import RandomIds
 from tests.support.netns import needs_namespaces, run_in
 

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
-from skep.api import bymessage
+from skep.api import protobuf_convert
 from skep.client import ClientError
 from skep.domain.identity import manager_host
 from skep.domain.messages.control import CreateServiceRequest
@@ -296,7 +296,7 @@ def test_the_sdk_example_runs(cluster: LocalCluster) -> None:
 def test_bad_input_through_the_api_names_its_field(cluster: LocalCluster) -> None:
     control = next(str(row["address"]) for row in cluster.processes() if row["name"] == "m1")
     task = TaskSpec(run=RunSpec(args=("true",)))
-    request = bymessage.to_wire(
+    request = protobuf_convert.to_wire(
         CreateServiceRequest(
             request_id="e2e-bad-input", spec=ServiceSpec(name="no/such", task=task)
         )

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from skep.cli.local import core
 from skep.client import ClientError
+from skep.discovery.local import core
 from skep.domain.base import replace
 from skep.domain.spec.service import EndpointMode, ExposedPort, NetworkSpec, NetworkUse, StackSpec
 from tests.support.local_cluster import ROOT, eventually, kill_pid

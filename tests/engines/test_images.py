@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from skep.cli.local.namespaces import OWN_NUMBER
+from skep.localcluster.namespaces import OWN_NUMBER
 from tests.engines.machines import WITHIN_S, Machines
 from tests.support.dockerd import Dockerd
 from tests.support.engines import KINDS

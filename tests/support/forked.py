@@ -33,7 +33,7 @@ from types import ModuleType, SimpleNamespace
 from typing import IO, Any, NoReturn
 from unittest import mock
 
-from skep.cli.local import procs
+from skep.discovery.local import procs
 
 ROOT = Path(__file__).resolve().parents[2]
 START_DEADLINE_S = 60.0

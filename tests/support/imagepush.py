@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+from skep.build.engine import DOCKER, Engine
+from skep.build.push import Sent, send
 from skep.cli.cluster.session import CALL_DEADLINE_S
-from skep.cli.images.engine import DOCKER, Engine
-from skep.cli.images.sending import Sent, send
 from skep.client import connect
 from skep.client.pushtarget import PushTarget
 from tests.support.dockerd import Dockerd

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest import mock
 
-from skep.cli.local import cluster as local
-from skep.cli.local import core, processes
-from skep.cli.local.home import Home
 from skep.client import ClientError, sync
+from skep.discovery.local import core, processes
+from skep.discovery.local.home import Home
 from skep.listing import fields, nodes, tasks
+from skep.localcluster import cluster as local
 from tests.support import forked
 from tests.support.commands import Commands
 

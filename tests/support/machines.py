@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from skep.cli.local import core, home, procs
+from skep.discovery.local import core, home, procs
 from tests.support.commands import Commands
 from tests.support.forked import Program
 

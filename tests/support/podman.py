@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.local.namespaces import OWN_NUMBER
+from skep.localcluster.namespaces import OWN_NUMBER
 
 # Set by `make podman-test`: "podman" makes the tests use Podman.
 IS_WANTED = os.environ.get("SKEP_TEST_ENGINE") == "podman"

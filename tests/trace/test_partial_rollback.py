@@ -31,8 +31,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.errors import CallError
+from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import WholeStack
-from skep.explain.stackstories import explain
 from skep.manager.control.core import files
 from skep.manager.control.core.stackrevisions import revisions_of
 from skep.manager.control.core.views import service_view

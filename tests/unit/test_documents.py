@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from skep import stackfile
-from skep.cli.grammar import command_line
+from skep.cli.parser import command_line
 from skep.domain.checks.service import check_stack
 from skep.domain.spec.service import DOCKER, PROCESS
 

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from skep.cli.commands import backup
-from skep.cli.context import contexts
+from skep.discovery import contexts
 from skep.domain.rows.nodes import Node
 from skep.manager.main import ConfigFile, founding
 from skep.manager.raft.offline import Survivor

@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from skep.cli.completion.scripts import SCRIPTS
-from skep.cli.remote import facts, setup
-from skep.cli.remote.cloudinit import parse_source, user_data
+from skep.machine.remote import facts, setup
+from skep.machine.remote.cloudinit import parse_source, user_data
 from skep.worker.adapters import volumes, watchdog
 
 

@@ -29,7 +29,7 @@ from skep.domain.spec.service import DOCKER
 from skep.domain.spec.storage import SHARED
 from skep.domain.volumes import NOT_READY, STORAGE_NOTE
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Channel, Env
 from skep.worker.adapters.pool import PoolKeeper
 from skep.worker.adapters.reclaimer import Reclaimer
@@ -121,7 +121,7 @@ class NodeDescriber:
         async def follow_records() -> None:
             while True:
                 before = self._record_notes
-                self._record_notes = unreadable.notes(RECORDS_NOTE, self.records)
+                self._record_notes = quarantine.notes(RECORDS_NOTE, self.records)
                 if self._record_notes != before:
                     on_change(self._description())
                 await self._env.clock.sleep(self._env.until_tick(RECORDS_PERIOD_S))

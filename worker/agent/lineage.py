@@ -11,7 +11,7 @@ import logging
 
 from skep.domain.base import Struct, decoder, encode, replace
 from skep.domain.messages.session import START_IDS_LIMIT, MachineClaim
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class Lineage:
         self._env = env
         self._fingerprint = fingerprint
         self._address = address
-        saved = unreadable.load(env.disk, PATH, decode_lineage) if fingerprint else None
+        saved = quarantine.load(env.disk, PATH, decode_lineage) if fingerprint else None
         self._saved = saved or SavedLineage()
         self._claim: MachineClaim | None = None
         self.confirmed = asyncio.Event()

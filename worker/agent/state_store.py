@@ -18,7 +18,7 @@ import msgspec
 
 from skep.domain.base import ClusterId, NodeId, decoder, encode
 from skep.errors import Rejected
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Disk, File
 from skep.worker.core.state import (
     STATE_FORMAT,
@@ -67,7 +67,7 @@ class StateStore:
             if (data := disk.read(PATH)) is not None:
                 store._load(data)
         except (_Unreadable, OSError) as error:
-            unreadable.raise_passing(error)
+            quarantine.raise_passing(error)
             disk.set_aside(PATH, str(error))
             store.state = AgentState(term=_highest_term(data or b""))
         return store

@@ -6,7 +6,7 @@ import logging
 
 from skep.domain.address import MANAGERS_FORMAT, SavedManagers
 from skep.domain.base import ClusterId, decoder, encode
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Disk
 
 log = logging.getLogger(__name__)
@@ -19,7 +19,7 @@ _decode = decoder(SavedManagers)
 def load(disk: Disk, cluster_id: ClusterId) -> tuple[str, ...]:
     """The addresses that the cluster reported last; () where none can be read. The agent then uses
     the configured ones."""
-    saved = unreadable.load(disk, PATH, _decode)
+    saved = quarantine.load(disk, PATH, _decode)
     if saved is None or (saved.format, saved.cluster_id) != (MANAGERS_FORMAT, cluster_id):
         return ()
     return saved.addresses

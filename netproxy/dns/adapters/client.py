@@ -28,7 +28,7 @@ from skep.netproxy.dns.core.protocol import (
 )
 from skep.netproxy.dns.core.zones import NetworkZone, check
 from skep.netproxy.ipc.adapters.client import SOCKET_PATH_LIMIT_BYTES
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.backoff import next_delay
 from skep.runtime.env import Env
 
@@ -232,7 +232,7 @@ class DnsClient:
     async def _started(self) -> bool:
         """Start the process; False if another one holds the folder. Raises Retryable."""
         for path in (self._path, self._state_dir / LOG_FILE):
-            unreadable.make_way(path)
+            quarantine.make_way(path)
         process = await asyncio.create_subprocess_exec(
             # -P: don't import from a folder "skep" in the working directory.
             *(sys.executable, "-P", "-m", MODULE, "--detach"),

@@ -15,7 +15,7 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.linux.portholders import port_holders
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import ANY_HOST, ANY_HOST_6, HeldPort, HeldPorts
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ class PortKeeper:
         self._began_at = env.now()
         self._owner_uid = owner_uid if _may_give(owner_uid) else None
         # Without a readable record, programs that hold their ports now are noticed again.
-        saved = unreadable.load(env.disk, file, _decode)
+        saved = quarantine.load(env.disk, file, _decode)
         self._held = HeldPorts(() if saved is None else saved.ports)
 
     def update(self, snapshot: ClusterSnapshot, node_id: NodeId) -> None:

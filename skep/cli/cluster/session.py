@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any, NamedTuple
 
 from skep import client
-from skep.cli.cluster import quick
+from skep.cli.cluster import fastpath
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal.output import note
@@ -39,7 +39,7 @@ def access(options: argparse.Namespace) -> Access:
     options.origin = f"context '{target.context}'" if target.context else ""
     if target.managers is not None and target.identity:
         return Access(target.managers, target.identity)
-    from skep.cli.local import processes
+    from skep.discovery.local import processes
 
     if target.managers is not None:
         named = os.environ.get("SKEP_IDENTITY", "")
@@ -74,7 +74,7 @@ def run(options: argparse.Namespace, script: Script) -> None:
             raise Failure(f"{options.origin}: {error}; {hint}", Exit.UNREACHABLE) from None
         hint = "--stale shows what it has"
         raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
-    quick.remember(options, Access(where, identity))
+    fastpath.remember(options, Access(where, identity))
     if user is not None:
         expiry.warn(user)
     if getattr(options, "stale", False):

@@ -11,10 +11,10 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import core
-from skep.cli.local.home import Home
 from skep.cli.terminal import passphrase
 from skep.client import Cluster
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.errors import Rejected
 from skep.manager.adapters import unlocking
 

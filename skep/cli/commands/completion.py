@@ -9,8 +9,8 @@ import re
 import time
 from collections.abc import Callable
 
-from skep.cli.cluster import quick
-from skep.cli.context import reached
+from skep.cli.cluster import fastpath
+from skep.cli.context import connection_cache
 from skep.cli.errors import Exit, Failure
 
 # Names that were found before are offered after this time, and others are waited for.
@@ -44,7 +44,7 @@ def complete(options: argparse.Namespace) -> None:
         first, *words = options.words
         if first == "--":
             from skep.cli.completion.candidates import candidates
-            from skep.cli.grammar import command_line
+            from skep.cli.parser import command_line
 
             found = candidates(command_line.top(), words, names)
         else:
@@ -62,19 +62,20 @@ def names(kind: str, options: argparse.Namespace) -> list[str]:
 
 
 def _contexts(options: argparse.Namespace) -> list[str]:
-    from skep.cli.context import contextfile, contexts
+    from skep.cli.context import contextfile
+    from skep.discovery import contexts
 
     return [contexts.LOCAL, *sorted(contextfile.load().contexts)]
 
 
 def _clusters(options: argparse.Namespace) -> list[str]:
-    from skep.cli.local import home
+    from skep.discovery.local import home
 
     return home.names()
 
 
 def _processes(options: argparse.Namespace) -> list[str]:
-    from skep.cli.local import core, processes
+    from skep.discovery.local import core, processes
 
     _, plan = processes.find(options.cluster or "default")
     found: dict[str, None] = {}
@@ -87,12 +88,12 @@ def _objects(kind: str) -> Callable[[argparse.Namespace], list[str]]:
     def found(options: argparse.Namespace) -> list[str]:
         """The names in the cluster. Where no manager answers in time, those that it had before."""
         of = getattr(options, "of", None) or ""
-        entry = f"{kind} {of} {reached.which(options)}"
-        at_s, kept = reached.read(FILE).get(entry, (0.0, None))
+        entry = f"{kind} {of} {connection_cache.which(options)}"
+        at_s, kept = connection_cache.read(FILE).get(entry, (0.0, None))
         patience_s = FIRST_PATIENCE_S if kept is None else PATIENCE_S
         refs = (kind, of) if of else (kind,)
         request = {"command": "names", "refs": refs}
-        names = quick.ask(request, options, limit_ms=int(patience_s * 1000))
+        names = fastpath.ask(request, options, limit_ms=int(patience_s * 1000))
         is_fresh = time.time() - at_s < FRESH_S
         if names is None and not is_fresh:
             names = _in_time(lambda: _ask(options, kind, of), patience_s)
@@ -100,7 +101,7 @@ def _objects(kind: str) -> Callable[[argparse.Namespace], list[str]]:
             return kept or []
         names = [str(name) for name in names[:NAMES_LIMIT]]
         if names != kept or not is_fresh:
-            reached.write(FILE, entry, (time.time(), names))
+            connection_cache.write(FILE, entry, (time.time(), names))
         return names
 
     return found
@@ -143,7 +144,7 @@ def _ask(options: argparse.Namespace, kind: str, of: str) -> list[str]:
             return await names(cluster, kind, of)
 
     found = asyncio.run(ask())
-    quick.remember(options, where)
+    fastpath.remember(options, where)
     return found
 
 

@@ -12,13 +12,14 @@ from pathlib import Path
 import msgspec
 
 from skep.cli.cluster import session
-from skep.cli.context import contextfile, contexts, expiry, userfile
+from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import core
-from skep.cli.local.home import Home
-from skep.cli.machine.layout import this_machine
 from skep.cli.terminal import output
 from skep.cli.views.table import show as show_list
+from skep.discovery import contexts
+from skep.discovery.layout import this_machine
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.domain.address import (
     DOCKER_PORT,
     DOCKER_SOCKET,

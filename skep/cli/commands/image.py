@@ -8,10 +8,10 @@ import time
 from typing import NamedTuple
 
 from skep import client
+from skep.build import engine
+from skep.build.pipeline import sent_with_progress
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.images import engine
-from skep.cli.images.releasing import sent_with_progress
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster

@@ -35,7 +35,7 @@ def enable(options: argparse.Namespace) -> None:
     """Create the router's service, or change it, and wait for it."""
 
     async def script(cluster: Cluster) -> None:
-        from skep.cli.cluster import waiting
+        from skep.cli.cluster import service_wait
 
         _check(options)
         await _check_ports(cluster, options)
@@ -64,8 +64,8 @@ def enable(options: argparse.Namespace) -> None:
         service = await _deployed(cluster, spec)
         print(service.name, flush=True)
         if not options.detach:
-            limits = await waiting.limits(cluster, options.timeout, [service.spec])
-            await waiting.converge(
+            limits = await service_wait.limits(cluster, options.timeout, [service.spec])
+            await service_wait.converge(
                 cluster,
                 {service.id: service.revision},
                 limits,
@@ -159,9 +159,9 @@ def disable(options: argparse.Namespace) -> None:
                 await cluster.nodes.update(node.id, labels_removed=(ingress.NODE_LABEL,))
         print(answer.name)
         if not options.detach:
-            from skep.cli.cluster import waiting
+            from skep.cli.cluster import service_wait
 
-            await waiting.until_removed(cluster, {answer.id: answer.name}, options.timeout)
+            await service_wait.until_removed(cluster, {answer.id: answer.name}, options.timeout)
 
     session.run(options, script)
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import argparse
 
 from skep.cli.errors import Failure
-from skep.cli.local import cluster as local
-from skep.cli.local import core, processes, procs
 from skep.cli.terminal import output
 from skep.cli.views.table import show
+from skep.discovery.local import core, processes, procs
 from skep.explain import text
 from skep.listing.fields import Field, Fields
+from skep.localcluster import cluster as local
 
 
 def ls(options: argparse.Namespace) -> None:

@@ -17,7 +17,7 @@ from typing import TextIO
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.grammar.options import seconds
+from skep.cli.parser.options import seconds
 from skep.cli.terminal.output import note
 from skep.cli.views.loglines import Looks, Merge, Missing
 from skep.client import Cluster

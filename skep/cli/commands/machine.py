@@ -15,11 +15,10 @@ from skep.cli.commands.autolock import explained
 from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.machine import host, layout, membership
-from skep.cli.machine.layout import AGENT, MANAGER, NETPROXY, Layout, this_machine
-from skep.cli.machine.pools import free_pools, overlaps, used_networks
 from skep.cli.terminal import output
 from skep.client import Cluster
+from skep.discovery import layout
+from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Layout, this_machine
 from skep.domain.address import parse_address
 from skep.domain.base import SECOND_NS
 from skep.domain.checks.service import check_address_pools
@@ -27,6 +26,8 @@ from skep.domain.messages.joining import AuthorityView, parse_token
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFIX
 from skep.errors import CallError, Code, Rejected
+from skep.machine import host, membership
+from skep.machine.pools import free_pools, overlaps, used_networks
 from skep.manager.store.core.command import Database
 
 # Any address outside of this machine: its route shows which interface leads to other nodes.

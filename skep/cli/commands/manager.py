@@ -12,15 +12,15 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import cluster as local
-from skep.cli.local import core
-from skep.cli.local.home import Home
 from skep.cli.terminal import output
 from skep.cli.views import managers
 from skep.cli.views.table import show
 from skep.client import Cluster
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.domain.base import NodeId
 from skep.domain.rows.objects import ProcessUse
+from skep.localcluster import cluster as local
 
 
 @session.on_cluster
@@ -64,7 +64,7 @@ def _add_here(options: argparse.Namespace, of: Home) -> None:
         local.save(of, plan)
         local.start(of, plan, core.named(plan, (node.name,)))
     if not options.detach:
-        from skep.cli.cluster.waiting import until_voter
+        from skep.cli.cluster.service_wait import until_voter
 
         logs = f"'skep cluster status' and {of.logs / node.name}.log"
         until = (node.node_id, node.name, options.timeout, logs)

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from skep import client
-from skep.cli.cluster import session, waiting
+from skep.cli.cluster import service_wait, session
 from skep.cli.commands import inspection
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
@@ -109,7 +109,7 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
         removed[answer.id] = answer.name or answer.id
         print(removed[answer.id], flush=True)
     if not options.detach:
-        await waiting.until_networks_removed(cluster, removed, options.timeout)
+        await service_wait.until_networks_removed(cluster, removed, options.timeout)
 
 
 # ------------------------------------------------------------------------- doctor and why

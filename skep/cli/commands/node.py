@@ -9,12 +9,12 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.grammar.machine import DRAIN_TIMEOUT_S
-from skep.cli.local import core
-from skep.cli.local.home import Home
+from skep.cli.parser.machine import DRAIN_TIMEOUT_S
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.domain.base import SECOND_NS
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import Task
@@ -160,7 +160,7 @@ def demote(options: argparse.Namespace) -> None:
 
 
 def _set_role(options: argparse.Namespace, role: NodeRole) -> None:
-    from skep.cli.cluster.waiting import AGENT_LOGS, until_voter
+    from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
 
     target = contextfile.target(options)
     if target.managers is None:
@@ -229,7 +229,7 @@ def rm(options: argparse.Namespace) -> None:
 
 def _leave_here(of: Home, ids: Collection[str]) -> None:
     """Stop removed workers of a local cluster; on machines, `skep leave` does."""
-    from skep.cli.local import cluster as local
+    from skep.localcluster import cluster as local
 
     with of.locked():
         for node in of.require().workers():

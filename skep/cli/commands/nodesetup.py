@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import cluster as local
-from skep.cli.local import core, processes
-from skep.cli.machine import host
-from skep.cli.machine.layout import AGENT, Layout, this_machine
+from skep.discovery.layout import AGENT, Layout, this_machine
+from skep.discovery.local import core, processes
+from skep.localcluster import cluster as local
+from skep.machine import host
 from skep.worker.engine.docker.adapters import setup as docker
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 

@@ -53,7 +53,7 @@ def planner(options: argparse.Namespace) -> Callable[[Cluster], Awaitable[PlanSt
         if not sources.preview:
             check_name(stack, sources.paths)
         if stack.builds:
-            from skep.cli.images.releasing import with_built
+            from skep.build.pipeline import with_built
 
             # Nothing is built for a plan.
             stack = await with_built(cluster, stack)

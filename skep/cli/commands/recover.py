@@ -15,17 +15,17 @@ import msgspec
 
 from skep.cli.commands import backup
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import cluster as local
-from skep.cli.local import core, processes
-from skep.cli.local.home import Home
-from skep.cli.machine.managerdisk import manager_disk
 from skep.cli.terminal import output, passphrase
 from skep.client.adapters.join import shown_chain
+from skep.discovery.local import core, processes
+from skep.discovery.local.home import Home
 from skep.domain.address import parse_address
 from skep.domain.base import SECOND_NS
 from skep.domain.identity import Role
 from skep.errors import Fatal, Rejected
 from skep.identity.certificates import read_caller
+from skep.localcluster import cluster as local
+from skep.machine.managerdisk import manager_disk
 from skep.manager.main import ConfigFile, founding
 from skep.manager.raft.core.members import Member
 from skep.manager.raft.offline import Survivor

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from skep import client
 from skep.cli.cluster import session
-from skep.cli.cluster.waiting import AGENT_LOGS, until_voter
+from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.packages import PackageFile, read_package
-from skep.cli.remote import cloudinit, facts, setup
-from skep.cli.remote.facts import Facts
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.joining import GetJoinTokenResponse
 from skep.domain.rows.nodes import Node, NodeRole, NodeState
+from skep.machine.packages import PackageFile, read_package
+from skep.machine.remote import cloudinit, facts, setup
+from skep.machine.remote.facts import Facts
 
 VOTER_DEADLINE_S = 60.0
 READY_DEADLINE_S = 30.0
@@ -24,7 +24,7 @@ READY_DEADLINE_S = 30.0
 
 def add(options: argparse.Namespace) -> None:
     """Join a machine. Repeated, it does what is missing."""
-    from skep.cli.remote import ssh
+    from skep.machine.remote import ssh
 
     address = ssh.parse_address(options.machine, options.port, options.identity_file)
     package = read_package(Path(options.package)) if options.package else None

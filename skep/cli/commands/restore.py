@@ -11,17 +11,17 @@ from pathlib import Path
 
 import msgspec
 
-from skep.cli.cluster import waiting
+from skep.cli.cluster import service_wait
 from skep.cli.commands import backup, up
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import core
-from skep.cli.local.home import Home
-from skep.cli.machine.managerdisk import plant_database
 from skep.client import Cluster
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.domain.base import ClusterId
 from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
+from skep.machine.managerdisk import plant_database
 from skep.manager.control.core.losses import restore_database
 from skep.manager.store.core.command import Database
 
@@ -73,7 +73,7 @@ def _local(options: argparse.Namespace, old: Database) -> None:
         is_held = any(service.name in held for service in services)
         wanted = {} if is_held else {service.id: service.revision for service in services}
         if wanted and not options.detach:
-            await waiting.converge(cluster, wanted, waiting.Limits(left_s))
+            await service_wait.converge(cluster, wanted, service_wait.Limits(left_s))
 
     up.bring_up(of, options, up.Plans(before_start=begin, when_ready=bring_back))
 

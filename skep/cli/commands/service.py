@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.grammar.options import COUNT_DIGITS
+from skep.cli.parser.options import COUNT_DIGITS
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import (
@@ -84,7 +84,7 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
 
 def create(options: argparse.Namespace) -> None:
     """Create a service, and wait until it has run for as long as an update is monitored."""
-    from skep.cli.cluster import waiting
+    from skep.cli.cluster import service_wait
     from skep.cli.files.stacks import variables_of
     from skep.cli.spec import flags
 
@@ -110,10 +110,10 @@ def create(options: argparse.Namespace) -> None:
         async with _storage_notes(cluster, [service], options):
             if not options.detach:
                 # A service that crashes at once also runs for a moment.
-                await waiting.converge(
+                await service_wait.converge(
                     cluster,
                     {service.id: service.revision},
-                    waiting.Limits(options.timeout),
+                    service_wait.Limits(options.timeout),
                     stable_s=spec.update.monitor_ns / SECOND_NS,
                     is_quiet=options.quiet,
                 )
@@ -197,10 +197,10 @@ async def _storage_notes(
 async def _warn_of_interruptions(
     cluster: Cluster, written: Sequence[Service], options: argparse.Namespace
 ) -> None:
-    from skep.cli.cluster import waiting
+    from skep.cli.cluster import service_wait
 
     if not options.quiet:
-        await waiting.warn_of_interruptions(cluster, [service.spec for service in written])
+        await service_wait.warn_of_interruptions(cluster, [service.spec for service in written])
 
 
 async def _wait(
@@ -212,12 +212,12 @@ async def _wait(
     """Wait for these revisions of services, by --timeout or by `policy`, unless --detach."""
     if options.detach:
         return
-    from skep.cli.cluster import waiting
+    from skep.cli.cluster import service_wait
 
     specs = [service.spec for service in written]
-    limits = await waiting.limits(cluster, options.timeout, specs, policy)
+    limits = await service_wait.limits(cluster, options.timeout, specs, policy)
     wanted = {service.id: service.revision for service in written}
-    await waiting.converge(cluster, wanted, limits, is_quiet=options.quiet)
+    await service_wait.converge(cluster, wanted, limits, is_quiet=options.quiet)
 
 
 def _target(text: str) -> tuple[str, int]:
@@ -322,12 +322,12 @@ async def restart(cluster: Cluster, options: argparse.Namespace) -> None:
 @session.on_cluster
 async def wait(cluster: Cluster, options: argparse.Namespace) -> None:
     """Wait until services run as they were last asked to."""
-    from skep.cli.cluster import waiting
+    from skep.cli.cluster import service_wait
 
     found = [(await cluster.services.get(ref)).service for ref in options.refs]
-    limits = await waiting.limits(cluster, options.timeout, [each.spec for each in found])
+    limits = await service_wait.limits(cluster, options.timeout, [each.spec for each in found])
     revisions = {each.id: each.asked_revision for each in found}
-    await waiting.converge(cluster, revisions, limits, is_quiet=options.quiet)
+    await service_wait.converge(cluster, revisions, limits, is_quiet=options.quiet)
 
 
 async def _check_replaced(cluster: Cluster, successors: Mapping[TaskId, TaskId]) -> None:
@@ -390,6 +390,6 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
         removed[answer.id] = answer.name or answer.id
         print(removed[answer.id])
     if not options.detach:
-        from skep.cli.cluster import waiting
+        from skep.cli.cluster import service_wait
 
-        await waiting.until_removed(cluster, removed, options.timeout)
+        await service_wait.until_removed(cluster, removed, options.timeout)

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterable
 
 from skep import client, stackfile
-from skep.cli.cluster import deletion, session, stackwaiting, storage_notes, waiting
+from skep.cli.cluster import deletion, service_wait, session, stack_wait, storage_notes
 from skep.cli.commands import preview
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import (
@@ -51,7 +51,7 @@ def deploy(options: argparse.Namespace) -> None:
         elif stack.builds:
             await preview.check_name(cluster, stack.spec.name, options)
         if options.build_only:
-            from skep.cli.images.releasing import build_only
+            from skep.build.pipeline import build_only
 
             await build_only(cluster, stack, options)
             return
@@ -90,7 +90,7 @@ async def deploy_and_wait(
 ) -> DeployStackResponse:
     """Deploy, print what changed, and wait."""
     if stack.builds:
-        from skep.cli.images.releasing import released
+        from skep.build.pipeline import released
 
         stack = await released(cluster, stack, options)
     spec = stack.spec
@@ -129,7 +129,7 @@ async def report_and_wait(
     """Print what a deploy has changed, and wait until it runs."""
     for name in answer.networks_created:
         output.note(f"created network {name}")
-    ends = await stackwaiting.ends(cluster, answer)
+    ends = await stack_wait.ends(cluster, answer)
     for what, names in (
         ("created", answer.created),
         ("updated", answer.updated),
@@ -160,7 +160,7 @@ async def report_and_wait(
     ]
     written = [spec for spec in services if spec.name in (*answer.created, *answer.updated)]
     await storage_notes.print_placement(cluster, written, services)
-    await waiting.warn_of_interruptions(cluster, changed, answer.created)
+    await service_wait.warn_of_interruptions(cluster, changed, answer.created)
     for name in answer.kept:
         output.note(f"kept {name}, which the stack no longer names; --prune removes it")
     for name in answer.jobs_kept:
@@ -168,21 +168,23 @@ async def report_and_wait(
     if not options.detach:
         # A new service has nothing to replace, but the rest of the stack may.
         changed = [each for each in services if each.name in answer.updated]
-        limits = await waiting.limits(cluster, options.timeout, changed)
+        limits = await service_wait.limits(cluster, options.timeout, changed)
         is_quiet = bool(getattr(options, "quiet", False))
         # Managers of earlier releases don't watch new services.
         is_watched = answer.stack.update is not None or not answer.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
         try:
-            await stackwaiting.updated(cluster, answer.stack, limits, is_quiet=is_quiet)
-            needed = await stackwaiting.needed(cluster, answer)
-            wanted = await waiting.written(cluster, needed)
-            await waiting.converge(cluster, wanted, limits, stable_s=stable_s, is_quiet=is_quiet)
+            await stack_wait.updated(cluster, answer.stack, limits, is_quiet=is_quiet)
+            needed = await stack_wait.needed(cluster, answer)
+            wanted = await service_wait.written(cluster, needed)
+            await service_wait.converge(
+                cluster, wanted, limits, stable_s=stable_s, is_quiet=is_quiet
+            )
         except Failure as failure:
-            raise await stackwaiting.of_deploy(cluster, answer, failure) from None
+            raise await stack_wait.of_deploy(cluster, answer, failure) from None
         if answer.removed:
             gone = {name: name for name in answer.removed}
-            await waiting.until_removed(cluster, gone, limits.total_s)
+            await service_wait.until_removed(cluster, gone, limits.total_s)
         await storage_notes.print_unmounted(cluster, answer.stack.spec)
     await storage_notes.print_anonymous(cluster, written)
 
@@ -231,10 +233,10 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
         answer = await cluster.stacks.remove(name)
         print(answer.name or answer.id)
     if held and not options.detach:
-        await waiting.until_removed(cluster, held, options.timeout)
+        await service_wait.until_removed(cluster, held, options.timeout)
     if networks and not options.detach:
         # A deployment right after this must not find networks that are being removed.
-        await waiting.until_networks_removed(cluster, networks, options.timeout)
+        await service_wait.until_networks_removed(cluster, networks, options.timeout)
     for view in volumes:
         await deletion.remove_volume(cluster, view.volume, options.timeout)
 

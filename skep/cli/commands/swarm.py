@@ -8,14 +8,14 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.swarm import render
-from skep.cli.swarm.convert import Found, convert
-from skep.cli.swarm.engine import Engine
-from skep.cli.swarm.folder import Folder
-from skep.cli.swarm.secrets import bring_secrets
-from skep.cli.swarm.survey import survey
 from skep.cli.terminal.output import note, table
 from skep.domain.spec.imagename import DOCKER_HUB, registry_of
+from skep.swarmimport import render
+from skep.swarmimport.convert import Found, convert
+from skep.swarmimport.engine import Engine
+from skep.swarmimport.folder import Folder
+from skep.swarmimport.inventory import survey
+from skep.swarmimport.secrets import bring_secrets
 
 
 def bring(options: argparse.Namespace) -> None:

@@ -10,17 +10,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from skep.cli.cluster import waiting
-from skep.cli.context import contextfile, contexts, expiry
+from skep.cli.cluster import service_wait
+from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import cluster as local
-from skep.cli.local import core, dockerhost, orphans, processes
-from skep.cli.local.home import Home, accepts, names, root
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
+from skep.discovery import contexts
+from skep.discovery.local import core, processes
+from skep.discovery.local.home import Home, accepts, names, root
 from skep.domain.address import own_url, page_url, parse_address
 from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol
 from skep.explain.text import counted
+from skep.localcluster import cluster as local
+from skep.localcluster import dockerhost, orphans
 
 if TYPE_CHECKING:
     from skep import client
@@ -164,7 +166,7 @@ def _drive(
             if not options.detach:
                 await _until_open({place for _, places in published for place in places})
             _use(of)
-            _say_where(of, plan, leader, published, waiting.counts(views))
+            _say_where(of, plan, leader, published, service_wait.counts(views))
             if options.autolock:
                 print(f"\n{autolock.explained(await cluster.autolock.turn_on())}")
 

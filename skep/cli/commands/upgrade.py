@@ -17,12 +17,12 @@ from typing import NamedTuple
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.packages import PackageFile, read_package
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeState
+from skep.machine.packages import PackageFile, read_package
 
 # Architectures by uname(1), and their names in Debian.
 ARCHS = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -18,15 +18,15 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
 @session.on_cluster
 async def wait(cluster: Cluster, options: argparse.Namespace) -> None:
     """Wait until a stack runs as it was last deployed."""
-    from skep.cli.cluster import stackwaiting, waiting
+    from skep.cli.cluster import service_wait, stack_wait
     from skep.cli.commands.stack import NEW_SERVICE_S
     from skep.client.stackupdates import patience_s
 
     whole = await cluster.stacks.whole(options.ref)
     specs = [view.service.spec for view in whole.services]
-    limits = await waiting.limits(cluster, options.timeout, specs)
+    limits = await service_wait.limits(cluster, options.timeout, specs)
     if options.timeout is None:
-        limits = waiting.Limits(patience_s(whole.stack, limits.total_s), limits.leftover_s)
-    await stackwaiting.running(
+        limits = service_wait.Limits(patience_s(whole.stack, limits.total_s), limits.leftover_s)
+    await stack_wait.running(
         cluster, whole.stack, limits, stable_s=NEW_SERVICE_S, is_quiet=options.quiet
     )

@@ -12,7 +12,7 @@ from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.explain import text
 from skep.explain.services import Story, lines
-from skep.explain.stackstories import StackStory, lines_of_stack
+from skep.explain.stack_diagnosis import StackStory, lines_of_stack
 
 
 @session.on_cluster

@@ -6,7 +6,7 @@ import argparse
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from skep.cli.grammar.parser import Parser
+from skep.cli.parser.parser import Parser
 
 FILES = ":files"
 """Stands for the names of files, which the shell completes."""

@@ -8,9 +8,9 @@ import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from skep.cli.context import contexts
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal.output import note
+from skep.discovery import contexts
 from skep.domain.messages.managers import ManagerView
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import replace_file
@@ -92,17 +92,17 @@ def target(options: argparse.Namespace) -> contexts.Target:
 def _of_this_machine() -> contexts.Target | None:
     """The cluster that this machine is a node of, where there is no local one. Raises Failure where
     this user, or this node, isn't allowed to call it."""
-    from skep.cli.local.home import Home
+    from skep.discovery.local.home import Home
 
     if (Home(contexts.LOCAL).folder / "cluster.json").exists():
         return None
-    from skep.cli.machine.layout import AGENT, MANAGER, this_machine
+    from skep.discovery.layout import AGENT, MANAGER, this_machine
 
     of = this_machine()
     is_manager, is_worker = of.file(MANAGER).exists(), of.file(AGENT).exists()
     if not (is_manager or is_worker):
         return None
-    from skep.cli.machine import host
+    from skep.machine import host
 
     if of.is_real and os.geteuid() != 0:
         raise Failure(

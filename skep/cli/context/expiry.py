@@ -7,8 +7,8 @@ from pathlib import Path
 
 from skep.cli.context.userfile import UserFile
 from skep.cli.errors import Exit, Failure
-from skep.cli.local import home
 from skep.cli.terminal.output import note
+from skep.discovery.local import home
 from skep.domain.base import SECOND_NS
 from skep.domain.identity import Identity, Role
 from skep.errors import Rejected

@@ -11,7 +11,7 @@ from typing import Any
 
 from skep import stackfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.files.warned import warn, warn_of_new
+from skep.cli.files.warning_cache import warn, warn_of_new
 from skep.cli.terminal.output import note
 from skep.client.adapters.project import GIT, Project
 from skep.client.adapters.stackfiles import (

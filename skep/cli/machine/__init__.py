@@ -1,1 +1,1 @@
-"""Sets up this machine as a node of a cluster, for `skep init`, `join` and `leave`."""
+"""The entry point that agents of Skep 0.2.0 run."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 
 from skep.cli.errors import as_failure
-from skep.cli.machine import host, membership
-from skep.cli.machine.layout import MANAGER, this_machine
+from skep.discovery.layout import MANAGER, this_machine
+from skep.machine import host, membership
 
 
 def main(role: str) -> int:

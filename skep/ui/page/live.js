@@ -1,5 +1,5 @@
 // The state of the cluster as the server sends it: documents by id, and who wants to know of
-// changes. skep/ui/core/shown.py describes the documents.
+// changes. skep/ui/core/viewmodels.py describes the documents.
 
 import { ask } from "./ask.js";
 import { call, connect } from "./login.js";
@@ -24,7 +24,7 @@ export class Live {
     this.shown = this.present;
     this.past = [];
     this.began = 0;
-    // What was before that: steps, the first of which has everything. See skep/ui/past.py.
+    // What was before that: steps, the first of which has everything. See skep/ui/backfill.py.
     this.earlier = [];
     this.shownAt = 0;
     this.isConnected = false;

@@ -18,9 +18,9 @@ import pytest
 
 from skep import client
 from skep.cli.commands import top, up
-from skep.cli.local import core
-from skep.cli.local.home import Home
 from skep.cli.views.board import State, render
+from skep.discovery.local import core
+from skep.discovery.local.home import Home
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState

@@ -20,8 +20,8 @@ from skep.cli.commands import completion
 from skep.cli.completion.candidates import candidates
 from skep.cli.completion.scripts import SCRIPTS
 from skep.cli.errors import Failure
-from skep.cli.grammar import command_line
 from skep.cli.main import main
+from skep.cli.parser import command_line
 from tests.unit.cli.shell import STACK, Shell
 from tests.unit.client import fake
 

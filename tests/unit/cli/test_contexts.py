@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from skep.cli.context import contextfile
-from skep.cli.context.contexts import Config, Context, Given, Target, addresses, choose, read
 from skep.cli.errors import Exit, Failure
-from skep.cli.grammar import command_line
+from skep.cli.parser import command_line
+from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
 from skep.explain.text import json_file
 from tests.unit.cli.shell import Shell, columns
 from tests.unit.client import fake

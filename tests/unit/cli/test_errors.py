@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from skep.cli.commands import context
-from skep.cli.grammar import options
-from skep.cli.local import cluster as local
-from skep.cli.local import core, home
 from skep.cli.main import main
+from skep.cli.parser import options
+from skep.discovery.local import core, home
 from skep.domain.messages.joining import JoinToken
+from skep.localcluster import cluster as local
 from tests.unit.cli.shell import STACK, Shell
 from tests.unit.client import fake
 

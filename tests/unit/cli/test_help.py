@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from skep.cli.grammar import command_line, examples
+from skep.cli.parser import command_line, examples
 from skep.explain import typos
 from tests.unit.cli.shell import STACK, Shell
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from skep.cli.commands import machine
-from skep.cli.machine import host
-from skep.cli.machine.layout import Layout
+from skep.discovery.layout import Layout
 from skep.domain.identity import Role
 from skep.domain.messages.joining import JoinToken
+from skep.machine import host
 from skep.manager.raft.storage import journal
 from tests.support.identities import Identities
 from tests.support.tlslistener import tls_listener

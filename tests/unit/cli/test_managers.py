@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from skep.cli.local import core
 from skep.cli.views.managers import summary
+from skep.discovery.local import core
 from skep.domain.base import replace
 from skep.domain.messages.joining import SetNodeRoleRequest
 from skep.domain.messages.managers import (

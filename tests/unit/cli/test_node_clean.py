@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from skep.cli.errors import Exit
-from skep.cli.local import cluster as local
-from skep.cli.local import core, home, processes, procs
 from skep.cli.main import main
+from skep.discovery.local import core, home, processes, procs
+from skep.localcluster import cluster as local
 from skep.runtime.env import RandomIds
 
 Done = subprocess.CompletedProcess[str]

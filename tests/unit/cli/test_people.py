@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.context import contextfile, contexts
+from skep.cli.context import contextfile
+from skep.discovery import contexts
 from skep.domain.base import replace
 from skep.domain.identity import Role
 from skep.domain.rows.people import AuditEntry

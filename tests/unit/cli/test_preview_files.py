@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from skep.build.building import hide_git
 from skep.cli.commands.stack import sources_of
 from skep.cli.errors import Failure
 from skep.cli.files.stacks import read_stack
-from skep.cli.images.building import hide_git
 from skep.domain.spec.service import DOCKER
 from skep.stackfile import ReadStack
 

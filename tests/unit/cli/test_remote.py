@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from skep.cli.remote import facts, ssh
 from skep.domain.base import replace
 from skep.domain.messages import joining as j
 from skep.domain.rows.nodes import Node
+from skep.machine.remote import facts, ssh
 from tests.support.sshd import PASSWORD, USER, Machine, new_key, package
 from tests.unit.cli.shell import Shell
 from tests.unit.client.fakemanagers import manager

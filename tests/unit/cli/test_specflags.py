@@ -7,7 +7,7 @@ import re
 import pytest
 
 from skep.cli.errors import Failure
-from skep.cli.grammar import command_line
+from skep.cli.parser import command_line
 from skep.cli.spec import flags as service_flags
 from skep.domain.base import replace
 from skep.domain.options.items import CONFIGS, mount_text

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from skep.cli.commands.up import metrics_lines, places_of
-from skep.cli.local import core
-from skep.cli.local.core import NODE_LIMIT, Ports
-from skep.cli.local.home import accepts, is_listening
+from skep.discovery.local import core
+from skep.discovery.local.core import NODE_LIMIT, Ports
+from skep.discovery.local.home import accepts, is_listening
 from skep.domain.spec.service import Port, Protocol
 from skep.runtime.env import RandomIds
 

@@ -18,11 +18,11 @@ import pytest
 from skep.cli.cluster import session
 from skep.cli.commands.upgrade import Target, quorum_problem, targets, upgrade_node
 from skep.cli.errors import Failure
-from skep.cli.files.packages import PackageFile, read_package
 from skep.client import Refused
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerFigures, ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeDescription, NodeRole, NodeState
+from skep.machine.packages import PackageFile, read_package
 
 
 def node(name: str, release: str = "1", state: NodeState = NodeState.READY) -> Node:

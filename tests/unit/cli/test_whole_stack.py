@@ -21,8 +21,8 @@ from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.explain.changes import Sight
 from skep.explain.services import Story
+from skep.explain.stack_diagnosis import explain, lines_of_stack
 from skep.explain.stacks import WholeStack
-from skep.explain.stackstories import explain, lines_of_stack
 from tests.support.problems import problem
 from tests.unit.cli.shell import Shell
 

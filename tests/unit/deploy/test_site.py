@@ -11,8 +11,8 @@ from types import ModuleType
 import pytest
 
 from skep import client
-from skep.cli.grammar import command_line
-from skep.cli.grammar.parser import Parser
+from skep.cli.parser import command_line
+from skep.cli.parser.parser import Parser
 from skep.domain.options.service import SERVICE
 from skep.stackfile import keys
 

@@ -14,7 +14,7 @@ import yaml
 from prometheus_client import ProcessCollector
 from prometheus_client.core import CollectorRegistry
 
-from skep.cli.local.core import Ports
+from skep.discovery.local.core import Ports
 
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "deploy"

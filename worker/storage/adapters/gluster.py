@@ -29,7 +29,7 @@ from skep.domain.address import GLUSTER_PORT
 from skep.domain.base import NodeId
 from skep.domain.rows.pool import StorageDirective, StorageReport
 from skep.errors import Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.backoff import next_delay
 from skep.worker.storage.adapters.brick import accuse_changed, accuse_new_copies, find_behind
 from skep.worker.storage.adapters.confined import CLIENT, CLIENT_UID, DAEMON, Confined, move_state
@@ -122,7 +122,7 @@ class Gluster:
         except FileNotFoundError:
             return None
         except (OSError, msgspec.DecodeError) as error:
-            unreadable.set_aside(self._folder, path, error)
+            quarantine.set_aside(self._folder, path, error)
             return None
 
     def save(self, wanted: StorageDirective) -> None:

@@ -33,7 +33,7 @@ from skep.netproxy.kernel.wireguard.adapters.program import PROGRAM, ProgramDriv
 from skep.netproxy.kernel.wireguard.core import Change, Device, Tunnel
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ async def prepared(env: Env) -> Encryption:
     driver, hindrance = await asyncio.get_running_loop().run_in_executor(None, tried)
     if driver is None:
         return Encryption(hindrance=hindrance)
-    private_key = unreadable.load(env.disk, KEY_FILE, _read_key)
+    private_key = quarantine.load(env.disk, KEY_FILE, _read_key)
     if private_key is None:
         # From the kernel's random numbers: a generator that is forked from them is no secret.
         private_key = env.rng.randbytes(core.KEY_BYTES)

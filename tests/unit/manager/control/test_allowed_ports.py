@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from skep.cli.local.core import Ports
+from skep.discovery.local.core import Ports
 from skep.domain import address
 from skep.domain.base import replace
 from skep.domain.ingress import PING_PORT

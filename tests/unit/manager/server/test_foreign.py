@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from skep.api import bymessage
+from skep.api import protobuf_convert
 from skep.api.methods import METHODS
 from skep.domain.base import Struct
 from skep.domain.identity import manager_host
@@ -45,8 +45,8 @@ async def channel(stage: Stage, who: Credentials) -> AsyncIterator[Any]:
 
 
 async def call(on: Any, method: str, request: Struct) -> Any:
-    data = await on.unary_unary(f"/{method}")(bymessage.encode(request), timeout=DEADLINE_S)
-    return bymessage.decode(METHODS[method].answer, data)
+    data = await on.unary_unary(f"/{method}")(protobuf_convert.encode(request), timeout=DEADLINE_S)
+    return protobuf_convert.decode(METHODS[method].answer, data)
 
 
 def run(tmp_path: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
@@ -62,7 +62,7 @@ def created(id_: str) -> CreateServiceRequest:
 
 
 def without_task(id_: str) -> bytes:
-    message: Any = bymessage.to_wire(created(id_))
+    message: Any = protobuf_convert.to_wire(created(id_))
     message.spec.ClearField("task")
     return bytes(message.SerializeToString())
 
@@ -88,7 +88,7 @@ def test_rights_come_first_and_refusals_are_logged_with_their_subject(tmp_path: 
     async def test(stage: Stage) -> None:
         vera = await stage.user("vera", UserRole.VIEWER)
         async with channel(stage, vera) as viewer:
-            for data in (bymessage.encode(created("web")), without_task("db")):
+            for data in (protobuf_convert.encode(created("web")), without_task("db")):
                 with pytest.raises(grpc.aio.AioRpcError, match="is for admins and deployers"):
                     await viewer.unary_unary(f"/{CREATE}")(data, timeout=DEADLINE_S)
         async with channel(stage, stage.admin) as admin:
@@ -109,11 +109,11 @@ def test_streams_carry_protobuf(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         async with channel(stage, stage.admin) as admin:
             watch = admin.stream_stream(f"/{WATCH}")()
-            await watch.write(bymessage.encode(WatchRequest(kinds=("service",))))
+            await watch.write(protobuf_convert.encode(WatchRequest(kinds=("service",))))
             await call(admin, CREATE, created("web"))
             names: list[str] = []
             while not names:
-                event = bymessage.decode(WatchEvent, await watch.read())
+                event = protobuf_convert.decode(WatchEvent, await watch.read())
                 names += [event.service.spec.name] if event.service else []
             assert names == ["web"]
             watch.cancel()
@@ -124,21 +124,21 @@ def test_streams_carry_protobuf(tmp_path: Path) -> None:
 def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
     async def test(stage: Stage) -> None:
         calls = (
-            Call(id=1, method="GetCluster", data=bymessage.encode(GetClusterRequest())),
-            Call(id=2, method=CREATE, data=bymessage.encode(created("web"))),
+            Call(id=1, method="GetCluster", data=protobuf_convert.encode(GetClusterRequest())),
+            Call(id=2, method=CREATE, data=protobuf_convert.encode(created("web"))),
             Call(id=3, method="CreateService", data=without_task("db")),
             Call(id=4, method="Nothing", data=b"\xff"),
         )
         async with channel(stage, stage.admin) as admin:
             stream = admin.stream_stream(f"/{CALLS}")()
-            await stream.write(bymessage.encode(CallBatch(calls=calls)))
+            await stream.write(protobuf_convert.encode(CallBatch(calls=calls)))
             found: dict[int, CallAnswer] = {}
             while len(found) < len(calls):
-                answers = bymessage.decode(AnswerBatch, await stream.read()).answers
+                answers = protobuf_convert.decode(AnswerBatch, await stream.read()).answers
                 found |= {answer.id: answer for answer in answers}
             stream.cancel()
-        assert bymessage.decode(GetClusterResponse, found[1].data).release == "7.8"
-        assert bymessage.decode(Service, found[2].data).spec.name == "web"
+        assert protobuf_convert.decode(GetClusterResponse, found[1].data).release == "7.8"
+        assert protobuf_convert.decode(Service, found[2].data).spec.name == "web"
         failures = [found[id_].failure for id_ in (3, 4)]
         assert [(each.code, each.message) for each in failures if each] == [
             ("INVALID_ARGUMENT", "spec.task: required, but absent"),

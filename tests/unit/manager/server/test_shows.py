@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from skep.cli.cluster import quick
+from skep.cli.cluster import fastpath
 from skep.cli.cluster.session import Access
-from skep.cli.grammar import options
+from skep.cli.parser import options
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node
@@ -33,9 +33,9 @@ PATIENCE_MS = 50_000
 
 async def ask(stage: Stage, who: Credentials, *refs: str, command: str = "service.ls") -> Any:
     """What `skep` gets, once it has been at the cluster."""
-    quick.remember(TARGET, Access((stage.control,), str(who.folder)))
+    fastpath.remember(TARGET, Access((stage.control,), str(who.folder)))
     request = {"command": command, "refs": refs}
-    return await asyncio.to_thread(quick.ask, request, TARGET, PATIENCE_MS)
+    return await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS)
 
 
 def run(
@@ -51,7 +51,7 @@ def run(
     monkeypatch.setenv("SKEP_HOME", str(tmp_path / "home"))
     # Such as those of a company, which would be asked for the managers.
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:9")
-    monkeypatch.setattr(quick, "CONNECT_LIMIT_MS", PATIENCE_MS)
+    monkeypatch.setattr(fastpath, "CONNECT_LIMIT_MS", PATIENCE_MS)
     asyncio.run(body())
 
 
@@ -100,10 +100,12 @@ def test_the_way_to_a_cluster_is_kept_until_something_changes(
     async def test(stage: Stage) -> None:
         assert await ask(stage, stage.admin) is not None
         request = {"command": "service.ls"}
-        assert quick.ask(request, argparse.Namespace(**vars(TARGET) | {"context": "lab"})) is None
+        assert (
+            fastpath.ask(request, argparse.Namespace(**vars(TARGET) | {"context": "lab"})) is None
+        )
         (tmp_path / "home/default").mkdir(parents=True)
         (tmp_path / "home/default/cluster.json").write_text(json.dumps({}))
-        assert await asyncio.to_thread(quick.ask, request, TARGET, PATIENCE_MS) is None
+        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is None
 
     run(tmp_path, monkeypatch, test)
 
@@ -113,8 +115,8 @@ def test_managers_that_are_away_are_passed_over(
 ) -> None:
     async def test(stage: Stage) -> None:
         access = Access(("127.0.0.1:1", stage.control), str(stage.admin.folder))
-        quick.remember(TARGET, access)
+        fastpath.remember(TARGET, access)
         request = {"command": "service.ls"}
-        assert await asyncio.to_thread(quick.ask, request, TARGET, PATIENCE_MS) is not None
+        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is not None
 
     run(tmp_path, monkeypatch, test)

@@ -32,7 +32,7 @@ from skep.netproxy.dns.core.zones import NetworkZone
 from skep.netproxy.network.calls import worker_calls
 from skep.netproxy.network.node import NodeNetwork
 from skep.rpc.transport import GrpcTransport
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import Env, real_env
 from tests.support.simulated import in_simulation
@@ -413,7 +413,7 @@ def test_running_tasks_keep_their_networks_when_the_attachments_can_not_be_read(
     else:
         path.write_bytes(content)
     run(tmp_path, second)
-    assert unreadable.count([path.parent]) == 1
+    assert quarantine.count([path.parent]) == 1
     run(tmp_path, third)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from skep.errors import Rejected, Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Env
 from skep.worker.engine.docker.adapters.api import ANSWER_SILENCE_S, Api
 from skep.worker.engine.docker.core.cleanup import (
@@ -73,7 +73,7 @@ class Cleaner:
         self.offers: NodeOffers | None = None
         self.on_disk_full: Callable[[tuple[str, ...]], None] = lambda _: None
         # Images that aren't in the record are never removed.
-        self._record = unreadable.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
+        self._record = quarantine.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
         # Held while an image is removed, and while a task takes one.
         self._taking = asyncio.Lock()
         self._removed: set[str] = set()

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from skep.errors import Rejected, Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.worker.engine.docker.core.mounts import FileMount, TaskFile, owner_of
 from skep.worker.engine.docker.core.records import (
     RECORD_FILE,
@@ -78,12 +78,12 @@ class Files:
                 except (FileNotFoundError, NotADirectoryError):
                     continue
                 except OSError as error:
-                    unreadable.raise_passing(error)
+                    quarantine.raise_passing(error)
                     record, why = None, str(error)
                 if record is not None and record.task_id == folder.name:
                     found.append(record)
                 else:
-                    unreadable.set_aside(root, path, why)
+                    quarantine.set_aside(root, path, why)
         return found
 
     def write(self, record: ContainerRecord) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from skep.domain.messages.execution import ExecOutput, TaskAction, TaskJob
 from skep.domain.messages.logs import LogStream
 from skep.errors import Retryable
-from skep.runtime.pieces import in_pieces
+from skep.runtime.chunks import in_pieces
 from skep.worker.engine.adapters.generated import Generated, Outputs
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.core.errors import ApiError

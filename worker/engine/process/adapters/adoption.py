@@ -16,7 +16,7 @@ from skep.domain.base import TaskId
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources, RunSpec
 from skep.errors import Retryable
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Clock
 from skep.worker.engine.process.adapters import files, proc, shim
 from skep.worker.engine.process.adapters.cgroup import Cgroups
@@ -66,7 +66,7 @@ def read_task(
             raise files.Unreadable(f"it is of task {record.task_id}")
     except files.Unreadable as error:
         why = str(error)
-        unreadable.set_aside(root, folder / RECORD_FILE, why)
+        quarantine.set_aside(root, folder / RECORD_FILE, why)
     if not files.was_started(folder):
         return None
     groups = () if cgroups is None else cgroups.paths(task_id)
@@ -153,4 +153,4 @@ def give_up(root: Path, task_id: TaskId, why: object) -> None:
         if (main := _search(folder)) is not None:
             proc.kill_sessions([main])
             proc.kill_silent_shim(main)
-    unreadable.set_aside(root, folder, why)
+    quarantine.set_aside(root, folder, why)

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from skep.domain.base import TaskId, decoder, encode
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.worker.engine.process.adapters import logs
 from skep.worker.engine.process.core.environment import environment_script
 from skep.worker.engine.process.core.launch import Tools, fstab, script
@@ -109,7 +109,7 @@ def read_record(folder: Path) -> TaskRecord | None:
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:
-        unreadable.raise_passing(error)
+        quarantine.raise_passing(error)
         raise Unreadable(str(error)) from None
     if record.format > RECORD_FORMAT:
         raise Unreadable(f"it has format {record.format}, this release reads {RECORD_FORMAT}")
@@ -129,7 +129,7 @@ def read_main(folder: Path) -> tuple[MainProcess, int] | None:
         main = parse_main(read_text(path))
         return None if main is None else (main, path.stat().st_mtime_ns)
     except OSError as error:
-        unreadable.raise_passing(error)
+        quarantine.raise_passing(error)
         return None
 
 

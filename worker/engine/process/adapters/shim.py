@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.runtime.env import Clock
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.process.adapters import files, programs
@@ -60,7 +60,7 @@ def is_locked(folder: Path, name: str = LOCK_FILE) -> bool:
     try:
         fd = take_lock(folder, name)
     except OSError as error:
-        unreadable.raise_passing(error)
+        quarantine.raise_passing(error)
         return False
     if fd is None:
         return True

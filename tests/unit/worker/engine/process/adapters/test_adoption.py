@@ -12,7 +12,7 @@ import pytest
 
 from skep.domain.base import TaskId, decoder, encode, replace
 from skep.domain.spec.service import HealthCheck
-from skep.runtime import unreadable
+from skep.runtime import quarantine
 from skep.worker.engine.process.adapters import proc
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord
 from skep.worker.engine.protocol import ExistingState, ExistingTask
@@ -130,7 +130,7 @@ def test_a_running_task_without_its_record_can_be_stopped(tmp_path: Path, damage
         assert found["t1"].state is ExistingState.RUNNING
         assert found["t1"].name == "web.3"
         assert "its record on this node can't be read" in found["t1"].problem
-        assert unreadable.count([tmp_path]) == (damage is not _missing)
+        assert quarantine.count([tmp_path]) == (damage is not _missing)
         assert len(bench.alive()) > 0
         await bench.engine.stop(TaskId("t1"))
         assert (await bench.engine.wait(TaskId("t1"))).exit_code == 143
@@ -176,7 +176,7 @@ def test_a_task_that_was_never_started_is_prepared_again(tmp_path: Path) -> None
         (tmp_path / "lost+found").mkdir()
         assert await _adopted(bench) == {}
         assert (tmp_path / "lost+found").exists()
-        assert unreadable.count([tmp_path]) == 1
+        assert quarantine.count([tmp_path]) == 1
         await bench.run("t1", "true")
         assert (await bench.engine.wait(TaskId("t1"))).exit_code == 0
 
@@ -196,7 +196,7 @@ def test_a_task_whose_shim_hangs_is_given_up(
         found = await _adopted(bench)
         assert found.keys() == {"t2"}
         await eventually(lambda: bench.alive() == [])
-        assert unreadable.count([tmp_path]) == 1
+        assert quarantine.count([tmp_path]) == 1
 
     on_bench(tmp_path, body)
 

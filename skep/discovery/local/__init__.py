@@ -1,0 +1,1 @@
+"""Describes local clusters: their topology, directories and processes."""

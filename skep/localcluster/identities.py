@@ -1,0 +1,48 @@
+"""Identities of a local cluster's nodes, and of its admin: the user who started it.
+
+They are issued by the cluster's first certificate authority, which is kept in the cluster's folder.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from skep.discovery.local import core, home
+from skep.domain.base import ClusterId
+from skep.domain.identity import Identity, Role
+from skep.domain.rows.authority import Authority
+from skep.identity import authority, certificates
+from skep.identity.adapters.credentials import write_identity
+from skep.manager.adapters.authority import read_founding_authority, write_founding_authority
+from skep.runtime.env import Ids
+
+ADMIN = "admin"
+
+
+def prepare(of: home.Home, cluster: core.LocalCluster, ids: Ids) -> None:
+    """Create the identities of nodes and admin that are missing. Raises OSError, Rejected."""
+    missing = [node for node in cluster.nodes if not (of.node(node) / "identity/cert.pem").exists()]
+    if not missing and (of.identity / "cert.pem").exists():
+        return
+    cluster_id = ClusterId(cluster.cluster_id)
+    of.identity.mkdir(mode=0o700, parents=True, exist_ok=True)
+    issuer = read_founding_authority(of.identity)
+    is_new = issuer is None
+    if issuer is None:
+        issuer = authority.found(cluster_id, time.time_ns(), ids)
+        write_founding_authority(of.identity, issuer)
+    for node in missing:
+        role = Role.MANAGER if node.role is core.Role.MANAGER else Role.WORKER
+        folder = of.node(node) / "identity"
+        _issue(folder, issuer, Identity(cluster_id=cluster_id, role=role, name=node.node_id))
+        if is_new and role is Role.MANAGER:
+            write_founding_authority(folder, issuer)
+    if not (of.identity / "cert.pem").exists():
+        _issue(of.identity, issuer, Identity(cluster_id=cluster_id, role=Role.ADMIN, name=ADMIN))
+
+
+def _issue(folder: Path, issuer: Authority, identity: Identity) -> None:
+    key = certificates.new_key()
+    issued = authority.issue(issuer, certificates.public_key(key), identity, time.time_ns())
+    write_identity(folder, issued, key)

@@ -1,0 +1,107 @@
+"""Archives of `docker save`, in the forms of older and newer engines."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import tarfile
+from collections.abc import Mapping
+
+import pytest
+
+from skep.build import archive
+from skep.build.archive import BrokenArchive, SavedImage
+from skep.domain.rows.images import Blob
+
+BASE, CHANGE = b"base" * 1000, b"change"
+
+
+def digest(data: bytes) -> str:
+    return f"sha256:{hashlib.sha256(data).hexdigest()}"
+
+
+CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(BASE), digest(CHANGE)]}}).encode()
+
+
+def saved(files: Mapping[str, bytes], links: Mapping[str, str] | None = None) -> io.BytesIO:
+    out = io.BytesIO()
+    with tarfile.open(fileobj=out, mode="w") as tar:
+        for name, data in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(data)
+            tar.addfile(entry, io.BytesIO(data))
+        for name, target in (links or {}).items():
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.linkname = tarfile.SYMTYPE, target
+            tar.addfile(entry)
+    out.seek(0)
+    return out
+
+
+def contents(of: SavedImage) -> dict[str, bytes]:
+    found = {}
+    for key, file in of.files.items():
+        with file:
+            found[key] = file.read()
+    return found
+
+
+def index(config: str, *layers: str) -> bytes:
+    return json.dumps([{"Config": config, "RepoTags": None, "Layers": layers}]).encode()
+
+
+OLDER = {
+    "1f/VERSION": b"1.0",
+    "1f/layer.tar": BASE,
+    "2e/layer.tar": CHANGE,
+    "3d.json": CONFIG,
+    "manifest.json": index("3d.json", "1f/layer.tar", "2e/layer.tar"),
+}
+_PATHS = [f"blobs/sha256/{digest(data)[7:]}" for data in (BASE, CHANGE, CONFIG)]
+NEWER = {
+    **dict(zip(_PATHS, (BASE, CHANGE, CONFIG), strict=True)),
+    "index.json": b"{}",
+    "manifest.json": index(_PATHS[2], _PATHS[0], _PATHS[1]),
+}
+
+
+@pytest.mark.parametrize("files", [OLDER, NEWER], ids=["older", "newer"])
+def test_only_wanted_layers_are_kept(files: Mapping[str, bytes]) -> None:
+    found = archive.read(saved(files), {digest(BASE)})
+    assert found.config == CONFIG
+    assert found.layers == (digest(BASE), digest(CHANGE))
+    assert contents(found) == {digest(CHANGE): CHANGE}
+
+
+def test_a_layer_that_an_image_has_twice_is_a_link() -> None:
+    files = {name: data for name, data in OLDER.items() if name != "2e/layer.tar"}
+    config = json.dumps({"rootfs": {"diff_ids": [digest(BASE)] * 2}}).encode()
+    files["3d.json"] = config
+    found = archive.read(saved(files, {"2e/layer.tar": "../1f/layer.tar"}), ())
+    assert found.layers == (digest(BASE),) * 2
+    assert contents(found) == {digest(BASE): BASE}
+
+
+def test_an_archive_without_a_layer_is_no_image() -> None:
+    # Some engines write one, and report success.
+    files = {name: data for name, data in NEWER.items() if data != CHANGE}
+    with pytest.raises(BrokenArchive, match="lacks blobs/sha256/"):
+        archive.read(saved(files), {digest(BASE)})
+    with pytest.raises(BrokenArchive):
+        archive.read(io.BytesIO(b""), ())
+
+
+def test_a_manifest_is_written_as_docker_does() -> None:
+    config, layer = (Blob(digest=f"sha256:{digit * 64}", size_bytes=7) for digit in "12")
+    assert archive.manifest(config, [layer]).decode() == (
+        '{\n   "schemaVersion": 2,\n'
+        '   "mediaType": "application/vnd.docker.distribution.manifest.v2+json",\n'
+        '   "config": {\n'
+        '      "mediaType": "application/vnd.docker.container.image.v1+json",\n'
+        f'      "size": 7,\n      "digest": "sha256:{"1" * 64}"\n   }},\n'
+        '   "layers": [\n      {\n'
+        '         "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip",\n'
+        f'         "size": 7,\n         "digest": "sha256:{"2" * 64}"\n'
+        "      }\n   ]\n}"
+    )

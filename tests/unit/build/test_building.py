@@ -1,0 +1,129 @@
+"""What is run to build the images of a stack, with programs that only note how they were called."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep.build.building import build_all, check_folders, local_name
+from skep.build.engine import Engine
+from skep.cli.errors import Failure
+from skep.stackfile import ImageBuild, Reading, StackText, read
+
+
+def builds(text: str, folder: Path) -> tuple[ImageBuild, ...]:
+    reading = Reading({"TOKEN": "honey"}, name="shop", folder=str(folder), can_build=True)
+    return read([StackText("a.yml", text)], reading).builds
+
+
+class Programs:
+    """A folder with a `docker` and a `podman`, and what they were called with."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        for name in ("docker", "podman"):
+            program = folder / name
+            program.write_text(
+                '#!/bin/sh\nprintf "%s\\n" "$@" >"$0.words"\n'
+                'for word; do case "$word" in *.json) cat "$word" >"$0.file";; esac; done\n'
+                'echo "$BUILDX_NO_DEFAULT_ATTESTATIONS" >"$0.notes"\n'
+                'echo "no space" >&2\nexit "${CODE:-0}"\n'
+            )
+            program.chmod(0o755)
+        self.environ = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"}
+
+    def build(self, program: str, found: tuple[ImageBuild, ...], **more: str) -> list[str]:
+        """The words after the program's name."""
+        compose = (program, "compose") if program == "docker" else ()
+        engine = Engine(str(self.folder / program), compose, self.environ | more)
+        if program == "podman":
+            engine = Engine(program, (), self.environ | more)
+        asyncio.run(build_all(engine, "shop", found, is_quiet=True))
+        return (self.folder / f"{program}.words").read_text().splitlines()
+
+    def file(self) -> Any:
+        """The file that Compose was given."""
+        return json.loads((self.folder / "docker.file").read_text())
+
+
+@pytest.fixture
+def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Programs:
+    found = Programs(tmp_path)
+    # Where programs are looked for is this process's.
+    monkeypatch.setenv("PATH", found.environ["PATH"])
+    return found
+
+
+TEXT = """
+services:
+  web: {build: {context: web, args: {A: "$$1"}, secrets: [token]}}
+  db: {image: "acme/db:2", build: db, platform: linux/arm64}
+  cache: {image: redis}
+secrets: {token: {environment: TOKEN}}
+"""
+
+
+def test_compose_gets_only_what_is_to_be_built(programs: Programs, tmp_path: Path) -> None:
+    found = builds(TEXT, tmp_path)
+    words = programs.build("docker", found)
+    assert (words[0], words[-1]) == ("compose", "build")
+    assert (programs.folder / "docker.notes").read_text() == "1\n", "its digest depends on the time"
+    file = programs.file()
+    secret = file["secrets"].pop("token")["file"]
+    assert not Path(secret).exists(), "it was there for the build only"
+    assert file == {
+        "name": "shop",
+        "secrets": {},
+        "services": {
+            "web": {
+                "image": "shop-web",
+                "build": {
+                    "context": f"{tmp_path}/web",
+                    "args": {"A": "$$1"},
+                    "secrets": ["token"],
+                },
+            },
+            "db": {
+                "image": "acme/db:2",
+                "platform": "linux/arm64",
+                "build": {"context": f"{tmp_path}/db"},
+            },
+        },
+    }
+    assert [local_name(build, "shop") for build in found] == ["shop-web", "acme/db:2"]
+
+
+def test_without_compose_the_engine_builds(programs: Programs, tmp_path: Path) -> None:
+    text = "{context: web, dockerfile: D, target: t, args: {A: b}, pull: true, tags: [x, y]}"
+    found = builds(f"services: {{web: {{platform: linux/arm64, build: {text}}}}}", tmp_path)
+    line = " ".join(programs.build("podman", found))
+    assert line == (
+        "build --tag shop-web --target t --build-arg A=b --tag x --tag y --pull "
+        f"--platform linux/arm64 --file {tmp_path}/web/D {tmp_path}/web"
+    )
+    found = builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
+    with pytest.raises(Failure, match=r"a.yml:1:25: 'sbom' needs Docker Compose"):
+        programs.build("podman", found)
+
+
+def test_a_failed_build_has_its_output_and_its_code(
+    programs: Programs, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(Failure, match=r"a.yml:3:16: .* 'web', 'db' .*exit code 17"):
+        programs.build("docker", builds(TEXT, tmp_path), CODE="17")
+    assert "no space" in capsys.readouterr().err
+
+
+def test_a_folder_without_a_dockerfile_is_reported_before_anything(tmp_path: Path) -> None:
+    text = "services: {a: {build: gone}, b: {build: .}, c: {build: 'https://example.com/x.git'}}"
+    with pytest.raises(Failure) as caught:
+        check_folders(builds(text, tmp_path))
+    assert str(caught.value) == f"a.yml:1:23: there is no folder {tmp_path}/gone"
+    assert "there is no Dockerfile in" in caught.value.others[0]
+    (tmp_path / "Containerfile").touch()
+    check_folders(builds("services: {b: {build: .}}", tmp_path))

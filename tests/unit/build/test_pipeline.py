@@ -1,0 +1,34 @@
+"""For which platform an image is built, and which of those built before stay."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.build.engine import Engine
+from skep.build.pipeline import KEPT, for_nodes, outdated
+from skep.cli.errors import Failure
+from skep.stackfile import ImageBuild
+
+WEB = ImageBuild("shop_web", "web", {"context": "."}, "shop/web", "a.yml:1:1")
+
+
+def platform(engine: str, *nodes: str, build: ImageBuild = WEB) -> str:
+    return for_nodes(build, Engine("docker", (), {}, engine), set(nodes)).platform
+
+
+def test_an_image_is_built_for_the_nodes() -> None:
+    assert platform("amd64", "amd64") == platform("amd64") == ""
+    assert platform("arm64", "amd64") == "linux/amd64"
+    with pytest.raises(Failure, match=r"linux/amd64 or linux/arm64; .*'platform: linux/amd64'"):
+        platform("amd64", "amd64", "arm64")
+    given = WEB._replace(platform="linux/arm64")
+    assert platform("amd64", "amd64", "arm64", build=given) == "linux/arm64"
+    both = WEB._replace(options={"context": ".", "platforms": ["linux/amd64", "linux/arm64"]})
+    assert platform("amd64", "amd64", "arm64", build=both) == ""
+
+
+def test_the_newest_images_of_a_service_stay() -> None:
+    rows = [f"built-2026-{day:02} sha256:{day % 7}" for day in range(1, 9)]
+    others = ["latest sha256:1", "1.2 sha256:9", ""]
+    assert outdated([*rows, *others]) == [f"built-2026-{day:02}" for day in (3, 2, 1)]
+    assert len(rows) - 3 == KEPT

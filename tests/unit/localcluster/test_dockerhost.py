@@ -1,0 +1,65 @@
+"""Which engine the nodes of a local cluster get, and what is said of it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep.cli.errors import Failure
+from skep.localcluster import dockerhost
+
+PODMAN = {"Components": [{"Name": "Podman Engine"}], "Version": "5.8.6"}
+
+
+@pytest.mark.parametrize(
+    ("there", "found"),
+    [
+        ((), "docker"),
+        (("docker",), "docker"),
+        (("podman",), "podman"),
+        (("docker", "podman"), "docker"),
+    ],
+)
+def test_podman_is_taken_where_there_is_no_docker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, there: tuple[str, ...], found: str
+) -> None:
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+    monkeypatch.setattr(dockerhost, "DEFAULT", f"unix://{tmp_path}/docker")
+    monkeypatch.setattr(dockerhost, "PODMAN", f"unix://{tmp_path}/podman")
+    for name in there:
+        (tmp_path / name).touch()
+    assert dockerhost.chosen(None) == f"unix://{tmp_path}/{found}"
+    assert dockerhost.chosen("unix:///own.sock") == "unix:///own.sock"
+
+
+@pytest.mark.parametrize(
+    ("version", "info", "said"),
+    [
+        (PODMAN, {"CgroupDriver": "cgroupfs"}, ""),
+        (PODMAN, {"CgroupDriver": "systemd"}, "run: skep node setup-podman"),
+        ({}, {"Runtimes": {"runc": {}}}, "run: skep node setup-docker"),
+        ({}, {"Runtimes": {"skep": {}}, "CgroupDriver": "systemd"}, ""),
+    ],
+)
+def test_what_an_engine_lacks_is_said(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    version: dict[str, Any],
+    info: dict[str, Any],
+    said: str,
+) -> None:
+    answers = {"/version": version, "/info": info}
+    monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
+    dockerhost.look("unix:///run/engine.sock", is_kernel=True)
+    output = capsys.readouterr().err
+    assert said in output
+    assert bool(output) is bool(said)
+
+
+def test_a_users_own_podman_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = {"/version": PODMAN, "/info": {"Rootless": True}}
+    monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
+    with pytest.raises(Failure, match="use that of root"):
+        dockerhost.look("unix:///run/user/1000/podman/podman.sock", is_kernel=True)
