@@ -35,11 +35,11 @@ from skep.domain.messages.history import (
     Reading,
     Subject,
 )
-from skep.manager.history.adapters.database import HistoryFile
-from skep.manager.history.core.keeping import HOUR_S
-from skep.manager.history.service import GET, PERIOD_S, REPORT, History
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.store import Store
+from skep.manager.timeseries.adapters.database import HistoryFile
+from skep.manager.timeseries.core.retention import HOUR_S
+from skep.manager.timeseries.service import GET, PERIOD_S, REPORT, History
 from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import LoopClock, Monotonic, WallNs, real_env

@@ -43,19 +43,19 @@ from skep.manager.adapters.authority import follow_authority, read_founding_auth
 from skep.manager.adapters.metrics import database_bytes
 from skep.manager.adapters.renewal import keep_manager_renewed
 from skep.manager.certificates.adapters.authority import AcmeAuthority
-from skep.manager.gateway.adapters.http import HttpServer
-from skep.manager.gateway.adapters.registry import attempt_login
-from skep.manager.gateway.adapters.tls import ServerCertificate
-from skep.manager.history.adapters.database import HistoryFile
+from skep.manager.dockerapi.adapters.http import HttpServer
+from skep.manager.dockerapi.adapters.registry import attempt_login
+from skep.manager.dockerapi.adapters.tls import ServerCertificate
 from skep.manager.identity.permissions import SERVICES
-from skep.manager.leader.founding import ManagerConfig
-from skep.manager.page.adapters.listener import OwnCertificates, PageListener
+from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.guard import LogBroken
 from skep.manager.raft.core.members import Member, Members, in_order
 from skep.manager.raft.core.model import DiskFailed, RemovedFromCluster
 from skep.manager.raft.replica import StateFailed
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.server.node import ManagerNode
+from skep.manager.timeseries.adapters.database import HistoryFile
+from skep.manager.webui.adapters.listener import OwnCertificates, PageListener
 from skep.rpc.datagrams import UdpSockets
 from skep.rpc.eventloop import read_all_events
 from skep.rpc.server import MESSAGE_LIMIT_BYTES

@@ -226,7 +226,11 @@ def test_no_text_advises_to_install_a_package_called_skep() -> None:
     advice = re.compile(
         r"(?<!apt-get )\b(install|pull)\b[^\n`]*[ '\"]skep(\[\w+\])?(?=['\"`\n]|==|$)"
     )
-    texts = [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "skep/ui/page").glob("*")]
+    texts = [
+        ROOT / "README.md",
+        *(ROOT / "docs").glob("*.md"),
+        *(ROOT / "skep/ui/static").glob("*"),
+    ]
     places = [*texts, *(ROOT / path for path in sources("skep", *OURS[1:]))]
     found = [f"{path}: {line[0]}" for path in places for line in advice.finditer(path.read_text())]
     assert found == []

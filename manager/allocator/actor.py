@@ -12,6 +12,13 @@ from skep.domain.checks.service import collide
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Cluster, Network, Object, Service, Task, TaskUser, Volume
+from skep.manager.allocator.core.index import (
+    Taken,
+    holds_addresses,
+    is_new,
+    may_have_vips,
+    needs_ingress_address,
+)
 from skep.manager.allocator.core.networks import (
     Cursors,
     Hosts,
@@ -25,13 +32,6 @@ from skep.manager.allocator.core.networks import (
     vip_indexes,
 )
 from skep.manager.allocator.core.numbers import ports_for, relay_pool
-from skep.manager.allocator.core.taken import (
-    Taken,
-    holds_addresses,
-    is_new,
-    may_have_vips,
-    needs_ingress_address,
-)
 from skep.manager.allocator.core.tasks import Equipment, blocks_for, next_number
 from skep.manager.allocator.core.users import Users, unused
 from skep.manager.reconciler.index import Followed

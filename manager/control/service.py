@@ -50,8 +50,8 @@ from skep.manager.control.core.stored import adds_no_spec
 from skep.manager.control.core.targets import check_targets
 from skep.manager.control.images import Images
 from skep.manager.control.reads import Read, Reads
+from skep.manager.identity.fairness import Pace
 from skep.manager.identity.meter import UserMeter
-from skep.manager.identity.shares import Pace
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.reconciler.index import Followed
 from skep.manager.store.core.transaction import Transaction

@@ -20,8 +20,8 @@ from skep.domain.rows.objects import Cluster
 from skep.domain.rows.people import Quota, User
 from skep.errors import CallError, Code
 from skep.manager.identity import permissions
+from skep.manager.identity.core.authentication import why_unknown
 from skep.manager.identity.core.joining import raft_id_of
-from skep.manager.identity.core.known import why_unknown
 from skep.manager.raft.core.members import Members
 from skep.manager.rpc.errors import duplicate_error
 from skep.manager.store.core.command import Change

@@ -19,8 +19,8 @@ from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.nodes import ManagerRow
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.images.actor import ImageKeeper
+from skep.manager.leader.bootstrap import ManagerConfig, found_cluster
 from skep.manager.leader.client import LeaderClient
-from skep.manager.leader.founding import ManagerConfig, found_cluster
 from skep.manager.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.raft.core.members import NO_MEMBERS, Members
 from skep.manager.raft.core.model import Leadership

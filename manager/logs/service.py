@@ -28,10 +28,10 @@ from skep.errors import CallError, Code
 from skep.manager.control.core.audit import Note, discard, note_denials
 from skep.manager.control.core.rights import check_rows, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
-from skep.manager.identity.shares import Shares
+from skep.manager.identity.fairness import Shares
 from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.logs.core.selector import select, tasks_of
 from skep.manager.logs.core.subscription import LogSubscription, NodeRequest
-from skep.manager.logs.core.wanted import select, tasks_of
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.store.core.command import Change
 from skep.manager.store.store import Store

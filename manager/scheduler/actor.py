@@ -18,7 +18,6 @@ from skep.domain.volumes import is_named_late, slot_volumes
 from skep.manager.reconciler.index import Followed
 from skep.manager.reconciler.loop import CHANGES_LIMIT, Reconciler, log_first
 from skep.manager.scheduler.core.budget import PassBudget
-from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import Demand, RunSlot
 from skep.manager.scheduler.core.place import (
     DemandOf,
@@ -28,6 +27,7 @@ from skep.manager.scheduler.core.place import (
     place,
     place_instead,
 )
+from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.scheduler.core.storage import write_places
 from skep.manager.scheduler.core.usage import Usage, likeness
 from skep.manager.scheduler.core.volumes import VolumePlaces, measure_places

@@ -26,32 +26,32 @@ from skep.manager.control.service import Control
 from skep.manager.control.updater import StackUpdater
 from skep.manager.control.watch import Watches
 from skep.manager.diagnose.service import Diagnoses
+from skep.manager.dockerapi.context import Freshness, context_of
+from skep.manager.dockerapi.service import Gateway
 from skep.manager.endpoints import service as endpoints
 from skep.manager.endpoints.service import EndpointServer
-from skep.manager.execution.images import ImageCalls, Pushes
-from skep.manager.execution.programs import Execs
-from skep.manager.execution.taskjobs import TaskJobs
-from skep.manager.execution.upgrades import Upgrades
-from skep.manager.execution.volumes import VolumeJobs
-from skep.manager.gateway.context import Freshness, context_of
-from skep.manager.gateway.service import Gateway
-from skep.manager.history.core.keeping import HistoryDisk
-from skep.manager.history.service import History
 from skep.manager.identity.authorizer import Authorizer
 from skep.manager.identity.meter import UserMeter
+from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.leader.components import LeaderComponents
-from skep.manager.leader.founding import ManagerConfig
 from skep.manager.leader.status import StatusReporter
 from skep.manager.logs.service import LogReaders
-from skep.manager.page.context import PageContext
+from skep.manager.nodeproxy.images import ImageCalls, Pushes
+from skep.manager.nodeproxy.programs import Execs
+from skep.manager.nodeproxy.task_ops import TaskJobs
+from skep.manager.nodeproxy.upgrades import Upgrades
+from skep.manager.nodeproxy.volumes import VolumeJobs
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.node import RaftNode
 from skep.manager.raft.storage.keystore import KeyStore
 from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
-from skep.manager.server.shows import Shows
+from skep.manager.server.tables import Shows
 from skep.manager.store.store import Store
+from skep.manager.timeseries.core.retention import HistoryDisk
+from skep.manager.timeseries.service import History
+from skep.manager.webui.context import PageContext
 from skep.runtime.env import DatagramSocket, Env, Listener, Service, Stream, Transport
 from skep.runtime.supervisor import Child, Supervisor
 

@@ -19,7 +19,7 @@ NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 
 def begun(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
     """The job with one more run of its present spec. An exclusive one begins in its turn (see
-    `skep.manager.orchestrator.core.turns`)."""
+    `skep.manager.orchestrator.core.concurrency`)."""
     job = service.job or JobStatus()
     run = replace(_newest(service, now_ns), planned_ns=planned_ns)
     return replace(service, job=replace(job, runs=(*job.runs, run)))

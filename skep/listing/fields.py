@@ -4,8 +4,8 @@ To add a column, add a `Field` to the list's fields, which are in this package o
 command. Its value is for scripts, and `text` for people, such as `ago` for a time. If Docker's
 templates have another name for it, add that to `skep.cli.views.listformat`.
 
-The web page has columns of its own: services in skep/ui/page/home.js, all others in lists.js. Their
-values are fields of the documents in `skep.ui.core.viewmodels`.
+The web page has columns of its own: services in skep/ui/static/home.js, all others in lists.js.
+Their values are fields of the documents in `skep.ui.core.viewmodels`.
 """
 
 from __future__ import annotations

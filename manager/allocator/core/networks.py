@@ -15,6 +15,7 @@ from skep.domain.base import NetworkId, replace
 from skep.domain.checks.service import INGRESS_NETWORK
 from skep.domain.rows.objects import Cluster, Network, Service, Task, Vip
 from skep.domain.spec.service import EndpointMode, NetworkSpec
+from skep.manager.allocator.core.index import Taken, holds_addresses, may_have_vips
 from skep.manager.allocator.core.numbers import (
     Pool,
     address_text,
@@ -23,7 +24,6 @@ from skep.manager.allocator.core.numbers import (
     span_of,
 )
 from skep.manager.allocator.core.subnets import held_subnets, pools_of, widened, widest_share
-from skep.manager.allocator.core.taken import Taken, holds_addresses, may_have_vips
 from skep.manager.store.core.tables import View
 
 # Far above those of a Docker Swarm, which counts from 4096 and may run on the same machines:

@@ -20,10 +20,10 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.spec.routing import is_on_ingress
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 from skep.errors import CallError, Rejected
+from skep.manager.allocator.core.index import holds_addresses
 from skep.manager.allocator.core.networks import ingress_of
 from skep.manager.allocator.core.numbers import do_overlap
 from skep.manager.allocator.core.subnets import IPV4, known_subnets, outdated_nodes
-from skep.manager.allocator.core.taken import holds_addresses
 from skep.manager.control.core.checks import (
     NAMES_LIMIT,
     check_name_free,

@@ -30,7 +30,7 @@ from skep.domain.storage import (
 )
 from skep.manager.control.core.checks import mark_removed
 from skep.manager.rpc.errors import failed_precondition
-from skep.manager.scheduler.core.demands import has_room
+from skep.manager.scheduler.core.requirements import has_room
 from skep.manager.services.anonymous import volumes_of_service
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction

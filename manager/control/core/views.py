@@ -26,9 +26,9 @@ from skep.manager.orchestrator.core.slots import (
     slots_of,
 )
 from skep.manager.orchestrator.core.snapshot import Snapshot, read_snapshot
-from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import first_refusal, loads_by_node, takes_tasks
 from skep.manager.scheduler.core.place import why_unplaceable
+from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.store.core.tables import View
 
 # Different problems of one service that are worth showing, and slots to name for each.

@@ -2,7 +2,7 @@
 
 The files are on nodes. When the row is removed, each node is left with an entry in
 `Node.removed_volumes`, and deletes them as soon as it can. Those of shared volumes are deleted by
-`skep.manager.execution.volumes`."""
+`skep.manager.nodeproxy.volumes`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Nothing is queued for followers. When one at version v is ready for more, it gets the difference
 from v to now, so that a slow one skips what came and went. It concerns what the follower's node
-needs (`portions`). All managers find the same by the same version, since a follower may turn to
+needs (`node_view`). All managers find the same by the same version, since a follower may turn to
 another one at any time.
 """
 
@@ -32,7 +32,7 @@ from skep.domain.options.templates import set_hostname
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.endpoints.core.portions import NodeNetworks, Portions
+from skep.manager.endpoints.core.node_view import NodeNetworks, Portions
 from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View

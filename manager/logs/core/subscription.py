@@ -20,7 +20,7 @@ from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest
 from skep.domain.messages.session import LogPage, LogStreamRequest, LogWanted
 from skep.domain.rows.objects import Task
 from skep.manager.dispatcher.core.nodes import node_name
-from skep.manager.logs.core.wanted import (
+from skep.manager.logs.core.selector import (
     Selection,
     Standing,
     is_over,

@@ -25,13 +25,13 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.jobs import JobStatus, Run, RunState
 from skep.domain.spec.service import RestartPolicy, ServiceMode, ServiceSpec
+from skep.manager.orchestrator.core.concurrency import take_turns
 from skep.manager.orchestrator.core.desired_slots import nodes_without
 from skep.manager.orchestrator.core.plan import Plan
 from skep.manager.orchestrator.core.restart import may_restart, start_ns, start_when_due
 from skep.manager.orchestrator.core.schedule import start_due_runs, without_old_runs
 from skep.manager.orchestrator.core.slots import in_order
 from skep.manager.orchestrator.core.snapshot import Snapshot
-from skep.manager.orchestrator.core.turns import take_turns
 from skep.manager.services.runs import NODE_RETURN_LIMIT_NS, with_newest_spec, with_run
 
 # The pause before the second attempt of a scheduled job's task, doubled for each further one. All

@@ -19,8 +19,8 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import ServiceSpec, UpdateOrder
 from skep.domain.storage import forbids_overlap, is_single_replica
 from skep.manager.orchestrator.core.downgrades import protected_task_revision
-from skep.manager.scheduler.core.demands import Demands, RoomFinder, is_pinned
 from skep.manager.scheduler.core.filters import Demand, excludes_successor, incompatibility
+from skep.manager.scheduler.core.requirements import Demands, RoomFinder, is_pinned
 from skep.manager.services.revisions import spec_of
 from skep.manager.services.writers import previous_writers
 from skep.manager.store.core.tables import View

@@ -22,7 +22,7 @@ from skep.domain.storage import (
     may_retain_anonymous_volumes,
     storage_of,
 )
-from skep.manager.scheduler.core.demands import Demands
+from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.scheduler.core.storage import write_places
 from skep.manager.services.anonymous import has_unrecorded_volumes, record_volumes
 from skep.manager.services.revisions import spec_of

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 from skep.domain.base import ServiceId
 from skep.domain.rows.objects import Task
-from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import Demand
+from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.scheduler.core.volumes import VolumePlaces
 
 # For examining all nodes, which is done once for each task revision.

@@ -13,10 +13,10 @@ from skep.domain.base import NodeId, ServiceId, TaskId
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Object, Revision, Service, Task, Volume
 from skep.domain.rows.problems import Problem
-from skep.manager.scheduler.core.demands import Demands
 from skep.manager.scheduler.core.filters import Demand, NodeLoad, held_by, loads_by_node
 from skep.manager.scheduler.core.loadindex import LoadIndex
 from skep.manager.scheduler.core.place import count_loads, failure_weight, is_placeable, is_recent
+from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.store.core.tables import View
 
 K = TypeVar("K")

@@ -31,7 +31,7 @@ from skep.ui.follower import Follower
 from skep.ui.output import Lines, follow
 from skep.ui.users import Door, User, allowed
 
-PAGE = Path(__file__).parents[1] / "page"
+PAGE = Path(__file__).parents[1] / "static"
 KINDS = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",

@@ -17,7 +17,7 @@ from skep.domain.rows.states import DesiredState
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.updates import Obstacle
 from skep.errors import Rejected
-from skep.manager.allocator.core import taken
+from skep.manager.allocator.core import index
 from skep.manager.control import service as control
 from skep.manager.control.core.requests import once
 from skep.manager.dispatcher.core import liveness
@@ -226,7 +226,7 @@ def _restored_revisions(patch: pytest.MonkeyPatch) -> None:
 
 
 def _held_addresses(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(taken, "holds_addresses", lambda task: task.is_wanted and not task.is_terminal)
+    patch.setattr(index, "holds_addresses", lambda task: task.is_wanted and not task.is_terminal)
 
 
 def _kept_tasks(patch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.jobs import Run
 from skep.domain.spec.schedules import next_run_ns
 from skep.manager.dispatcher.core import liveness
-from skep.manager.orchestrator.core import jobs, schedule, turns
+from skep.manager.orchestrator.core import concurrency, jobs, schedule
 from skep.manager.services import runs
 from tests.sim.ablations.ablation import Ablation
 
@@ -41,7 +41,7 @@ def _moved(patch: pytest.MonkeyPatch) -> None:
 
 def _half_way(patch: pytest.MonkeyPatch) -> None:
     """A newer run ends the one before it, whatever that is doing."""
-    patch.setattr(turns, "is_running", lambda *_: False)
+    patch.setattr(concurrency, "is_running", lambda *_: False)
     patch.setattr(runs, "is_running", lambda *_: False)
 
 
@@ -54,13 +54,13 @@ def _reported(patch: pytest.MonkeyPatch) -> None:
     def is_at_work(task: Task) -> bool:
         return task.is_at_work and not task.is_terminal
 
-    patch.setattr(turns, "is_running", is_running)
+    patch.setattr(concurrency, "is_running", is_running)
     patch.setattr(runs, "is_running", is_running)
 
 
 def _beside(patch: pytest.MonkeyPatch) -> None:
     """A run begins when the one before it was ended, not when its tasks have stopped."""
-    patch.setattr(turns, "_obstacle", lambda _, __, before: "it runs" if before else "")
+    patch.setattr(concurrency, "_obstacle", lambda _, __, before: "it runs" if before else "")
 
 
 def _lost(patch: pytest.MonkeyPatch) -> None:

@@ -15,10 +15,10 @@ from skep.client import connect
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.history import MEASURES, STEP_S, HistoryOf, Mark, Reading, Subject
 from skep.domain.rows.nodes import NodeDescription
-from skep.manager.history.adapters.database import Database
-from skep.manager.history.core.keeping import Question, Table
-from skep.manager.history.core.minutes import Minute
-from skep.manager.history.service import LAG_S, PERIOD_S
+from skep.manager.timeseries.adapters.database import Database
+from skep.manager.timeseries.core.minutes import Minute
+from skep.manager.timeseries.core.retention import Question, Table
+from skep.manager.timeseries.service import LAG_S, PERIOD_S
 from skep.runtime.env import Env
 from skep.worker.adapters.recorder import MOMENTS_AT_ONCE, Recorder
 from skep.worker.agent.agent import Agent

@@ -13,7 +13,7 @@ from skep.domain.messages import control as c
 from skep.domain.rows import people as p
 from skep.identity import authority
 from skep.manager.control.core import audit, people
-from skep.manager.leader.founding import found_users
+from skep.manager.leader.bootstrap import found_users
 from skep.manager.store.core.command import Database, encode_command
 from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import RandomIds

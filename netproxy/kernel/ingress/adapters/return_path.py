@@ -31,7 +31,7 @@ class Doorway:
     """The programs of a node's tasks, with the maps that they share. All methods block.
 
     A task that has begun with them keeps them to its end, and so does one that has begun with the
-    rules of `sources`.
+    rules of `return_routes`.
     """
 
     def __init__(self) -> None:

@@ -11,7 +11,7 @@ rules, the connection tracking and the routing. Then one goes the long way again
   map, for fragments or on an interface that has just appeared, packets go the long way.
 - Packets that open or end a connection go the long way, which keeps its state in the kernel true.
 
-For clients that open many connections, the same programs choose the task as well: see `untracked`.
+For clients that open many connections, the same programs choose the task as well: see `notrack`.
 
 Only the kernel's record of sequence numbers falls behind, so it has to be liberal about them
 (`nf_conntrack_tcp_be_liberal`).

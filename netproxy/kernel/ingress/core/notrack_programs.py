@@ -1,4 +1,4 @@
-"""The parts of the shortcut's programs that choose tasks and follow connections; see `untracked`.
+"""The parts of the shortcut's programs that choose tasks and follow connections; see `notrack`.
 
 Registers are those of `packets`. The parts use the stack from 88 to 200 bytes below its top. The
 number of a side is 0 for the client and 1 for the task.

@@ -1,9 +1,9 @@
 """The BPF programs in the namespaces of tasks that serve published TCP ports.
 
-They do for TCP what the rules of `sources` do, without connection tracking. A packet's mark becomes
-the number of the node that it came in by. TCP's sockets keep that mark (tcp_fwmark_accept), and the
-routes of `sources` lead their answers back. Only nodes may send: a published port is the only way
-in.
+They do for TCP what the rules of `return_routes` do, without connection tracking. A packet's mark
+becomes the number of the node that it came in by. TCP's sockets keep that mark (tcp_fwmark_accept),
+and the routes of `return_routes` lead their answers back. Only nodes may send: a published port is
+the only way in.
 
 Clients choose their ports separately for each node, so two connections by two nodes may look the
 same to a task. The second one then gets another port. The task's own sockets show whether it looks

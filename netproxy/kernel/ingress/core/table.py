@@ -1,8 +1,8 @@
 """The node's nftables table: published ports, and tasks' connections out of the cluster.
 
 A new connection to one of the node's own addresses at a published port is sent to one of the
-service's tasks over the ingress network, in turn, with the client's address unchanged (`sources`
-describes the way back). The relay serves loopback addresses and IPv6.
+service's tasks over the ingress network, in turn, with the client's address unchanged
+(`return_routes` describes the way back). The relay serves loopback addresses and IPv6.
 
 The port of a service without tasks refuses at once. If a new connection to a published port arrives
 untranslated, it was looked up while the table changed, and is dropped: otherwise the kernel would
@@ -45,7 +45,7 @@ from skep.netproxy.kernel.nft.core.writer import (
 PortKey = tuple[int, int]
 """Protocol number and published port."""
 # The priority of a packet for a task that the rules have let through as a new connection. BPF reads
-# it (see `untracked`), and the link to the ingress network clears it. No traffic class has it.
+# it (see `notrack`), and the link to the ingress network clears it. No traffic class has it.
 NEW_PRIORITY = 0x7FFF_7FFF
 
 

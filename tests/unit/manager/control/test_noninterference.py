@@ -54,15 +54,15 @@ from skep.domain.spec.storage import FileReference, SecretSpec
 from skep.errors import CallError, Code, Rejected
 from skep.manager.control.core.targets import TARGETS
 from skep.manager.control.service import MUTATIONS, PLAN
-from skep.manager.gateway.context import Context, context_of
-from skep.manager.gateway.core.tasks import invented_id
-from skep.manager.gateway.messages import Answer, Request
-from skep.manager.gateway.service import Gateway
-from skep.manager.history.core.marks import CRASH
+from skep.manager.dockerapi.context import Context, context_of
+from skep.manager.dockerapi.core.tasks import invented_id
+from skep.manager.dockerapi.messages import Answer, Request
+from skep.manager.dockerapi.service import Gateway
 from skep.manager.identity.permissions import PERMISSIONS
 from skep.manager.leader.client import LeaderClient
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
+from skep.manager.timeseries.core.marks import CRASH
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
 from tests.unit.manager.build import node, task
@@ -75,8 +75,8 @@ from tests.unit.manager.control.whole_api import (
     read_stream,
     serve_all,
 )
+from tests.unit.manager.dockerapi.test_service import CONFIG
 from tests.unit.manager.fake_raft import FakeRaft
-from tests.unit.manager.gateway.test_service import CONFIG
 from tests.unit.manager.server.test_deployers import CREATED, IMAGE, attempts, numbered, refs
 
 CONTROL = "skep.v1.Control/"

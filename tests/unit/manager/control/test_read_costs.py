@@ -30,8 +30,8 @@ from skep.manager.control.core.spec_permissions import check_spec
 from skep.manager.control.core.stacks import remove_stack
 from skep.manager.control.core.volume_users import VolumeMatcher, VolumeUsers
 from skep.manager.control.core.volumes import volume_views
-from skep.manager.gateway.core.filters import select
-from skep.manager.server import shows
+from skep.manager.dockerapi.core.filters import select
+from skep.manager.server import tables
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import Env
@@ -239,7 +239,7 @@ def test_long_reads_pause(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_show_leaves_large_objects_to_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shows, "READ_LIMIT_BYTES", 20_000)
+    monkeypatch.setattr(tables, "READ_LIMIT_BYTES", 20_000)
 
     async def body(env: Env) -> None:
         manager = Manager(env)

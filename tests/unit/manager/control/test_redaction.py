@@ -20,7 +20,7 @@ from skep.domain.rows.images import Blob, Image
 from skep.domain.rows.objects import Service, Task
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.manager.control.core.targets import TARGETS
-from skep.manager.gateway.messages import Answer, Request
+from skep.manager.dockerapi.messages import Answer, Request
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.control.deployers import spec
 from tests.unit.manager.control.test_noninterference import (

@@ -27,7 +27,7 @@ from skep.manager.control.core.stackrevisions import REVISIONS_KEPT
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.control.core.volumes import remove_volume
 from skep.manager.dispatcher.core.dependencies import Dependencies
-from skep.manager.execution.volumes import why_refused
+from skep.manager.nodeproxy.volumes import why_refused
 from skep.manager.services.authors import act_for
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.engine.docker.core.mounts import (

@@ -38,19 +38,19 @@ from skep.manager.control.pagelinks import PageLinks
 from skep.manager.control.service import Control
 from skep.manager.diagnose.service import Diagnoses
 from skep.manager.endpoints.service import EndpointServer
-from skep.manager.execution.images import Pushes
-from skep.manager.execution.programs import Execs
-from skep.manager.execution.taskjobs import TaskJobs
-from skep.manager.execution.volumes import VolumeJobs
-from skep.manager.history.service import History
 from skep.manager.identity import permissions
 from skep.manager.leader.client import LeaderClient
 from skep.manager.logs.service import LogReaders
+from skep.manager.nodeproxy.images import Pushes
+from skep.manager.nodeproxy.programs import Execs
+from skep.manager.nodeproxy.task_ops import TaskJobs
+from skep.manager.nodeproxy.volumes import VolumeJobs
 from skep.manager.raft.core.members import Members
 from skep.manager.rpc import calls
-from skep.manager.server.shows import Shows
+from skep.manager.server.tables import Shows
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
+from skep.manager.timeseries.service import History
 from skep.runtime.env import Env, Stream, StreamHandler
 from skep.runtime.env import Service as Served
 

@@ -16,6 +16,7 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import StackSpec
 from skep.errors import CallError, Rejected
+from skep.manager.logs.core.selector import TAIL_LIMIT, select
 from skep.manager.logs.core.subscription import (
     PAGES_WAITING,
     PATIENCE_S,
@@ -23,7 +24,6 @@ from skep.manager.logs.core.subscription import (
     LogSubscription,
     NodeRequest,
 )
-from skep.manager.logs.core.wanted import TAIL_LIMIT, select
 from skep.manager.store.core.tables import Tables
 from skep.runtime.env import Random, RandomIds
 from tests.unit.manager.build import node, service, task

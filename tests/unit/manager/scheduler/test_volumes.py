@@ -28,7 +28,7 @@ from skep.errors import CallError
 from skep.manager.control.core.nodes import remove_node
 from skep.manager.control.core.volumes import renew_volume
 from skep.manager.scheduler.actor import place_pending
-from skep.manager.scheduler.core.demands import nodes_for
+from skep.manager.scheduler.core.requirements import nodes_for
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, service, service_spec, task

@@ -20,7 +20,7 @@ from skep.identity import certificates
 from skep.identity.adapters.credentials import Credentials, write_identity
 from skep.identity.certificates import read_caller
 from skep.manager.identity.permissions import SERVICES
-from skep.manager.leader.founding import ManagerConfig
+from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.codec import FRAME_LIMIT_BYTES
 from skep.manager.raft.core.members import Member, in_order
 from skep.manager.server.node import ManagerNode

@@ -38,11 +38,11 @@ from skep.domain.spec.storage import ConfigSpec
 from skep.errors import BudgetExceeded, CallError, Code
 from skep.identity.certificates import read_caller
 from skep.manager.control.core import planning
-from skep.manager.gateway.messages import Answer, Request
+from skep.manager.dockerapi.messages import Answer, Request
 from skep.manager.identity import budgets, meter
 from skep.manager.identity.meter import UserMeter
 from skep.manager.identity.permissions import BUDGETS, PERMISSIONS
-from skep.manager.page import accounts
+from skep.manager.webui import accounts
 from skep.rpc.errors import grpc
 from skep.rpc.server import FOREIGN_LIMIT_BYTES
 from skep.runtime.env import Sandbox
@@ -50,10 +50,10 @@ from skep.runtime.sandbox import ProcessSandbox
 from skep.ui import changes, reads
 from skep.ui.actions import ACTIONS
 from tests.unit.manager.control.deployers import spec
-from tests.unit.manager.page.test_page import Browser, visit
 from tests.unit.manager.server import test_foreign as foreign
 from tests.unit.manager.server.stage import GET, Stage, staged
 from tests.unit.manager.server.test_deployers import answer
+from tests.unit.manager.webui.test_page import Browser, visit
 
 T = TypeVar("T")
 CONTROL = "skep.v1.Control/"

@@ -1,0 +1,328 @@
+"""The gateway's HTTP server, by aiohttp: on a unix socket, and by TLS for the cluster's users.
+
+aiohttp takes 15 MB and a quarter of a second to import. A manager does that when the first client
+connects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import logging
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+from skep.domain.identity import Caller, Identity, current_caller
+from skep.errors import Rejected, StreamBroken
+from skep.identity.adapters.tls import peer_of
+from skep.manager.dockerapi.adapters.halfclose import HalfClosingTls
+from skep.manager.dockerapi.core.facts import API_VERSION
+from skep.manager.dockerapi.messages import Answer, Request, Upgrade, refusal
+from skep.runtime import unixsocket
+from skep.runtime.env import Env
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+log = logging.getLogger(__name__)
+
+Handler = Callable[[Request], Awaitable[Answer | Upgrade]]
+
+# A spec with its configs stays far below that; the control API takes no more either.
+BODY_LIMIT_BYTES = 8 * 1024 * 1024
+# As in dockerd: dockerode repeats a whole spec in the query, and logins at registries are long.
+HEAD_LIMIT_BYTES = 1024 * 1024
+BACKLOG = 1024
+PIECE_BYTES = 64 * 1024
+# A certificate of this kind never expires before the process ends.
+_FOREVER_NS = (1 << 63) - 1
+
+
+class HttpServer:
+    """Listens from `start` on, and serves from the first connection on."""
+
+    def __init__(self, env: Env, handler: Handler, local: Identity) -> None:
+        """Callers on the unix socket act as `local`."""
+        self._env = env
+        self._handler = handler
+        self._local = Caller(identity=local, serial="", expires_ns=_FOREVER_NS, address="unix")
+        self._waiting: list[socket.socket] = []
+        self._listening: list[asyncio.Server] = []
+        self._runner: web.ServerRunner | None = None
+        self._path: Path | None = None
+        self._turn = asyncio.Lock()
+
+    def listen_unix(self, path: Path) -> None:
+        """Listen on a unix socket that only this process's user, and root, can open. Raises
+        OSError."""
+        self._listen(unixsocket.bind(path), None)
+        self._path = path
+
+    def listen_tls(self, address: tuple[str, int], context: ssl.SSLContext) -> int:
+        """Listen for clients with a certificate of the cluster; returns the port. Raises
+        OSError."""
+        sock = socket.socket(socket.AF_INET6 if ":" in address[0] else socket.AF_INET)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(address)
+        self._listen(sock, context)
+        return int(sock.getsockname()[1])
+
+    def _listen(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
+        sock.listen(BACKLOG)
+        sock.setblocking(False)
+        self._waiting.append(sock)
+        loop = asyncio.get_running_loop()
+
+        def connected() -> None:
+            loop.remove_reader(sock)
+            self._waiting.remove(sock)
+            self._env.spawn("gateway/http", self._serve(sock, context))
+
+        loop.add_reader(sock, connected)
+
+    async def _serve(self, sock: socket.socket, context: ssl.SSLContext | None) -> None:
+        async with self._turn:
+            if self._runner is None:
+                loop = asyncio.get_running_loop()
+                module = await loop.run_in_executor(None, importlib.import_module, "aiohttp.web")
+                # The stream of a client that has gone must end, also while nothing happens.
+                server = module.Server(
+                    self._answer,
+                    access_log=None,
+                    handler_cancellation=True,
+                    logger=_requests_log(),
+                    max_line_size=HEAD_LIMIT_BYTES,
+                    max_field_size=HEAD_LIMIT_BYTES,
+                )
+                self._runner = module.ServerRunner(server, shutdown_timeout=0.5)
+                await self._runner.setup()
+        factory: Any = self._runner.server
+        if context is not None:
+            factory = partial(HalfClosingTls, context, factory)
+        loop = asyncio.get_running_loop()
+        listen: Any = loop.create_server
+        if sock.family == socket.AF_UNIX:
+            listen = partial(loop.create_unix_server, **unixsocket.KEEP_PATH)
+        self._listening.append(await listen(factory, sock=sock, backlog=BACKLOG))
+
+    async def close(self) -> None:
+        """Stop listening, and break open connections."""
+        loop = asyncio.get_running_loop()
+        for sock in self._waiting:
+            loop.remove_reader(sock)
+            sock.close()
+        self._waiting.clear()
+        for server in self._listening:
+            server.close()
+        if self._runner is not None:
+            await self._runner.cleanup()
+        if self._path is not None:
+            self._path.unlink(missing_ok=True)
+
+    # ------------------------------------------------------------------------------- one request
+
+    async def _answer(self, http: web.BaseRequest) -> web.StreamResponse:
+        from aiohttp import web
+
+        try:
+            caller = self._caller_of(http)
+            if "Origin" in http.headers and caller is not self._local:
+                # A browser has the user's certificate, and any page could send requests with it. No
+                # browser opens the socket: there, Portainer passes on what its own page has sent.
+                return _whole(refusal(403, "web pages can't call this API"))
+            current_caller.set(caller)
+            answer = await self._handler(await _request_of(http))
+        except _TooLarge:
+            answer = refusal(413, f"the request's body is larger than {BODY_LIMIT_BYTES} bytes")
+        except Rejected as error:
+            answer = refusal(403, str(error))
+        if isinstance(answer, Upgrade):
+            return await _upgrade(http, answer)
+        if answer.chunks is None:
+            return _whole(answer)
+        headers = {"Content-Type": answer.kind, **_HEADERS, **answer.headers}
+        response = web.StreamResponse(status=answer.status, headers=headers)
+        response.enable_chunked_encoding()
+        await response.prepare(http)
+        with contextlib.suppress(ConnectionError):
+            # Clients wait for the headers, and the first chunk may come late.
+            if answer.body:
+                await response.write(answer.body)
+            async with contextlib.aclosing(answer.chunks) as chunks:
+                async for chunk in chunks:
+                    await response.write(chunk)
+            await response.write_eof()
+        return response
+
+    def _caller_of(self, http: web.BaseRequest) -> Caller:
+        transport = http.transport
+        if transport is None:
+            raise Rejected("the connection is gone")
+        if transport.get_extra_info("sslcontext") is None:
+            return self._local
+        host, port, *_ = transport.get_extra_info("peername")
+        return peer_of(transport.get_extra_info("ssl_object").getpeercert(True), f"{host}:{port}")
+
+
+_HEADERS = {
+    "Api-Version": API_VERSION,
+    "Docker-Experimental": "false",
+    "Ostype": "linux",
+    "Server": "Skep (linux)",
+    "Cache-Control": "no-cache, no-store, must-revalidate",
+}
+
+
+def _whole(answer: Answer) -> web.Response:
+    from aiohttp import web
+
+    kind = {"Content-Type": answer.kind} if answer.body else {}
+    headers = {**kind, **_HEADERS, **answer.headers}
+    return web.Response(status=answer.status, body=answer.body, headers=headers)
+
+
+def _requests_log() -> logging.Logger:
+    """A log without malformed requests, which aiohttp writes out: they may contain secrets."""
+    from aiohttp.http import HttpProcessingError
+
+    def is_ours(record: logging.LogRecord) -> bool:
+        return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError))
+
+    found = logging.getLogger(f"{__name__}.requests")
+    found.addFilter(is_ours)
+    return found
+
+
+class _TooLarge(Exception):
+    """A body is larger than the limit."""
+
+
+def _continue(http: web.BaseRequest) -> None:
+    """Have the client send the body: until then, some wait for a second, and others forever."""
+    is_expected = http.headers.get("Expect", "").lower() == "100-continue"
+    if is_expected and http.transport is not None and not http.transport.is_closing():
+        http.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+
+async def _body_of(http: web.BaseRequest) -> bytes:
+    """The body, of which clients may not say the length. Raises _TooLarge."""
+    if (http.content_length or 0) > BODY_LIMIT_BYTES:
+        raise _TooLarge
+    if http.headers.get("Upgrade", "").lower() == "tcp":
+        # What follows the body is for the program that the client starts.
+        length = http.content_length
+        return await http.content.readexactly(length) if length else b""
+    _continue(http)
+    body = bytearray()
+    async for piece in http.content.iter_any():
+        body += piece
+        if len(body) > BODY_LIMIT_BYTES:
+            raise _TooLarge
+    return bytes(body)
+
+
+async def _request_of(http: web.BaseRequest) -> Request:
+    # Nothing but archives is sent by this method.
+    is_archive = http.method == "PUT"
+    if is_archive:
+        _continue(http)
+    body = b"" if is_archive else await _body_of(http)
+    return Request(
+        method=http.method,
+        path=unquote(http.rel_url.raw_path),
+        query=dict(http.query),
+        body=body,
+        registry_login=http.headers.get("X-Registry-Auth", ""),
+        client=http.headers.get("User-Agent", ""),
+        pieces=http.content.iter_any(),
+    )
+
+
+async def _upgrade(http: web.BaseRequest, upgrade: Upgrade) -> web.StreamResponse:
+    """Give the connection to `upgrade`, and close it afterwards."""
+    from aiohttp import web
+
+    headers = {"Connection": "Upgrade", "Upgrade": "tcp", "Content-Type": upgrade.kind}
+    response = web.StreamResponse(status=101, headers=headers)
+    response.force_close()
+    await response.prepare(http)
+    transport = http.transport
+    if transport is None:
+        return response
+    taken = _Taken(transport)
+    # aiohttp closes a connection when its client has nothing more to send.
+    transport.set_protocol(taken)
+    try:
+        await upgrade.run(taken)
+    except StreamBroken:
+        pass
+    finally:
+        transport.close()
+    return response
+
+
+class _Taken(asyncio.Protocol):
+    """A connection without HTTP, as a `skep.runtime.env.Stream` of bytes."""
+
+    certificate = b""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self.peer = str(transport.get_extra_info("peername") or "a unix socket")
+        self._transport = transport
+        self._received = bytearray()
+        self._is_ended = False
+        self._is_lost = False
+        self._changed = asyncio.Event()
+        self._is_writable = asyncio.Event()
+        self._is_writable.set()
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        if len(self._received) > PIECE_BYTES:
+            self._transport.pause_reading()
+        self._changed.set()
+
+    def eof_received(self) -> bool:
+        self._is_ended = True
+        self._changed.set()
+        # The other direction goes on.
+        return True
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._is_ended = self._is_lost = True
+        self._changed.set()
+        self._is_writable.set()
+
+    def pause_writing(self) -> None:
+        self._is_writable.clear()
+
+    def resume_writing(self) -> None:
+        self._is_writable.set()
+
+    async def send(self, frame: bytes) -> None:
+        await self._is_writable.wait()
+        if self._transport.is_closing():
+            raise StreamBroken(f"{self.peer}: closed by the client")
+        self._transport.write(frame)
+
+    async def receive(self) -> bytes | None:
+        """Some bytes, or None once the client has closed its end. Raises StreamBroken."""
+        while not self._received and not self._is_ended:
+            self._changed.clear()
+            await self._changed.wait()
+        if self._is_lost:
+            raise StreamBroken(f"{self.peer}: closed by the client")
+        found = bytes(self._received)
+        self._received.clear()
+        if found and not self._is_ended:
+            self._transport.resume_reading()
+        return found or None
+
+    async def close(self) -> None:
+        self._transport.close()

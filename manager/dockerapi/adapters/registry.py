@@ -1,0 +1,60 @@
+"""Tries logins at registries, by the API of the distribution specification. Nothing is kept."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from typing import Any
+
+from skep.domain.download_limits import LimitExceeded
+from skep.errors import Retryable
+from skep.manager.dockerapi.core.registries import (
+    Login,
+    Outcome,
+    is_for_all,
+    is_own,
+)
+from skep.rpc.boundedhttp import BoundedHttp, Route
+from skep.rpc.registries import authorization, trusted
+
+
+async def attempt_login(login: Login, is_anywhere: bool) -> Outcome:
+    """Ask a registry whether it accepts a login. Without `is_anywhere`, only at addresses that are
+    for all, wherever names, redirects or the registry's own answers lead."""
+    # Without redirects, cookies and proxies: each connection is one that is checked.
+    route = Route(tls=await asyncio.to_thread(trusted, login.server))
+    http = BoundedHttp(_open_anywhere if is_anywhere else _open_for_all)
+    problem = ""
+    async with contextlib.aclosing(http):
+        for scheme in ("https", "http") if is_own(login.server) else ("https",):
+            url = f"{scheme}://{login.server}/v2/"
+            try:
+                return Outcome(await _is_accepted(http, route, url, login))
+            except (Retryable, LimitExceeded, ValueError) as error:
+                problem = problem or str(error)
+    return Outcome(is_accepted=False, problem=problem)
+
+
+async def _is_accepted(http: BoundedHttp, route: Route, url: str, login: Login) -> bool:
+    async with http.request("GET", url, route) as response:
+        if response.status != 401:
+            return response.status == 200
+        question = response.headers.get("WWW-Authenticate", "")
+    header = await authorization(http, route, url, question, (login.username, login.password))
+    if not header:
+        return False
+    async with http.request("GET", url, route, {"Authorization": header}) as response:
+        return response.status == 200
+
+
+def _open_anywhere(info: tuple[Any, ...]) -> socket.socket:
+    return socket.socket(*info[:3])
+
+
+def _open_for_all(info: tuple[Any, ...]) -> socket.socket:
+    """A socket for an address that was looked up, of which it depends whether it may be used."""
+    address = info[4][0]
+    if not is_for_all(address):
+        raise OSError(f"{address} is for admins")
+    return socket.socket(*info[:3])

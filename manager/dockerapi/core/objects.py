@@ -1,0 +1,55 @@
+"""Rows of the database as Docker's objects: everything that the gateway's answers consist of.
+
+`msgspec.json` encodes them; some of their parts are in JSON already. Each object depends on few
+rows. What its key function gives stays equal as long as the object does, so that an encoded one can
+be kept until then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, NamedTuple
+
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
+from skep.manager.dockerapi.core.facts import Facts
+from skep.manager.dockerapi.core.files import config_object, secret_object
+from skep.manager.dockerapi.core.networks import network_key, network_object
+from skep.manager.dockerapi.core.nodes import node_key, node_object
+from skep.manager.dockerapi.core.services import (
+    service_key,
+    service_object,
+)
+from skep.manager.dockerapi.core.tasks import task_key, task_object
+from skep.manager.dockerapi.core.volumes import volume_object
+from skep.manager.store.core.tables import View
+
+
+class Kind(NamedTuple):
+    """How rows of one kind become objects, and what an object depends on: on rows alone, or also on
+    `Facts`."""
+
+    object_of: Callable[[View, Any], dict[str, Any]]
+    key: Callable[[View, Any], Hashable]
+    has_facts: bool = False
+
+
+def kinds(facts: Callable[[], Facts]) -> Mapping[type[Object], Kind]:
+    """The kinds of objects that have lists. `facts` gives the present ones."""
+    return {
+        Service: Kind(service_object, service_key),
+        Task: Kind(task_object, task_key),
+        Node: Kind(
+            lambda view, row: node_object(view, row, facts()),
+            lambda view, row: node_key(view, row, facts()),
+            has_facts=True,
+        ),
+        Network: Kind(network_object, network_key),
+        Config: Kind(lambda _, row: config_object(row), _version),
+        Secret: Kind(lambda _, row: secret_object(row), _version),
+        Volume: Kind(lambda _, row: volume_object(row), _version),
+    }
+
+
+def _version(_: View, row: Object) -> Hashable:
+    return row.version

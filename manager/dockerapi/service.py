@@ -1,0 +1,135 @@
+"""The Swarm part of Docker Engine's API, answered by one manager.
+
+https://docs.docker.com/reference/api/engine/ describes the API. Reads come from this manager's
+store; changes are calls of Skep's own API.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import replace
+
+from skep.domain.identity import current_caller
+from skep.errors import CallError, Rejected, Retryable
+from skep.manager.dockerapi.changes import Changes
+from skep.manager.dockerapi.context import CONTROL, Context
+from skep.manager.dockerapi.core.errors import status_of
+from skep.manager.dockerapi.core.facts import OLDEST_API
+from skep.manager.dockerapi.core.registries import Attempt
+from skep.manager.dockerapi.logins import Logins
+from skep.manager.dockerapi.messages import VERSION, Answer, Request, Upgrade, refusal
+from skep.manager.dockerapi.programs import Programs
+from skep.manager.dockerapi.reads import Reads
+from skep.manager.dockerapi.streams import Streams
+from skep.manager.dockerapi.task_ops import TaskJobs
+from skep.manager.dockerapi.volumes import Volumes
+from skep.manager.identity import budgets
+from skep.manager.identity.meter import limited_name
+
+log = logging.getLogger(__name__)
+
+Handler = Callable[[Request, str], Awaitable[Answer | Upgrade]]
+"""Answers a request. The text is the object's name or id in its path, or ""."""
+
+# Their names may have slashes: "/images/registry.example.org/team/web/json".
+_IMAGES = frozenset(("distribution", "images"))
+NO_IMAGES = (
+    "this is a Skep cluster, which has services and no single containers or images; use 'docker "
+    "service' and 'docker stack', or a Docker engine on the machine itself"
+)
+NO_CONTAINERS = (
+    "this is a Skep cluster, whose containers are the tasks of services: none can be created or "
+    "changed by itself; use 'docker service' and 'docker stack', or a Docker engine on the machine "
+    "itself"
+)
+
+
+class Gateway:
+    """Answers requests for `skep.domain.identity.current_caller`."""
+
+    def __init__(self, context: Context) -> None:
+        self._channel = context.channel
+        self._context = context
+        self._handlers: dict[str, Handler] = {
+            **Reads(context).handlers(),
+            **Changes(context).handlers(),
+            **Volumes(context).handlers(),
+            **Streams(context).handlers(),
+            **Programs(context).handlers(),
+            **TaskJobs(context).handlers(),
+        }
+
+    def try_logins_by(self, attempt: Attempt) -> None:
+        """Check clients' logins at registries, by `attempt`."""
+        self._handlers |= Logins(self._context, attempt).handlers()
+
+    async def answer(self, request: Request) -> Answer | Upgrade:
+        """Answer one request, also where it fails."""
+        if request.api < OLDEST_API:
+            why = (
+                f"client version 1.{request.api} is too old. Minimum supported API version is "
+                f"1.{OLDEST_API}, please upgrade your client to a newer version"
+            )
+            return refusal(400, why)
+        path = VERSION.sub("", request.path)
+        try:
+            size = len(request.body)
+            return await self._channel.meter.charge(self._handle(request, path), size)
+        except (CallError, Rejected, Retryable) as error:
+            return refusal(*status_of(error))
+        except Exception:
+            log.exception("docker-api=%s %s failed", request.method, path)
+            return refusal(500, "the manager has failed here; its log says why")
+
+    async def _handle(self, request: Request, path: str) -> Answer | Upgrade:
+        # Only some callers may use the API at all, whatever else they may do.
+        self._channel.allow(f"{CONTROL}GetCluster")
+        handler, ref = self._find(request.method, path)
+        if handler is None:
+            return _unknown(path)
+        if not limited_name(current_caller.get()):
+            return await handler(request, ref)
+        budgets.check_json("the request body", budgets.LARGE, request.body)
+        budgets.check_size("the filter", budgets.SMALL, len(request.query.get("filters", "")))
+        response = await handler(request, ref)
+        if isinstance(response, Upgrade):
+            run = response.run
+            return replace(response, run=lambda stream: self._channel.meter.charge(run(stream)))
+        if response.chunks is None:
+            self._channel.meter.hold_response_in_task(len(response.body))
+            return response
+        return replace(response, chunks=self._meter_chunks(response.chunks))
+
+    async def _meter_chunks(
+        self, chunks: AsyncGenerator[bytes, None]
+    ) -> AsyncGenerator[bytes, None]:
+        async with aclosing(chunks):
+            while (chunk := await self._channel.meter.charge(anext(chunks, None))) is not None:
+                yield chunk
+
+    def _find(self, method: str, path: str) -> tuple[Handler | None, str]:
+        method = "GET" if method == "HEAD" else method
+        kind, *rest = path.strip("/").split("/")
+        if kind in _IMAGES and len(rest) > 1:
+            rest = ["/".join(rest[:-1]), rest[-1]]
+        exact = self._handlers.get(f"{method} /{'/'.join((kind, *rest))}")
+        if exact is not None or not rest:
+            return exact, ""
+        ref, *action = rest
+        return self._handlers.get(f"{method} /{'/'.join((kind, '{}', *action))}"), ref
+
+
+_ENGINES = ("images", "build", "commit", "exec", "plugins", "session", "grpc")
+_REFUSED = {
+    **dict.fromkeys((*_ENGINES, "system"), NO_IMAGES),
+    "containers": NO_CONTAINERS,
+    "networks": "Skep's networks are removed by name, by 'docker network rm', and services are "
+    "connected by 'docker service update --network-add'",
+}
+
+
+def _unknown(path: str) -> Answer:
+    why = _REFUSED.get(path.strip("/").partition("/")[0])
+    return refusal(404, "page not found") if why is None else refusal(501, why)

@@ -1,0 +1,179 @@
+"""Answers that go on: logs and events."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from typing import Any
+
+import msgspec
+
+from skep.api import codec
+from skep.domain.base import SECOND_NS, pairs, replace
+from skep.domain.messages.logs import LogEvent, LogsRequest, LogStream
+from skep.domain.rows.objects import Service, Task
+from skep.errors import CallError, Code, Rejected
+from skep.manager.control.core.find import find
+from skep.manager.dockerapi.context import CONTROL, Context
+from skep.manager.dockerapi.core import events, frames
+from skep.manager.dockerapi.core.containers import task_of_container
+from skep.manager.dockerapi.core.filters import parse_filters, resolve
+from skep.manager.dockerapi.messages import (
+    MULTIPLEXED_STREAM,
+    RAW_STREAM,
+    Answer,
+    Request,
+)
+from skep.manager.identity.fairness import Shares
+from skep.manager.store.core.command import Change
+
+# A stream of logs is taken up again after a change of leaders, which takes a few seconds.
+ATTEMPTS = 40
+PAUSE_S = 0.5
+# Each costs a part of every write.
+WATCHERS_LIMIT = 64
+
+
+class Streams:
+    """See the module."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._watchers = Shares("streams of events", WATCHERS_LIMIT)
+
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+        """Handlers by method and path."""
+        return {
+            "GET /services/{}/logs": self._service_logs,
+            "GET /tasks/{}/logs": self._task_logs,
+            "GET /containers/{}/logs": self._container_logs,
+            "GET /events": self._events,
+        }
+
+    # ---------------------------------------------------------------------------------- logs
+
+    async def _service_logs(self, request: Request, ref: str) -> Answer:
+        await self._context.allow("GetService")
+        service = resolve(self._context.tables, Service, ref)
+        is_raw = service.spec.task.run.container.is_tty
+        return await self._logs(request, LogsRequest(services=(service.id,)), is_raw=is_raw)
+
+    async def _task_logs(self, request: Request, ref: str) -> Answer:
+        await self._context.allow("GetTask")
+        return await self._logs_of(find(self._context.tables, Task, ref), request)
+
+    async def _container_logs(self, request: Request, ref: str) -> Answer:
+        await self._context.allow("GetTask")
+        return await self._logs_of(task_of_container(self._context.tables, ref), request)
+
+    async def _logs_of(self, task: Task, request: Request) -> Answer:
+        service = self._context.tables.get(Service, task.service_id)
+        is_raw = service is not None and service.spec.task.run.container.is_tty
+        return await self._logs(request, LogsRequest(tasks=(task.id,)), is_raw=is_raw)
+
+    async def _logs(self, request: Request, wanted: LogsRequest, *, is_raw: bool) -> Answer:
+        streams = {
+            stream
+            for stream, name in ((LogStream.STDOUT, "stdout"), (LogStream.STDERR, "stderr"))
+            if request.flag(name)
+        }
+        if not streams:
+            raise Rejected("Bad parameters: you must choose at least one stream")
+        tail = request.query.get("tail", "all")
+        wanted = replace(
+            wanted,
+            tail=None if tail in ("all", "", "-1") else request.number("tail"),
+            since_ns=events.parse_time(request.query.get("since", "")) or None,
+            is_follow=request.flag("follow"),
+        )
+        shown = frames.LogForm(
+            streams=frozenset(streams),
+            has_times=request.flag("timestamps"),
+            has_details=request.flag("details"),
+            is_raw=is_raw,
+            until_ns=events.parse_time(request.query.get("until", "")) or None,
+        )
+        lines = self._lines(wanted)
+        # What is refused gets its status: it isn't known before the first event.
+        first = await anext(lines, None)
+
+        async def chunks() -> AsyncGenerator[bytes, None]:
+            async with contextlib.aclosing(lines):
+                if first is not None:
+                    yield frames.log_chunk(self._context.tables, first, shown)
+                    async for event in lines:
+                        yield frames.log_chunk(self._context.tables, event, shown)
+
+        return Answer(kind=RAW_STREAM if is_raw else MULTIPLEXED_STREAM, chunks=chunks())
+
+    async def _lines(self, request: LogsRequest) -> AsyncGenerator[LogEvent, None]:
+        """Events of one reader, over changes of leaders. The first may have no lines."""
+        positions: dict[str, str] = {}
+        failures = 0
+        while True:
+            stream = self._context.channel.open(f"{CONTROL}Logs")
+            try:
+                await stream.send(codec.encode(replace(request, positions=pairs(positions))))
+                while (data := await stream.receive()) is not None:
+                    event, failures = codec.decode(LogEvent, data), 0
+                    if event.task_id is not None and event.position:
+                        positions[event.task_id] = event.position
+                    yield event
+                return
+            except CallError as error:
+                failures += 1
+                if error.code is not Code.UNAVAILABLE or failures > ATTEMPTS:
+                    raise
+            finally:
+                await stream.close()
+            await self._context.env.clock.sleep(PAUSE_S)
+
+    # -------------------------------------------------------------------------------- events
+
+    async def _events(self, request: Request, _: str) -> Answer:
+        await self._context.allow("Watch")
+        filters = parse_filters(request.query.get("filters", ""))
+        since = events.parse_time(request.query.get("since", ""))
+        until = events.parse_time(request.query.get("until", ""))
+        with self._watchers.place():
+            pass  # What is refused gets its status.
+        return Answer(chunks=self._changes(events.Feed(filters), since, until))
+
+    async def _changes(
+        self, feed: events.Feed, since_ns: int | None, until_ns: int | None
+    ) -> AsyncGenerator[bytes, None]:
+        store, env = self._context.store, self._context.env
+        position, wake = store.version, asyncio.Event()
+        with contextlib.ExitStack() as held:
+            held.enter_context(self._watchers.place())
+            held.callback(store.subscribe(lambda _: wake.set()))
+            if since_ns is not None:
+                yield _lines_of(feed.past(self._redact(store.window.kept()), since_ns, until_ns))
+            while until_ns is None or env.wall() < until_ns:
+                changes: list[Change] | None = store.window.since(position)
+                position = store.version
+                wake.clear()
+                if changes is None:
+                    # The client has been slower than the cluster changes, for long.
+                    return
+                if data := _lines_of(feed.taken(self._redact(changes))):
+                    yield data
+                if until_ns is None:
+                    await wake.wait()
+                else:
+                    with contextlib.suppress(TimeoutError):
+                        pause_s = max(until_ns - env.wall(), 0) / SECOND_NS
+                        await env.clock.within(pause_s, wake.wait())
+                try:
+                    self._context.channel.allow(f"{CONTROL}Watch")
+                except CallError:
+                    # What has changed may be the user.
+                    return
+
+    def _redact(self, changes: Iterable[Change]) -> Iterable[Change]:
+        return map(self._context.redactor.hide_digests, changes)
+
+
+def _lines_of(found: Any) -> bytes:
+    return b"".join(msgspec.json.encode(each) + b"\n" for each in found)

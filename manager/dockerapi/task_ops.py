@@ -1,0 +1,167 @@
+"""`docker stats`, `docker top` and `docker cp`, which the tasks' nodes answer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+
+import msgspec
+
+from skep.api import codec
+from skep.domain.base import Pairs
+from skep.domain.messages.execution import (
+    ExecInput,
+    ExecMessage,
+    ExecOutput,
+    TaskAction,
+    TaskJob,
+)
+from skep.domain.rows.objects import Task
+from skep.domain.rows.states import TaskState
+from skep.errors import CallError, Code, Rejected
+from skep.manager.dockerapi.channel import OwnStream
+from skep.manager.dockerapi.context import Context
+from skep.manager.dockerapi.core.containers import task_of_container
+from skep.manager.dockerapi.core.stats import stats_object
+from skep.manager.dockerapi.messages import TAR, Answer, Request, answer
+from skep.runtime.chunks import in_pieces
+
+OBSERVE = "skep.v1.Execution/Observe"
+COPY = "skep.v1.Execution/Copy"
+FILE_HEADER = "X-Docker-Container-Path-Stat"
+"""The facts about a copied file that clients need."""
+
+# The engine's status for a refusal, which is the exit code.
+_CODES = {400: Code.INVALID_ARGUMENT, 403: Code.PERMISSION_DENIED, 404: Code.NOT_FOUND}
+
+
+class TaskJobs:
+    """See the module."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+        """Handlers by method and path."""
+        return {
+            "GET /containers/{}/stats": self._stats,
+            "GET /containers/{}/top": self._top,
+            "GET /containers/{}/archive": self._read,
+            "PUT /containers/{}/archive": self._write,
+        }
+
+    async def _task(self, ref: str) -> Task:
+        await self._context.allow("GetTask")
+        return task_of_container(self._context.tables, ref)
+
+    # --------------------------------------------------------------------------------- observing
+
+    async def _stats(self, request: Request, ref: str) -> Answer:
+        task = await self._task(ref)
+        is_stream = request.query.get("stream", "") == "" or request.flag("stream")
+        if task.status.state is not TaskState.RUNNING:
+            return answer(stats_object(task))
+        reports = self._reports(task)
+        # What is refused gets its status.
+        first = await anext(reports, b"")
+        if is_stream:
+            return Answer(body=first, chunks=reports)
+        async with contextlib.aclosing(reports):
+            # The share of the processors needs two reports.
+            is_enough = request.flag("one-shot")
+            return Answer(body=first if is_enough else await anext(reports, first))
+
+    async def _reports(self, task: Task) -> AsyncGenerator[bytes, None]:
+        before = None
+        async with self._begin(OBSERVE, task, TaskAction.USAGE) as stream:
+            while (output := await _received(stream)).usage is not None:
+                yield msgspec.json.encode(stats_object(task, output.usage, before)) + b"\n"
+                before = output.usage
+
+    async def _top(self, request: Request, ref: str) -> Answer:
+        task = await self._task(ref)
+        options = _options(request, "ps_args")
+        async with self._begin(OBSERVE, task, TaskAction.PROCESSES, options=options) as stream:
+            return Answer(body=(await _received(stream)).data)
+
+    # ----------------------------------------------------------------------------------- copying
+
+    async def _read(self, request: Request, ref: str) -> Answer:
+        archive = self._archive(await self._task(ref), _path(request))
+        headers = {FILE_HEADER: (await anext(archive)).decode()}
+        if request.method == "HEAD":
+            await archive.aclose()
+            return Answer(headers=headers)
+        return Answer(kind=TAR, headers=headers, chunks=archive)
+
+    async def _archive(self, task: Task, path: str) -> AsyncGenerator[bytes, None]:
+        """The facts about the file, and then an archive of it."""
+        async with self._begin(COPY, task, TaskAction.READ, path=path) as stream:
+            while (output := await _received(stream)).exit_code is None:
+                yield output.data
+
+    async def _write(self, request: Request, ref: str) -> Answer:
+        task, path = await self._task(ref), _path(request)
+        options = _options(request, "noOverwriteDirNonDir", "copyUIDGID")
+        async with self._begin(COPY, task, TaskAction.WRITE, path=path, options=options) as stream:
+            spawn = self._context.env.spawn
+            sending = spawn(f"gateway/archive/{task.id}", _send(request, stream))
+            receiving = spawn(f"gateway/copied/{task.id}", _received(stream))
+            try:
+                # A refusal comes before the archive has ended.
+                await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
+                if sending.done():
+                    # An archive that its client hasn't finished must not count as a whole one.
+                    sending.result()
+                await receiving
+            finally:
+                sending.cancel()
+                receiving.cancel()
+                await asyncio.wait((sending, receiving))
+        return Answer()
+
+    @contextlib.asynccontextmanager
+    async def _begin(
+        self, method: str, task: Task, action: TaskAction, *, path: str = "", options: Pairs = ()
+    ) -> AsyncIterator[OwnStream]:
+        """A stream on which the task's node works."""
+        stream = self._context.channel.open(method)
+        try:
+            job = TaskJob(task=task.id, action=action, path=path, options=options)
+            await stream.send(codec.encode(ExecMessage(job=job)))
+            # Both ends are connected.
+            await _received(stream)
+            yield stream
+        finally:
+            await stream.close()
+
+
+async def _received(stream: OwnStream) -> ExecOutput:
+    """The next output. Raises CallError for a refusal."""
+    frame = await stream.receive()
+    if frame is None:
+        raise CallError(Code.UNKNOWN, "the connection to the task is lost")
+    output = codec.decode(ExecOutput, frame)
+    if output.exit_code:
+        why = output.data.decode(errors="replace")
+        raise CallError(_CODES.get(output.exit_code, Code.UNKNOWN), why)
+    return output
+
+
+async def _send(request: Request, stream: OwnStream) -> None:
+    assert request.pieces is not None
+    async for piece in in_pieces(request.pieces):
+        await stream.send(codec.encode(ExecMessage(input=ExecInput(data=piece))))
+    await stream.send(codec.encode(ExecMessage(input=ExecInput(is_end=True))))
+
+
+def _path(request: Request) -> str:
+    path = request.query.get("path", "")
+    if not path:
+        raise Rejected("invalid path: it must name a file in the container", field="path")
+    return path
+
+
+def _options(request: Request, *names: str) -> Pairs:
+    return tuple((name, request.query[name]) for name in names if name in request.query)

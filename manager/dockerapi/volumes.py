@@ -1,0 +1,129 @@
+"""Volumes, and removing what nothing uses, as `docker volume` and `docker network prune` do."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from skep.api import codec
+from skep.domain.messages import control, files
+from skep.domain.messages.execution import ExecMessage, ExecOutput, VolumeAction, VolumeRequest
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Network, Volume
+from skep.domain.spec.storage import SHARED
+from skep.errors import CallError, Code
+from skep.manager.dockerapi.calls import Calls
+from skep.manager.dockerapi.context import CONTROL, Context
+from skep.manager.dockerapi.core.filters import parse_filters, resolve, truths
+from skep.manager.dockerapi.core.volumes import (
+    ANONYMOUS,
+    volume_object,
+    volume_request,
+)
+from skep.manager.dockerapi.messages import Answer, Request, answer
+
+VOLUME_METHOD = "skep.v1.Execution/Volume"
+# Of what is used after all, or isn't the caller's.
+_KEPT = frozenset((Code.FAILED_PRECONDITION, Code.PERMISSION_DENIED, Code.NOT_FOUND))
+
+
+class Volumes:
+    """See the module."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._calls = Calls(context)
+
+    def handlers(self) -> dict[str, Callable[[Request, str], Awaitable[Answer]]]:
+        """Handlers by method and path."""
+        return {
+            "POST /volumes/create": self._create,
+            "DELETE /volumes/{}": self._remove,
+            "POST /volumes/prune": self._prune_volumes,
+            "POST /networks/prune": self._prune_networks,
+        }
+
+    async def _create(self, request: Request, _: str) -> Answer:
+        """Nodes make the volume for the tasks that use it, wherever these run."""
+        await self._context.allow("CreateVolume")
+        wanted = volume_request(request.object(), self._calls.new_id())
+        await self._calls.call(f"{CONTROL}CreateVolume", wanted, files.VolumeView)
+        # The answer to the call is from before the row had its times.
+        row = resolve(self._context.tables, Volume, wanted.name)
+        return answer(volume_object(row), 201)
+
+    async def _remove(self, request: Request, ref: str) -> Answer:
+        """Docker answers when the files are gone. Nodes that are down delete theirs later."""
+        await self._context.allow("RemoveVolume")
+        try:
+            row = resolve(self._context.tables, Volume, ref)
+            if row.driver == SHARED:
+                await self._delete_shared(row)
+            await self._remove_row("RemoveVolume", row)
+        except CallError as error:
+            if error.code is Code.NOT_FOUND and request.flag("force"):
+                return Answer(204)
+            if error.code is Code.FAILED_PRECONDITION:
+                raise CallError(Code.ALREADY_EXISTS, error.message) from None
+            raise
+        await self._calls.until(lambda: not self._is_deleting(row))
+        return Answer(204)
+
+    def _is_deleting(self, volume: Volume) -> bool:
+        return any(
+            node.state is NodeState.READY
+            and volume.id in {each.id for each in node.removed_volumes}
+            for node in self._context.tables.all(Node)
+        )
+
+    async def _delete_shared(self, volume: Volume) -> None:
+        stream = self._context.channel.open(VOLUME_METHOD)
+        try:
+            wanted = VolumeRequest(volume=volume.id, action=VolumeAction.DELETE)
+            await stream.send(codec.encode(ExecMessage(volume=wanted)))
+            while (frame := await stream.receive()) is not None:
+                if problem := codec.decode(ExecOutput, frame).problem:
+                    raise CallError(Code.FAILED_PRECONDITION, problem)
+        finally:
+            await stream.close()
+
+    async def _remove_row(self, method: str, row: Volume | Network) -> None:
+        removal = control.RemoveRequest(request_id=self._calls.new_id(), ref=row.id)
+        await self._calls.call(f"{CONTROL}{method}", removal, control.RemoveResponse)
+
+    async def _prune_volumes(self, request: Request, _: str) -> Answer:
+        """Remove those that no service uses, with their files: without the filter `all`, only
+        unnamed ones. As in Docker, those of other drivers or with options stay."""
+        await self._context.allow("RemoveVolume")
+        filters = dict(parse_filters(request.query.get("filters", "")))
+        is_all = "true" in truths(filters.pop("all", ()))
+        if "true" not in truths(filters.get("dangling", ("true",))):
+            return answer({"VolumesDeleted": [], "SpaceReclaimed": 0})
+        unused = [
+            row
+            for row in await self._context.select(Volume, {**filters, "dangling": ("true",)})
+            if not (row.driver or row.driver_options)
+            and (is_all or any(name == ANONYMOUS for name, _ in row.labels))
+        ]
+        removed = await self._prune("RemoveVolume", unused)
+        return answer({"VolumesDeleted": removed, "SpaceReclaimed": 0})
+
+    async def _prune_networks(self, request: Request, _: str) -> Answer:
+        await self._context.allow("RemoveNetwork")
+        filters = parse_filters(request.query.get("filters", ""))
+        rows = await self._context.select(Network, {**filters, "type": ("custom",)})
+        unused = [row for row in rows if not row.is_ingress]
+        return answer({"NetworksDeleted": await self._prune("RemoveNetwork", unused)})
+
+    async def _prune(self, method: str, rows: Iterable[Any]) -> list[str]:
+        """Remove rows, but for those that can't be removed; returns the names of the others."""
+        names = []
+        for row in rows:
+            try:
+                await self._remove_row(method, row)
+            except CallError as error:
+                if error.code not in _KEPT:
+                    raise
+            else:
+                names.append(row.name)
+        return names

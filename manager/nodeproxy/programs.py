@@ -1,0 +1,241 @@
+"""Programs in tasks: the leader connects a client's stream with one that the task's node opens.
+
+Frames are passed on, each side at the pace of the other, and both streams end together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+from skep.api import codec
+from skep.domain.base import ClusterId, NodeId
+from skep.domain.identity import current_caller
+from skep.domain.messages.execution import (
+    EXEC_FORMAT,
+    ExecAnswer,
+    ExecMessage,
+    ExecOutput,
+    ExecRequest,
+    ExecStreamRequest,
+    TaskAction,
+)
+from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.objects import Task
+from skep.domain.rows.people import User
+from skep.domain.rows.states import TaskState
+from skep.errors import CallError, Code, StreamBroken
+from skep.manager.control.core.audit import Note, discard
+from skep.manager.control.core.find import find
+from skep.manager.control.core.rights import check_program, limited_user
+from skep.manager.dispatcher.actor import Dispatcher
+from skep.manager.dispatcher.core.nodes import node_name
+from skep.manager.identity.fairness import Shares
+from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.rpc.errors import failed_precondition
+from skep.manager.rpc.handshake import receive_handshake
+from skep.manager.services.authors import is_limited
+from skep.manager.store.core.tables import View
+from skep.manager.store.store import Store
+from skep.runtime.env import Env, Stream, StreamHandler
+
+log = logging.getLogger(__name__)
+
+METHOD = "skep.v1.Execution/Exec"
+RUN = "skep.v1.ExecutionWorkers/RunExec"
+
+# For people at terminals and their scripts; each program costs two streams.
+LIMIT = 128
+# For `docker stats` and web pages. Programs have places of their own.
+OBSERVERS_LIMIT = 128
+OBSERVING = frozenset((TaskAction.USAGE, TaskAction.PROCESSES))
+# A worker opens its stream within milliseconds.
+ANSWER_DEADLINE_S = 5.0
+
+
+@dataclass(eq=False)
+class _Opened:
+    """A request for which a node may open a stream, and that stream once it is open."""
+
+    node_id: NodeId
+    worker: Stream | None = None
+    arrived: asyncio.Event = field(default_factory=asyncio.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(eq=False)
+class Execs:
+    """Serves Execution/Exec and ExecutionWorkers/RunExec."""
+
+    env: Env
+    store: Store
+    leader: LeaderClient
+    cluster_id: ClusterId
+    note: Note = discard
+    _opened: dict[str, _Opened] = field(default_factory=dict)
+    _places: Shares = field(default_factory=lambda: Shares("programs in tasks", LIMIT))
+    _observers: Shares = field(
+        default_factory=lambda: Shares("observers of tasks", OBSERVERS_LIMIT)
+    )
+
+    def streams(self) -> dict[str, StreamHandler]:
+        """Handlers by method name."""
+        return {**self.leader.streams(METHOD, self._serve, self.relay), RUN: self._serve_run}
+
+    async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
+        request = codec.decode(ExecMessage, frame).request
+        if request is None or not request.spec.argv:
+            raise CallError(Code.INVALID_ARGUMENT, "spec.argv: what to run is missing")
+        await self._run(stream, request, sessions)
+
+    async def relay(self, stream: Stream, leader: Stream, frame: bytes) -> None:
+        """Connect a client with the leader, both ways. Raises CallError."""
+        await leader.send(frame)
+        await self._pass_both_ways(stream, leader.send, self._from(leader, "the leader"))
+
+    def _from(self, leader: Stream, who: str) -> Callable[[], Awaitable[bytes | None]]:
+        async def receive() -> bytes | None:
+            try:
+                return await leader.receive()
+            except StreamBroken as error:
+                raise CallError(Code.UNKNOWN, f"{who} is gone: {error}") from None
+
+        return receive
+
+    async def _run(self, stream: Stream, request: ExecRequest, sessions: Dispatcher) -> None:
+        task = await self.running_task(request.task, METHOD, check_program)
+        message = ExecStreamRequest(
+            stream_id=self.env.ids.new_id(),
+            task_id=task.id,
+            spec=request.spec,
+            is_confined=request.spec.is_confined or is_limited(current_caller.get()),
+        )
+        log.info("exec=%s task=%s node=%s", message.stream_id, task.id, task.node_id)
+        self.note(METHOD, task.name, "")
+        assert task.node_id is not None
+        await self.run_on_node(stream, task.node_id, message, sessions)
+
+    async def running_task(
+        self, ref: str, method: str, check: Callable[[View, User, Task], None]
+    ) -> Task:
+        """A task that runs, and that the caller may use in this way: `check` refuses users with
+        limits. Raises CallError."""
+        await catch_up(self.store)
+        task = find(self.store.tables, Task, ref)
+        user = limited_user(self.store.tables, current_caller.get())
+        if user is not None:
+            try:
+                check(self.store.tables, user, task)
+            except CallError as error:
+                self.note(method, task.name, error.message)
+                raise
+        if task.status.state is not TaskState.RUNNING or task.node_id is None:
+            raise failed_precondition(
+                f"task {task.name} ({task.id}) is {task.status.state.value}; it must be running "
+                "for this"
+            )
+        return task
+
+    async def run_on_node(
+        self, stream: Stream, node_id: NodeId, message: ExecStreamRequest, sessions: Dispatcher
+    ) -> None:
+        """Send a request to a node, and connect the client with the stream that it opens, until
+        either ends. Raises CallError."""
+        if sessions.session_of(node_id) is None:
+            name = node_name(self.store.tables, node_id)
+            raise failed_precondition(f"node {name} is not connected")
+        is_observing = message.job is not None and message.job.action in OBSERVING
+        with (self._observers if is_observing else self._places).place():
+            opened = self._opened[message.stream_id] = _Opened(node_id)
+            sessions.send(node_id, LeaderMessage(exec=message))
+            try:
+                await self._pair(stream, opened)
+            finally:
+                del self._opened[message.stream_id]
+                opened.ended.set()
+
+    async def _pair(self, stream: Stream, opened: _Opened) -> None:
+        try:
+            await self.env.clock.within(ANSWER_DEADLINE_S, opened.arrived.wait())
+        except TimeoutError:
+            raise CallError(Code.UNAVAILABLE, "the task's node does not answer") from None
+        worker = opened.worker
+        assert worker is not None
+        is_over = False
+
+        async def receive() -> bytes | None:
+            nonlocal is_over
+            if is_over:
+                return None
+            frame = await self._from(worker, "the task's node")()
+            output = None if frame is None else codec.decode(ExecAnswer, frame).output
+            if output is None:
+                raise CallError(Code.UNKNOWN, "the task's node went away before the program ended")
+            if output.is_partial:
+                raise CallError(Code.UNKNOWN, output.problem)
+            if output.problem:
+                raise failed_precondition(output.problem)
+            is_over = output.exit_code is not None
+            return codec.encode(output)
+
+        # Both begin now: until then nothing was done, and the client may ask another manager.
+        await worker.send(codec.encode(ExecMessage()))
+        await stream.send(codec.encode(ExecOutput()))
+        await self._pass_both_ways(stream, worker.send, receive)
+
+    async def _pass_both_ways(
+        self,
+        client: Stream,
+        send: Callable[[bytes], Awaitable[None]],
+        receive: Callable[[], Awaitable[bytes | None]],
+    ) -> None:
+        """Pass frames both ways until the program's output or the client's stream ends: a client
+        that has gone needs no program any more."""
+
+        async def outward() -> None:
+            while (frame := await receive()) is not None:
+                await self.env.turn()
+                await client.send(frame)
+
+        async def inward() -> None:
+            while (frame := await client.receive()) is not None:
+                await self.env.turn()
+                message = codec.decode(ExecMessage, frame)
+                if message.input is not None:
+                    # The program may have ended, with output that is still on its way out.
+                    with contextlib.suppress(CallError, StreamBroken):
+                        await send(frame)
+
+        both = [self.env.spawn("exec/out", outward()), self.env.spawn("exec/in", inward())]
+        try:
+            await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+            # A client closes its stream when it has all, or when it wants no more of it.
+            error = (both[0] if both[0].done() else both[1]).exception()
+            if error is not None:
+                raise error
+        finally:
+            for each in both:
+                each.cancel()
+            await asyncio.wait(both)
+
+    async def _serve_run(self, stream: Stream) -> None:
+        """Receives a requested stream from its node."""
+        header = await receive_handshake(
+            self.env,
+            stream,
+            lambda frame: codec.decode(ExecAnswer, frame).header,
+            EXEC_FORMAT,
+            self.cluster_id,
+        )
+        opened = self._opened.get(header.stream_id)
+        if opened is None:
+            raise CallError(Code.NOT_FOUND, "this request has ended")
+        if opened.node_id != header.node_id or opened.worker is not None:
+            log.warning("exec=%s node=%s refused", header.stream_id, header.node_id)
+            raise CallError(Code.PERMISSION_DENIED, "this request is for another node")
+        opened.worker = stream
+        opened.arrived.set()
+        await opened.ended.wait()

@@ -1,0 +1,61 @@
+"""Upgrades of nodes: sends a package of Skep from an administrator to a node's agent.
+
+The way is that of programs in tasks (see `programs`): the leader sends a request to the node, and
+connects the client with the stream that the node opens for it.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+from skep.api import codec
+from skep.domain.base import TaskId
+from skep.domain.messages.execution import ExecMessage, ExecSpec, ExecStreamRequest
+from skep.domain.rows.nodes import Node
+from skep.errors import CallError, Code
+from skep.manager.control.core.audit import Note
+from skep.manager.control.core.find import find
+from skep.manager.dispatcher.actor import Dispatcher
+from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.nodeproxy.programs import Execs
+from skep.manager.store.store import Store
+from skep.runtime.env import Env, Stream, StreamHandler
+
+log = logging.getLogger(__name__)
+
+METHOD = "skep.v1.Execution/Upgrade"
+
+
+@dataclass(eq=False)
+class Upgrades:
+    """Serves Execution/Upgrade."""
+
+    env: Env
+    store: Store
+    execs: Execs
+    note: Note
+
+    def streams(self, leader: LeaderClient) -> dict[str, StreamHandler]:
+        """Handlers by method name."""
+        return leader.streams(METHOD, self._serve, self.execs.relay)
+
+    async def _serve(self, stream: Stream, frame: bytes, sessions: Dispatcher) -> None:
+        request = codec.decode(ExecMessage, frame).upgrade
+        if request is None:
+            raise CallError(Code.INVALID_ARGUMENT, "upgrade: the node and its package are missing")
+        await catch_up(self.store)
+        node = find(self.store.tables, Node, request.node)
+        message = ExecStreamRequest(
+            stream_id=self.env.ids.new_id(),
+            # Releases without upgrades look for this task, and refuse the request.
+            task_id=TaskId(""),
+            spec=ExecSpec(argv=()),
+            package=request.package,
+        )
+        log.info(
+            "upgrade=%s node=%s to=%s sha256=%s",
+            *(message.stream_id, node.name, request.package.release, request.package.sha256),
+        )
+        self.note(METHOD, node.name, "")
+        await self.execs.run_on_node(stream, node.id, message, sessions)

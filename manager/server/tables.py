@@ -1,0 +1,104 @@
+"""Makes lists and documents for `skep`, as this manager's API describes the objects."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from functools import partial
+
+import msgspec
+
+from skep.api import codec
+from skep.domain.identity import current_caller
+from skep.domain.messages.showing import ShowRequest, ShowResponse
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task
+from skep.errors import CallError, Code
+from skep.manager.store.store import Store
+from skep.runtime.env import CallHandler, Env
+from skep.runtime.env import Service as Served
+
+METHOD = "skep.v1.Control/Show"
+
+# A hundred rows take 10 ms. Callers that get no answer make long lists themselves.
+LIMITS: dict[type[Object], int] = {
+    Task: 500,
+    Node: 500,
+    Service: 200,
+    Network: 200,
+    Config: 200,
+    Secret: 200,
+}
+REFS_LIMIT = 100
+# The most that one call reads. Turning this much into documents takes about 0.15 s.
+READ_LIMIT_BYTES = 1024**2
+
+
+class _ReadBudget:
+    """Stops the calls that one `Show` makes once their responses are too large together."""
+
+    def __init__(self) -> None:
+        self._size = 0
+
+    def limit(self, served: Served) -> Served:
+        calls = {method: partial(self._call, handler) for method, handler in served.calls.items()}
+        return dataclasses.replace(served, calls=calls)
+
+    def check(self) -> None:
+        if self._size > READ_LIMIT_BYTES:
+            raise CallError(Code.UNIMPLEMENTED, "the objects are too large for this call")
+
+    async def _call(self, handler: CallHandler, request: bytes) -> bytes:
+        self.check()
+        response = await handler(request)
+        self._size += len(response)
+        self.check()
+        return response
+
+
+class Shows:
+    """Handler of `Show`. Each call that it makes is authorized as one of its caller's."""
+
+    def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:
+        """`served` returns what this manager serves, at `address`."""
+        self._env = env
+        self._store = store
+        self._served = served
+        self._address = address
+
+    def handlers(self) -> Mapping[str, CallHandler]:
+        """The handler by its method."""
+        return {METHOD: self._show}
+
+    async def _show(self, data: bytes) -> bytes:
+        request = codec.decode(ShowRequest, data)
+        caller, tables = current_caller.get(), self._store.tables
+        if caller is None:
+            raise CallError(Code.PERMISSION_DENIED, "this call needs a certificate")
+        if any(tables.count(kind) > limit for kind, limit in LIMITS.items()):
+            raise CallError(Code.UNIMPLEMENTED, "the cluster has too many objects for this call")
+        if request.command == "node.ls" and any(node.jobs_end_ns for node in tables.all(Node)):
+            # The list says until when, by the clock and the time zone of the user's machine.
+            raise CallError(Code.UNIMPLEMENTED, "jobs end on drained nodes; list them yourself")
+        if len(request.refs) > REFS_LIMIT:
+            raise CallError(Code.INVALID_ARGUMENT, f"refs: more than {REFS_LIMIT}")
+        # Most managers never need this.
+        from skep.client.errors import ClientError, to_call
+        from skep.listing.reads import READS
+        from skep.manager.webui.client import connect
+
+        read = READS.get(request.command)
+        if read is None:
+            raise CallError(Code.UNIMPLEMENTED, f"{request.command!r} is not shown by managers")
+        budget = _ReadBudget()
+        async with connect(
+            self._env, budget.limit(self._served()), caller, self._address
+        ) as cluster:
+            try:
+                found = await read(cluster, request)
+            except ClientError as error:
+                budget.check()
+                raise to_call(error) from None
+        # Some reads leave out what they fail to get.
+        budget.check()
+        return codec.encode(ShowResponse(json=msgspec.json.encode(found).decode()))

@@ -1,0 +1,381 @@
+"""The history on disk, in SQLite.
+
+series      one thing on one node
+points      the last hour
+minutes     the same on average, and the sums of each service's tasks
+quarters    the last 14 days: averages of 15 minutes
+marks       releases, crashes and the like
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import logging
+import math
+import sqlite3
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from skep.domain.messages.history import MEASURES, STEP_S, HistoryOf, Mark, Subject
+from skep.manager.timeseries.core.minutes import MINUTE_S, POINTS, Minute, Series, merged
+from skep.manager.timeseries.core.retention import (
+    HOUR_S,
+    KEPT_S,
+    QUARTER_S,
+    SUBJECTS,
+    Question,
+    Table,
+    name_of,
+)
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+# Some 2,000 tasks for 14 days. With more, the oldest days go earlier.
+SIZE_LIMIT_BYTES = 512 * 1024 * 1024
+_CACHE_KIB = 1024
+_WIDTH = max(map(len, MEASURES.values()))
+_COLUMNS = range(_WIDTH)
+_ZEROS = [0.0] * _WIDTH
+_VALUES = ", ".join(f"v{number}" for number in _COLUMNS)
+_SCHEMA = f"""
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = NORMAL;
+PRAGMA cache_size = -{_CACHE_KIB};
+CREATE TABLE IF NOT EXISTS series (
+  id INTEGER PRIMARY KEY, subject TEXT, node TEXT, service TEXT, name TEXT,
+  UNIQUE (subject, node, service, name));
+CREATE TABLE IF NOT EXISTS points (
+  series INTEGER, at INTEGER, points BLOB, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS minutes (
+  series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS quarters (
+  series INTEGER, at INTEGER, {_VALUES}, PRIMARY KEY (series, at)) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS marks (at INTEGER, what TEXT, text TEXT, service TEXT, node TEXT);
+CREATE INDEX IF NOT EXISTS marks_at ON marks (at);
+"""
+_ALL_TASKS = "service"
+"""The subject of the sums of a service's tasks. To add up all of them takes 100 ms and more."""
+# What the things are called that a curve may be about.
+_NAMES = {
+    HistoryOf.SERVICES: "service",
+    HistoryOf.TASKS: "service || '.' || name",
+    HistoryOf.NODES: "node",
+    HistoryOf.PORTS: "service || ':' || name",
+    HistoryOf.HOSTS: "name",
+}
+
+
+class _Row(NamedTuple):
+    """A minute as it is written: with the series' id and the time, and with its averages, also
+    those that it had `before`, if a part of it has been written."""
+
+    key: tuple[int, int]
+    minute: Minute
+    points: array[float]
+    averages: list[float]
+    before: list[float]
+
+
+class HistoryFile:
+    """The database in a thread of its own; see `HistoryDisk`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._thread = concurrent.futures.ThreadPoolExecutor(1, "history")
+        self._database: Database | None = None
+
+    async def open(self) -> None:
+        self._database = await self._do(lambda: Database(self._path))
+
+    async def write(self, minutes: Sequence[Minute], marks: Sequence[Mark]) -> None:
+        await self._do(lambda: self._opened.write(minutes, marks))
+
+    async def sum_up(self, now_s: int) -> None:
+        await self._do(lambda: self._opened.sum_up(now_s))
+
+    async def read(self, question: Question, recent: Sequence[Minute]) -> Table:
+        return await self._do(lambda: self._opened.read(question, recent))
+
+    async def marks(self, since_s: int) -> tuple[Mark, ...]:
+        return await self._do(lambda: self._opened.marks(since_s))
+
+    async def close(self) -> None:
+        if self._database is not None:
+            await self._do(self._database.close)
+        self._thread.shutdown(wait=False)
+
+    @property
+    def _opened(self) -> Database:
+        if self._database is None:
+            raise OSError(f"{self._path} isn't open")
+        return self._database
+
+    async def _do(self, work: Callable[[], T]) -> T:
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        except sqlite3.Error as error:
+            raise OSError(f"{self._path}: {error}") from error
+
+
+class Database:
+    """See the module. Its functions block, and are called in one thread at a time. A damaged file
+    is set aside."""
+
+    def __init__(self, path: Path) -> None:
+        try:
+            self._open(path)
+        except sqlite3.DatabaseError as error:
+            log.warning("file=%s set aside why=%s", path, error)
+            for suffix in ("-wal", "-shm"):
+                Path(f"{path}{suffix}").unlink(missing_ok=True)
+            path.replace(f"{path}.damaged")
+            self._open(path)
+        self._ids: dict[Series, int] = {}
+        self._written_until = 0
+
+    def _open(self, path: Path) -> None:
+        self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+        self._db.executescript(_SCHEMA)
+        self._db.execute("SELECT count(*) FROM series").fetchone()
+
+    def close(self) -> None:
+        """Close the file."""
+        self._db.close()
+
+    # --------------------------------------------------------------------------------- writing
+
+    def write(self, minutes: Iterable[Minute], marks: Iterable[Mark] = ()) -> None:
+        """Add minutes and marks."""
+        with self._transaction():
+            rows = [self._row(minute) for minute in minutes]
+            self._db.executemany(
+                "INSERT OR REPLACE INTO points VALUES (?, ?, ?)",
+                [(*row.key, row.points.tobytes()) for row in rows],
+            )
+            places = ", ".join("?" * (_WIDTH + 2))
+            self._db.executemany(
+                f"INSERT OR REPLACE INTO minutes VALUES ({places})",
+                [(*row.key, *_padded(row.averages)) for row in rows],
+            )
+            sums = ", ".join(f"v{number} = v{number} + excluded.v{number}" for number in _COLUMNS)
+            self._db.executemany(
+                f"INSERT INTO minutes VALUES ({places}) "
+                f"ON CONFLICT (series, at) DO UPDATE SET {sums}",
+                [(*key, *_padded(added)) for key, added in self._services(rows).items()],
+            )
+            self._db.executemany(
+                "INSERT INTO marks VALUES (?, ?, ?, ?, ?)",
+                [(each.at_s, each.what, each.text, each.service, each.node) for each in marks],
+            )
+        self._written_until = max((self._written_until, *(row.key[1] for row in rows)))
+
+    def _row(self, minute: Minute) -> _Row:
+        id_ = self._id(minute.series)
+        before: list[float] = []
+        if minute.at_s <= self._written_until or not self._written_until:
+            old = self._db.execute(
+                "SELECT points FROM points WHERE series = ? AND at = ?", (id_, minute.at_s)
+            ).fetchone()
+            if old is not None:
+                before = minute._replace(points=_points(old[0])).averages()
+                minute = minute._replace(points=merged(_points(old[0]), minute.points))
+        return _Row((id_, minute.at_s), minute, minute.points, minute.averages(), before)
+
+    def _services(self, rows: Iterable[_Row]) -> dict[tuple[int, int], list[float]]:
+        """How much these rows add to the sums of their services."""
+        found: dict[tuple[int, int], list[float]] = {}
+        for row in rows:
+            series, at_s, _ = row.minute
+            if series.subject is not Subject.TASK:
+                continue
+            key = self._id(Series(_ALL_TASKS, "", series.service)), at_s
+            new = [now - was for now, was in zip(row.averages, row.before or _ZEROS, strict=False)]
+            old = found.get(key)
+            found[key] = new if old is None else [a + b for a, b in zip(old, new, strict=True)]
+        return found
+
+    def _id(self, series: Series) -> int:
+        if series not in self._ids:
+            subject, *rest = series
+            key = (subject if isinstance(subject, str) else subject.value, *rest)
+            self._db.execute(
+                "INSERT OR IGNORE INTO series (subject, node, service, name) VALUES (?, ?, ?, ?)",
+                key,
+            )
+            found = self._db.execute(
+                "SELECT id FROM series WHERE subject = ? AND node = ? AND service = ? AND name = ?",
+                key,
+            )
+            self._ids[series] = found.fetchone()[0]
+        return self._ids[series]
+
+    def sum_up(self, now_s: int) -> None:
+        """Write the last quarters of an hour, and delete what is too old."""
+        end = now_s // QUARTER_S * QUARTER_S
+        averages = ", ".join(f"sum(v{number}) * {MINUTE_S} / {QUARTER_S}.0" for number in _COLUMNS)
+        with self._transaction():
+            self._db.execute(
+                f"INSERT OR REPLACE INTO quarters SELECT series, at / {QUARTER_S} * {QUARTER_S}, "
+                f"{averages} FROM minutes WHERE at >= ? AND at < ? GROUP BY 1, 2",
+                (end - HOUR_S, end),
+            )
+            for table in ("points", "minutes"):
+                old_s = now_s - HOUR_S - QUARTER_S
+                self._db.execute(f"DELETE FROM {table} WHERE at < ?", (old_s,))
+            self._db.execute("DELETE FROM quarters WHERE at < ?", (now_s - KEPT_S,))
+            self._db.execute("DELETE FROM marks WHERE at < ?", (now_s - KEPT_S,))
+            if self._size() > SIZE_LIMIT_BYTES:
+                oldest = self._db.execute("SELECT min(at) FROM quarters").fetchone()[0] or now_s
+                older = oldest + (now_s - oldest) // 10
+                self._db.execute("DELETE FROM quarters WHERE at < ?", (older,))
+            self._db.execute(
+                "DELETE FROM series WHERE NOT EXISTS (SELECT 1 FROM quarters WHERE series = id) "
+                "AND NOT EXISTS (SELECT 1 FROM minutes WHERE series = id)"
+            )
+        self._ids.clear()
+
+    def _size(self) -> int:
+        """The bytes in use."""
+        pages, free, size = (
+            int(self._db.execute(f"PRAGMA {name}").fetchone()[0])
+            for name in ("page_count", "freelist_count", "page_size")
+        )
+        return (pages - free) * size
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._db.execute("BEGIN")
+        try:
+            yield
+        except BaseException:
+            self._db.execute("ROLLBACK")
+            raise
+        self._db.execute("COMMIT")
+
+    # --------------------------------------------------------------------------------- reading
+
+    def read(self, question: Question, recent: Iterable[Minute] = ()) -> Table:
+        """The answer, with `recent` minutes that aren't on disk."""
+        of, names, first_s, count, step_s = question
+        table = _Table(len(MEASURES[SUBJECTS[of]]), first_s, count, step_s)
+        where, values = f"subject = '{SUBJECTS[of].value}'", list[str]()
+        if names:
+            places = ", ".join("?" * len(names))
+            where += f" AND ({_NAMES[of]} IN ({places})"
+            values += names
+            if of in (HistoryOf.PORTS, HistoryOf.HOSTS):
+                where += f" OR service IN ({places})"
+                values += names
+            where += ")"
+        span = (first_s, first_s + count * step_s)
+        if step_s < MINUTE_S:
+            rows = self._db.execute(
+                f"SELECT {_NAMES[of]}, at, points FROM series JOIN points ON series = id "
+                f"WHERE {where} AND at >= ? AND at < ?",
+                (*values, span[0] - MINUTE_S + STEP_S, span[1]),
+            )
+            for name, at_s, points in rows:
+                table.add_points(name, at_s, _points(points))
+        else:
+            if of is HistoryOf.SERVICES:
+                where = where.replace(f"'{Subject.TASK.value}'", f"'{_ALL_TASKS}'", 1)
+            tier = "minutes" if step_s < QUARTER_S else "quarters"
+            own_s = MINUTE_S if step_s < QUARTER_S else QUARTER_S
+            # To group takes SQLite longer than all the rest, and rows of own steps need none.
+            value, grouping = f"sum(v{{}}) * {own_s} / {step_s}.0", "GROUP BY 1, 2"
+            if step_s == own_s:
+                value, grouping = "v{}", ""
+            sums = ", ".join(map(value.format, range(table.width)))
+            rows = self._db.execute(
+                f"SELECT {_NAMES[of]}, (at - {first_s}) / {step_s}, {sums} "
+                f"FROM series JOIN {tier} ON series = id "
+                f"WHERE {where} AND at >= ? AND at < ? {grouping}",
+                (*values, *span),
+            )
+            for row in rows:
+                table.add(row[0], row[1], row[2:])
+        for minute in recent:
+            if minute.at_s >= span[1]:
+                continue
+            name = name_of(of, minute.series)
+            is_named = not names or name in names or minute.series.service in names
+            if minute.series.subject is SUBJECTS[of] and is_named:
+                if step_s < MINUTE_S:
+                    table.add_points(name, minute.at_s, minute.points)
+                else:
+                    place = (minute.at_s - first_s) // step_s
+                    table.add(name, place, [each * MINUTE_S / step_s for each in minute.averages()])
+        return table.columns()
+
+    def marks(self, since_s: int) -> tuple[Mark, ...]:
+        """The marks since this time, the oldest first."""
+        rows = self._db.execute(
+            "SELECT at, what, text, service, node FROM marks WHERE at >= ? ORDER BY at", (since_s,)
+        )
+        return tuple(
+            Mark(at_s=at, what=what, text=text, service=service, node=node)
+            for at, what, text, service, node in rows
+        )
+
+
+class _Table:
+    """Adds up points of the same thing and time."""
+
+    def __init__(self, width: int, first_s: int, count: int, step_s: int) -> None:
+        self.width = width
+        self._steps: dict[str, list[Sequence[float | None]]] = {}
+        self._unknown = (None,) * width
+        self._first_s, self._count, self._step_s = first_s, count, step_s
+
+    def add(self, name: str, place: int, values: Sequence[float | None]) -> None:
+        """Add the values of one step. Unknown ones are None or not a number."""
+        if not 0 <= place < self._count:
+            return
+        steps = self._steps.get(name)
+        if steps is None:
+            steps = self._steps[name] = [self._unknown] * self._count
+        if steps[place] is not self._unknown:
+            values = list(map(_sum, steps[place], values))
+        steps[place] = values
+
+    def columns(self) -> Table:
+        """The points of each measure."""
+        return {
+            name: [
+                [math.nan if value is None else value for value in column]
+                for column in zip(*steps, strict=True)
+            ]
+            for name, steps in self._steps.items()
+        }
+
+    def add_points(self, name: str, at_s: int, points: Sequence[float]) -> None:
+        """Add all points of a minute."""
+        share = STEP_S / self._step_s
+        for number in range(POINTS):
+            values = points[number * self.width : (number + 1) * self.width]
+            if values[0] == values[0]:
+                place = (at_s + number * STEP_S - self._first_s) // self._step_s
+                self.add(name, place, [each * share for each in values])
+
+
+def _sum(one: float | None, other: float | None) -> float | None:
+    """The sum of those that are known."""
+    if one is None or math.isnan(one):
+        return other
+    return one if other is None or math.isnan(other) else one + other
+
+
+def _padded(values: Sequence[float]) -> list[float | None]:
+    return [*values, *(None,) * (_WIDTH - len(values))]
+
+
+def _points(data: bytes) -> array[float]:
+    found = array("f")
+    found.frombytes(data)
+    return found

@@ -1,0 +1,311 @@
+"""Keeps the history of what tasks, nodes and ports use, and answers questions about it.
+
+Nodes report to the leader, and every manager keeps a copy: each one asks the others for what it
+lacks. So there is a history while managers are replaced, and of nodes that are lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterable, Sequence
+
+from skep.api import codec
+from skep.domain.base import SECOND_NS, replace
+from skep.domain.identity import current_caller
+from skep.domain.messages.history import (
+    LATENCY_BOUNDS_S,
+    MEASURES,
+    STEP_S,
+    Curve,
+    FollowHistoryRequest,
+    FollowHistoryResponse,
+    GetHistoryRequest,
+    GetHistoryResponse,
+    HistoryOf,
+    HistoryReport,
+    HistoryReportResponse,
+    Mark,
+    Moment,
+    Subject,
+)
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service, Task
+from skep.errors import CallError, Code, refuse
+from skep.manager.control.core.redaction import Redactor
+from skep.manager.leader.client import LeaderClient
+from skep.manager.services.revisions import stack_name
+from skep.manager.store.core.command import Change
+from skep.manager.store.store import Store
+from skep.manager.timeseries.core.backlog import Backlog
+from skep.manager.timeseries.core.marks import CRASH, mark_of
+from skep.manager.timeseries.core.minutes import MINUTE_S, Minutes
+from skep.manager.timeseries.core.quantiles import quantile
+from skep.manager.timeseries.core.retention import (
+    HOUR_S,
+    KEPT_S,
+    QUARTER_S,
+    SUBJECTS,
+    HistoryDisk,
+    Question,
+    Table,
+)
+from skep.runtime.env import CallHandler, Env
+
+log = logging.getLogger(__name__)
+
+REPORT = "skep.v1.History/Report"
+FOLLOW = "skep.v1.Managers/FollowHistory"
+GET = "skep.v1.Control/GetHistory"
+PERIOD_S = 10.0
+FIRST_PERIOD_S = 0.5
+# Readings of all nodes are here by then.
+LAG_S = 12
+CALL_DEADLINE_S = 5.0
+# A node's clock may be wrong by any time; less than this comes from the network.
+SKEW_S = 2
+# `REPORT_READINGS_LIMIT` readings of the largest kind, with long names.
+REPORT_LIMIT_BYTES = 3 * 1024**2
+NAME_LIMIT = 300
+POINTS_LIMIT = 1500
+NAMES_LIMIT = 1000
+
+
+class History:
+    """See the module. `address` is that of this manager's control API. Without a `disk`, it takes
+    and has nothing."""
+
+    def __init__(
+        self, env: Env, store: Store, leader: LeaderClient, address: str, disk: HistoryDisk | None
+    ) -> None:
+        self._env = env
+        self._store = store
+        self._leader = leader
+        self._address = address
+        self._disk = disk
+        self._minutes = Minutes()
+        self._marks: list[Mark] = []
+        self._backlog = Backlog(env.ids.new_id())
+        self.is_open = asyncio.Event()
+
+    def handlers(self) -> dict[str, CallHandler]:
+        """Handlers by method name."""
+        get = self._leader.calls(GET, self._get)
+
+        async def called(data: bytes) -> bytes:
+            is_stale = codec.decode(GetHistoryRequest, data).is_stale
+            return await (self._get if is_stale else get[GET])(data)
+
+        report = self._leader.calls(REPORT, self._report)
+        return {**report, FOLLOW: self._give, **get, GET: called}
+
+    async def run(self) -> None:
+        """Follow the other managers, and write what is complete."""
+        if self._disk is None:
+            return
+        try:
+            await self._disk.open()
+        except OSError as error:
+            log.warning("history kept=no why=%s", error)
+            self._disk = None
+            return
+        self._store.subscribe(self._committed, (Service, Task, Node))
+        self.is_open.set()
+        summed_at, has_followed = 0, False
+        while True:
+            # A manager that has just been started lacks what wasn't on its disk yet.
+            await self._env.clock.sleep(PERIOD_S if has_followed else FIRST_PERIOD_S)
+            has_followed = has_followed or self._leader.address is not None
+            await self._follow()
+            if self._disk is None:
+                return
+            now_s = self._now_s()
+            minutes, marks = self._minutes.over(now_s), self._marks
+            self._marks = []
+            try:
+                if minutes or marks:
+                    await self._disk.write(minutes, marks)
+                if now_s // QUARTER_S != summed_at:
+                    summed_at = now_s // QUARTER_S
+                    await self._disk.sum_up(now_s)
+            except OSError as error:
+                # A full disk must not end a manager.
+                log.warning("history written=no why=%s", error)
+
+    async def close(self) -> None:
+        """Write what there is, and close the database."""
+        if self._disk is not None:
+            disk, self._disk = self._disk, None
+            try:
+                await disk.write(tuple(self._minutes.all()), self._marks)
+            except OSError as error:
+                log.warning("history written=no why=%s", error)
+            await disk.close()
+
+    def _now_s(self) -> int:
+        return self._env.wall() // SECOND_NS
+
+    # --------------------------------------------------------------------------------- reports
+
+    async def _report(self, data: bytes) -> bytes:
+        if len(data) > REPORT_LIMIT_BYTES:
+            # Decoding it takes too long, and an agent of 0.2.0 would resend it after an error.
+            log.warning("history report=dropped bytes=%d", len(data))
+            return codec.encode(HistoryReportResponse())
+        report, caller = codec.decode(HistoryReport, data), current_caller.get()
+        if caller is None:
+            raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+        if self._disk is not None:
+            node, now_s = caller.identity.name, self._now_s()
+            moments = self._minutes.take(node, _corrected(report, now_s))
+            self._backlog.add(node, HistoryReport(now_s=now_s, moments=moments), self._env.now())
+        return codec.encode(HistoryReportResponse())
+
+    async def _give(self, data: bytes) -> bytes:
+        """Give another manager the reports that it lacks."""
+        return codec.encode(self._backlog.answer(codec.decode(FollowHistoryRequest, data)))
+
+    async def _follow(self) -> None:
+        """Copy what the other managers have, the leader first. The others may have reports of an
+        earlier leader."""
+        for address in dict.fromkeys((self._leader.address, *self._leader.managers)):
+            if address is None or address == self._address:
+                continue
+            try:
+                while await self._copy(address):
+                    pass
+            except CallError as error:
+                log.debug("history of=%s not read why=%s", address, error)
+
+    async def _copy(self, address: str) -> bool:
+        """Copy a manager's next reports; returns whether it has more. Raises CallError."""
+        request = codec.encode(self._backlog.request())
+        data = await self._leader.call(address, FOLLOW, request, deadline_s=CALL_DEADLINE_S)
+        answer = codec.decode(FollowHistoryResponse, data)
+        for node, report in self._backlog.copy(answer, self._env.now()):
+            self._minutes.take(node, report.moments)
+        return answer.has_more
+
+    def _committed(self, changes: list[Change]) -> None:
+        for change in changes:
+            mark = mark_of(change.old, change.row, self._now_s(), self._node_name)
+            if mark is None:
+                continue
+            # A service that crashes all the time has one mark for each `PERIOD_S`.
+            if mark.what != CRASH or not any(
+                (each.what, each.service, each.node) == (CRASH, mark.service, mark.node)
+                for each in self._marks[-20:]
+            ):
+                self._marks.append(mark)
+
+    def _node_name(self, node_id: str) -> str:
+        node = self._store.tables.get(Node, node_id)
+        return node_id if node is None else node.name
+
+    # --------------------------------------------------------------------------------- questions
+
+    async def _get(self, data: bytes) -> bytes:
+        request = codec.decode(GetHistoryRequest, data)
+        if self._disk is None:
+            raise CallError(Code.UNAVAILABLE, "this manager keeps no history")
+        step_s, count = _checked(request)
+        first_s = ((self._now_s() - LAG_S) // step_s - count) * step_s
+        names = self._ids_of(request)
+        of = HistoryOf.SERVICES if request.of is HistoryOf.STACKS else request.of
+        question, table = Question(of, names, first_s, count, step_s), Table()
+        if names or not request.names:
+            table = await self._disk.read(question, tuple(self._minutes.all()))
+        if request.of is HistoryOf.STACKS:
+            table = self._by_stack(table)
+        if request.of is HistoryOf.NODES:
+            table = {self._node_name(name): columns for name, columns in table.items()}
+        marks = await self._disk.marks(first_s)
+        wanted = set(request.names) | set(names)
+        marks = tuple(
+            mark
+            for mark in (*marks, *self._marks)
+            if not wanted
+            or mark.service in wanted
+            or mark.node in wanted
+            or any(name.startswith(f"{mark.service}.") for name in wanted if mark.service)
+        )
+        curves = tuple(_curves(SUBJECTS[of], table))
+        response = GetHistoryResponse(first_s=first_s, step_s=step_s, curves=curves, marks=marks)
+        return codec.encode(Redactor(self._store.tables, current_caller.get()).apply(response))
+
+    def _ids_of(self, request: GetHistoryRequest) -> tuple[str, ...]:
+        """The names by which the database knows what is asked for."""
+        view = self._store.tables
+        if request.of is HistoryOf.NODES:
+            return tuple(row.id for row in view.all(Node) if {row.id, row.name} & {*request.names})
+        if request.of is HistoryOf.STACKS and request.names:
+            services = view.all(Service)
+            return tuple(row.name for row in services if stack_name(view, row) in request.names)
+        return request.names
+
+    def _by_stack(self, table: Table) -> Table:
+        view, found = self._store.tables, Table()
+        for name, columns in table.items():
+            stack = stack_name(view, view.named(Service, name))
+            if not stack:
+                continue
+            old = found.get(stack)
+            found[stack] = columns if old is None else _added(old, columns)
+        return found
+
+
+def _added(one: Sequence[list[float]], two: Sequence[list[float]]) -> list[list[float]]:
+    return [
+        [b if a != a else a if b != b else a + b for a, b in zip(old, new, strict=True)]
+        for old, new in zip(one, two, strict=True)
+    ]
+
+
+def _corrected(report: HistoryReport, now_s: int) -> tuple[Moment, ...]:
+    """A node's moments by this manager's clock, without those that no database could hold."""
+    ahead = report.now_s - now_s
+    shift = round(ahead / STEP_S) * STEP_S if abs(ahead) > SKEW_S else 0
+    found = []
+    for moment in report.moments[-HOUR_S // STEP_S :]:
+        readings = tuple(
+            reading
+            for reading in moment.readings
+            if len(reading.service) + len(reading.name) <= NAME_LIMIT
+        )
+        at_s = moment.at_s - shift
+        if now_s - HOUR_S < at_s <= now_s + MINUTE_S:
+            found.append(replace(moment, at_s=at_s // STEP_S * STEP_S, readings=readings))
+    return tuple(found)
+
+
+def _checked(request: GetHistoryRequest) -> tuple[int, int]:
+    """The length of a step, and the number of steps. Raises Rejected."""
+    step_s, since_s = request.step_s, request.since_s
+    if not 0 < since_s <= KEPT_S:
+        raise refuse("since_s", f"it is 1 to {KEPT_S}: there is a history of 14 days")
+    own_s = STEP_S if step_s < MINUTE_S else MINUTE_S if step_s < QUARTER_S else QUARTER_S
+    if step_s <= 0 or step_s % own_s:
+        raise refuse("step_s", "it is a multiple of 5; from 60 on of 60; from 900 on of 900")
+    if step_s < QUARTER_S and since_s > HOUR_S:
+        raise refuse("step_s", "it is a multiple of 900 for times before the last hour")
+    count = math.ceil(since_s / step_s)
+    if count > POINTS_LIMIT:
+        raise refuse("step_s", f"these are {count} steps; {POINTS_LIMIT} are possible")
+    if len(request.names) > NAMES_LIMIT:
+        raise refuse("names", f"they are more than {NAMES_LIMIT}")
+    return step_s, count
+
+
+def _curves(subject: Subject, table: Table) -> Iterable[Curve]:
+    for name, columns in sorted(table.items()):
+        measures = list(zip(MEASURES[subject], columns, strict=True))
+        if subject is Subject.HOST:
+            counts = [column for _, column in measures[2:]]
+            moments = list(zip(*counts, strict=True))
+            measures = measures[:2]
+            for share in (0.5, 0.99):
+                points = [quantile(moment, LATENCY_BOUNDS_S, share) for moment in moments]
+                measures.append((f"p{share * 100:g}", points))
+        for measure, points in measures:
+            yield Curve(name=name, measure=measure, points=tuple(points))

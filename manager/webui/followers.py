@@ -1,0 +1,62 @@
+"""Gives each open page a follower that has read only what the page's user may read."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from skep.domain.base import replace
+from skep.domain.identity import Caller
+from skep.manager.control.core.redaction import Redactor
+from skep.manager.webui.accounts import ManagerAccount
+from skep.manager.webui.client import connect
+from skep.manager.webui.context import PageContext
+from skep.manager.webui.login import FROM
+from skep.ui.follower import Follower, Scrape
+from skep.ui.users import User
+
+
+class Followers:
+    """Users from whom the API hides nothing share one follower, which reads as the manager `own`.
+
+    Each other user has a follower that calls the API as that user, at that user's cost. It is not
+    shared among users with equal stacks, so it never outlives the certificate that it reads with.
+    """
+
+    def __init__(self, context: PageContext, own: Caller, scrape: Scrape | None) -> None:
+        self._context = context
+        self._scrape = scrape
+        self._shared = self._create(own)
+        self._limited: dict[Caller, Follower] = {}
+        self._page_counts: Counter[Caller] = Counter()
+
+    @contextmanager
+    def use(self, user: User) -> Iterator[Follower]:
+        """Provide the follower for one open page. A limited user's stops with the last page."""
+        assert user.caller is not None
+        # A user's stack patterns never change, and pages close when their user is removed.
+        if Redactor(self._context.store.tables, user.caller).scope is None:
+            yield self._shared
+            return
+        caller = replace(user.caller, address=FROM)
+        if caller not in self._limited:
+            self._limited[caller] = self._create(caller)
+        self._page_counts[caller] += 1
+        try:
+            yield self._limited[caller]
+        finally:
+            self._page_counts[caller] -= 1
+            if not self._page_counts[caller]:
+                del self._page_counts[caller]
+                self._limited.pop(caller).cancel()
+
+    async def close(self) -> None:
+        """Stop all followers."""
+        for follower in (self._shared, *self._limited.values()):
+            await follower.close()
+
+    def _create(self, caller: Caller) -> Follower:
+        context = self._context
+        cluster = connect(context.env, context.service, caller)
+        return Follower(cluster, context.env, "", self._scrape, ManagerAccount(context, caller))

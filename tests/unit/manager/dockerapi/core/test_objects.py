@@ -1,0 +1,367 @@
+"""Rows as Docker's objects, and how long an object stays the same."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import msgspec
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_der_public_key
+
+from skep.domain.base import SECOND_NS, ClusterId, NetworkId, NodeId, pairs, replace
+from skep.domain.rows.authority import Authority, JoinKey
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Config, Network, Secret, Service, Task, Volume
+from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.updates import UpdateState
+from skep.domain.spec.jobs import JobStatus, RunState, Schedule
+from skep.domain.spec.service import EndpointMode, NetworkSpec, ServiceMode
+from skep.identity.certificates import new_root
+from skep.manager.dockerapi.core import objects
+from skep.manager.dockerapi.core.cluster import info_object, swarm_object, version_object
+from skep.manager.dockerapi.core.facts import Facts
+from skep.manager.dockerapi.core.files import config_object, secret_object
+from skep.manager.dockerapi.core.networks import network_object, with_mask
+from skep.manager.dockerapi.core.nodes import node_index, node_object, removed_node
+from skep.manager.dockerapi.core.services import service_object, service_status, spec_index
+from skep.manager.dockerapi.core.tasks import task_object
+from skep.manager.store.core.tables import KINDS
+from tests.unit.manager.build import service_spec, task
+from tests.unit.manager.dockerapi.core.cluster import FACTS, SmallCluster, plain, spec
+
+FORMS = objects.kinds(lambda: FACTS)
+
+
+@pytest.fixture
+def cluster() -> SmallCluster:
+    return SmallCluster()
+
+
+def test_service(cluster: SmallCluster) -> None:
+    found = plain(service_object(cluster.tables, cluster.service()))
+    assert found["Spec"]["TaskTemplate"]["Networks"] == [{"Target": "id-front", "Aliases": ["www"]}]
+    assert found["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"]
+    assert found["Spec"]["Mode"] == {"Replicated": {"Replicas": 2}}
+    assert found["Spec"]["Labels"] == {"tier": "front"}
+    assert found["Endpoint"]["VirtualIPs"] == [{"NetworkID": "id-front", "Addr": "10.0.1.2/24"}]
+    assert [port["PublishedPort"] for port in found["Endpoint"]["Ports"]] == [8080, 8081]
+    assert found["CreatedAt"].startswith("1970-01-01T00:00:00.")
+    assert found["CreatedAt"][-1] == "Z"
+    assert "PreviousSpec" not in found
+    assert "UpdateStatus" not in found
+
+
+def test_virtual_addresses_of_the_relay_plane_are_left_out() -> None:
+    cluster = SmallCluster(plane="relay")
+    assert "VirtualIPs" not in plain(service_object(cluster.tables, cluster.service()))["Endpoint"]
+
+
+def test_service_without_virtual_address(cluster: SmallCluster) -> None:
+    cluster.update(spec(endpoint_mode=EndpointMode.DNSRR, ports=()))
+    found = plain(service_object(cluster.tables, cluster.service()))
+    assert "VirtualIPs" not in found["Endpoint"]
+    assert found["Spec"]["EndpointSpec"]["Mode"] == "dnsrr"
+
+
+def test_updated_service_has_its_previous_spec(cluster: SmallCluster) -> None:
+    cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
+    found = plain(service_object(cluster.tables, cluster.service()))
+    assert found["PreviousSpec"]["TaskTemplate"]["ForceUpdate"] == 0
+    assert found["Spec"]["TaskTemplate"]["ForceUpdate"] == 1
+    assert found["UpdateStatus"]["State"] == "updating"
+
+
+def test_result_of_an_update_is_shown_until_the_next_change(cluster: SmallCluster) -> None:
+    cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
+    service = cluster.service()
+    assert service.update is not None
+    done = replace(
+        service.update, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=service.updated_ns
+    )
+    cluster.change(service, update=done)
+    found = plain(service_object(cluster.tables, cluster.service()))
+    assert found["UpdateStatus"]["State"] == "rollback_completed"
+    cluster.update(replace(cluster.service().spec, replicas=3))
+    assert "UpdateStatus" not in plain(service_object(cluster.tables, cluster.service()))
+    # One that is paused still waits for its operator.
+    cluster.change(cluster.service(), update=replace(done, state=UpdateState.PAUSED))
+    assert "UpdateStatus" in plain(service_object(cluster.tables, cluster.service()))
+
+
+def test_index_of_a_service_moves_with_its_spec_alone(cluster: SmallCluster) -> None:
+    before = spec_index(cluster.tables, cluster.service())
+    cluster.change(cluster.service(), image_problem="no answer")
+    assert spec_index(cluster.tables, cluster.service()) == before
+    cluster.update(spec(replicas=3))
+    assert spec_index(cluster.tables, cluster.service()) > before
+
+
+def test_status_of_a_service(cluster: SmallCluster) -> None:
+    status = cluster.task().status
+    cluster.change(cluster.task(), status=replace(status, is_healthy=False))
+    found = service_status(cluster.tables, cluster.service())
+    assert found == {"RunningTasks": 1, "DesiredTasks": 2, "CompletedTasks": 0}
+
+
+def test_job(cluster: SmallCluster) -> None:
+    cluster.create(service_spec("sum", mode=ServiceMode.REPLICATED_JOB, replicas=3))
+    job = cluster.service("sum")
+    row = task("j1", TaskState.COMPLETE, service_id=job.id, slot=0, run=1)
+    cluster.do(lambda tx: tx.create(row))
+    found = plain(service_object(cluster.tables, job))
+    assert found["JobStatus"]["JobIteration"] == {"Index": 1}
+    assert found["Spec"]["Mode"]["ReplicatedJob"]["TotalCompletions"] == 3
+    shown = plain(task_object(cluster.tables, cluster.task("j1")))
+    assert shown["JobIteration"] == {"Index": 1}
+    assert shown["DesiredState"] == "complete"
+    assert "Slot" not in shown
+    counts = service_status(cluster.tables, job)
+    assert counts == {"RunningTasks": 0, "DesiredTasks": 3, "CompletedTasks": 1}
+    assert job.job is not None
+    over = replace(job.job.runs[-1], state=RunState.COMPLETE, completed=3)
+    ended = replace(job, job=JobStatus(runs=(over,)))
+    assert service_status(cluster.tables, ended)["CompletedTasks"] == 3
+
+
+def test_job_that_waits_for_its_time_has_no_iteration(cluster: SmallCluster) -> None:
+    schedule = Schedule(cron="0 3 * * *")
+    cluster.create(service_spec("night", mode=ServiceMode.REPLICATED_JOB, schedule=schedule))
+    found = plain(service_object(cluster.tables, cluster.service("night")))
+    assert found["JobStatus"] == {"JobIteration": {}}
+
+
+def test_task(cluster: SmallCluster) -> None:
+    found = plain(task_object(cluster.tables, cluster.task()))
+    assert (found["Slot"], found["NodeID"], found["DesiredState"]) == (1, "n1", "running")
+    assert found["Status"]["State"] == "running"
+    assert found["Status"]["PortStatus"]["Ports"][0]["PublishedPort"] == 8081
+    assert found["Status"]["ContainerStatus"]["PID"] == 77
+    networks = {each["Network"]["ID"]: each["Addresses"] for each in found["NetworksAttachments"]}
+    assert networks == {"id-front": ["10.0.1.3/24"], "id-ingress": ["10.255.0.3/16"]}
+
+
+def test_task_of_the_relay_plane_has_its_loopback_address() -> None:
+    cluster = SmallCluster(plane="relay")
+    found = plain(task_object(cluster.tables, cluster.task()))["NetworksAttachments"][0]
+    assert found["Addresses"] == ["127.1.16.3/8"]
+
+
+def test_task_has_the_spec_that_it_runs(cluster: SmallCluster) -> None:
+    cluster.update(replace(spec(), task=replace(spec().task, force_update=1)))
+    assert plain(task_object(cluster.tables, cluster.task()))["Spec"]["ForceUpdate"] == 0
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ({"lost_ns": 7}, "orphaned"),
+        ({"status": {"is_healthy": False}}, "starting"),
+        ({"status": {"state": TaskState.FAILED}, "lost_ns": 7}, "failed"),
+    ],
+)
+def test_state_of_a_task(cluster: SmallCluster, changes: dict[str, Any], state: str) -> None:
+    row = cluster.task()
+    status = replace(row.status, **changes.pop("status", {}))
+    found = plain(task_object(cluster.tables, replace(row, status=status, **changes)))
+    assert found["Status"]["State"] == state
+
+
+def test_waiting_task(cluster: SmallCluster) -> None:
+    row = task("t9", TaskState.PENDING, DesiredState.READY, service_id=cluster.service().id)
+    row = replace(row, status=replace(row.status, error="no suitable node"), slot=4)
+    found = plain(task_object(cluster.tables, row))
+    assert "NodeID" not in found
+    assert "NetworksAttachments" not in found
+    assert found["Status"]["Err"] == "no suitable node"
+    assert found["DesiredState"] == "ready"
+
+
+def test_task_of_a_global_service_has_no_slot(cluster: SmallCluster) -> None:
+    row = replace(cluster.task(), pinned_node_id=NodeId("n1"))
+    assert "Slot" not in plain(task_object(cluster.tables, row))
+    # The `docker` command waits for the nodes of the first tasks that it sees.
+    waiting = replace(row, node_id=None)
+    assert plain(task_object(cluster.tables, waiting))["NodeID"] == "n1"
+
+
+def test_task_outlives_its_service(cluster: SmallCluster) -> None:
+    found = plain(task_object(cluster.tables, task("t9", service_id="gone")))
+    assert found["Spec"]["ContainerSpec"]["Image"]
+
+
+def test_nodes(cluster: SmallCluster) -> None:
+    nodes = {row.name: node_object(cluster.tables, row, FACTS) for row in cluster.tables.all(Node)}
+    assert [name for name, each in nodes.items() if "ManagerStatus" in each] == ["m1", "m2"]
+    assert nodes["m2"]["ManagerStatus"] == {
+        "Leader": True,
+        "Reachability": "reachable",
+        "Addr": "10.9.0.2:7400",
+    }
+    assert "Leader" not in nodes["m1"]["ManagerStatus"]
+    assert nodes["m1"]["Status"] == {"State": "ready", "Addr": "10.9.0.1"}
+    # It takes no tasks.
+    assert nodes["m1"]["Spec"]["Availability"] == "drain"
+    assert nodes["m1"]["Description"]["Engine"]["EngineVersion"] == "skep 1.2.3"
+    assert nodes["n1"]["Spec"] == {
+        "Labels": {"zone": "a"},
+        "Role": "worker",
+        "Availability": "active",
+    }
+
+
+def test_root_certificate(cluster: SmallCluster) -> None:
+    root = new_root(ClusterId("c1"), wall_ns=1_800_000_000 * SECOND_NS)
+    key = JoinKey(id="j", secret=b"", certificate=b"")
+    row = Authority(
+        id="c1",
+        certificate=root.certificate,
+        key=root.key,
+        roots=root.certificate,
+        worker_join=key,
+        manager_join=key,
+    )
+    cluster.do(lambda tx: tx.create(row))
+    info = swarm_object(cluster.tables, FACTS)["TLSInfo"]
+    parsed = x509.load_pem_x509_certificate(info["TrustRoot"].encode())
+    subject = base64.b64decode(info["CertIssuerSubject"])
+    public = base64.b64decode(info["CertIssuerPublicKey"])
+    assert subject == parsed.subject.public_bytes()
+    assert load_der_public_key(public) == parsed.public_key()
+    [node, *_] = cluster.tables.all(Node)
+    assert node_object(cluster.tables, node, FACTS)["Description"]["TLSInfo"] == info
+
+
+def test_index_of_a_node_moves_with_what_operators_set(cluster: SmallCluster) -> None:
+    def index() -> int:
+        row = cluster.tables.get(Node, "n1")
+        assert row is not None
+        return node_index(cluster.tables, row)
+
+    before = index()
+    cluster.change(cluster.tables.get(Node, "n1"), state=NodeState.DOWN, message="silent")
+    assert index() == before < 1 << 53
+    cluster.change(cluster.tables.get(Node, "n1"), labels=pairs({"zone": "b"}))
+    relabelled = index()
+    cluster.change(cluster.tables.get(Node, "n1"), availability=Availability.PAUSE)
+    assert len({before, relabelled, index()}) == 3
+
+
+def test_removed_node_is_known_while_tasks_name_it(cluster: SmallCluster) -> None:
+    cluster.do(lambda tx: tx.remove(Node, "n1"))
+    found = removed_node(cluster.tables, "n1")
+    assert found is not None
+    assert found["Status"]["State"] == "down"
+    assert removed_node(cluster.tables, "n7") is None
+
+
+def test_network(cluster: SmallCluster) -> None:
+    row = cluster.tables.get(Network, "id-front")
+    assert row is not None
+    found = network_object(cluster.tables, row, is_verbose=True)
+    assert found["IPAM"]["Config"] == [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]
+    web = found["Services"]["web"]
+    assert web["VIP"] == "10.0.1.2"
+    assert [each["EndpointIP"] for each in web["Tasks"]] == ["10.0.1.3", "10.0.1.4"]
+    assert found["Peers"] == [{"Name": "n1", "IP": "10.9.0.9"}]
+    assert "Services" not in network_object(cluster.tables, row)
+
+
+def test_a_network_that_has_grown_has_several_ranges(cluster: SmallCluster) -> None:
+    row = cluster.tables.get(Network, "id-front")
+    assert row is not None
+    grown = replace(row, more_subnets=("10.0.16.0/20",))
+    found = network_object(cluster.tables, grown)
+    assert [each["Subnet"] for each in found["IPAM"]["Config"]] == ["10.0.1.0/24", "10.0.16.0/20"]
+    assert with_mask("10.0.1.3", grown) == "10.0.1.3/24"
+    assert with_mask("10.0.17.3", grown) == "10.0.17.3/20"
+
+
+def test_config_has_its_content_and_a_secret_has_none(cluster: SmallCluster) -> None:
+    config, secret = cluster.tables.get(Config, "cfg"), cluster.tables.get(Secret, "sec")
+    assert config is not None
+    assert secret is not None
+    assert config_object(config)["Spec"] == {"Name": "motd", "Labels": {}, "Data": "aGk="}
+    assert secret_object(secret)["Spec"] == {"Name": "key", "Labels": {}}
+
+
+def test_rows_of_a_stack_have_dockers_label(cluster: SmallCluster) -> None:
+    cluster.deploy(service_spec("shop_web"))
+    found = plain(service_object(cluster.tables, cluster.service("shop_web")))
+    assert found["Spec"]["Labels"] == {"com.docker.stack.namespace": "shop"}
+
+
+def test_cluster_and_info(cluster: SmallCluster) -> None:
+    tokens = {"Worker": "w", "Manager": "m"}
+    found = swarm_object(cluster.tables, FACTS, tokens)
+    assert found["JoinTokens"] == tokens
+    assert found["Spec"]["EncryptionConfig"] == {"AutoLockManagers": False}
+    swarm = info_object(cluster.tables, FACTS)["Swarm"]
+    assert (swarm["Nodes"], swarm["Managers"], swarm["NodeID"]) == (4, 2, "m1")
+    assert "JoinTokens" not in swarm["Cluster"]
+    (worker, *_) = (node for node in cluster.tables.all(Node) if node.runs_tasks)
+    cluster.change(worker, description=replace(worker.description, arch="x86_64"))
+    version = version_object(cluster.tables, FACTS)
+    assert (version["Version"], version["Arch"]) == ("1.2.3", "amd64")
+
+
+def test_info_counts_the_containers_that_ps_lists(cluster: SmallCluster) -> None:
+    ended = replace(cluster.task("t2").status, state=TaskState.FAILED)
+    cluster.change(cluster.task("t2"), status=ended)
+    found = info_object(cluster.tables, Facts(node_id="m1", kernel="6.1.0"))
+    counts = ("Containers", "ContainersRunning", "ContainersPaused", "ContainersStopped")
+    assert [found[name] for name in counts] == [2, 1, 0, 1]
+    assert found["DriverStatus"] == found["SecurityOptions"] == found["Swarm"]["Warnings"] == []
+    assert found["KernelVersion"] == "6.1.0"
+
+
+# --------------------------------------------------------------------- how long an object is kept
+
+
+CHANGES: dict[str, Any] = {
+    "task": lambda c: c.change(c.task(), lost_ns=7),
+    "network": lambda c: c.change(c.tables.get(Network, "id-front"), subnet="10.0.0.0/16"),
+    "scaled": lambda c: c.update(spec(replicas=5)),
+    "updated": lambda c: c.update(replace(spec(), task=replace(spec().task, force_update=1))),
+    "ports": lambda c: c.change(c.service(), ports=()),
+    "plane": lambda c: [
+        c.change(row, description=replace(row.description, plane="relay"))
+        for row in list(c.tables.all(Node))
+    ],
+    "node": lambda c: c.change(c.tables.get(Node, "n1"), state=NodeState.DOWN),
+    "recreated network": lambda c: c.do(
+        lambda tx: (
+            tx.remove(Network, "id-front"),
+            tx.create(Network(id=NetworkId("new"), name="front", spec=NetworkSpec(name="front"))),
+        )
+    ),
+}
+
+
+@pytest.mark.parametrize("change", list(CHANGES))
+def test_equal_keys_mean_equal_objects(cluster: SmallCluster, change: str) -> None:
+    def seen() -> dict[tuple[str, str], tuple[Any, bytes]]:
+        return {
+            (KINDS[kind], row.id): (
+                form.key(cluster.tables, row),
+                msgspec.json.encode(form.object_of(cluster.tables, row)),
+            )
+            for kind, form in FORMS.items()
+            for row in cluster.tables.all(kind)
+        }
+
+    before = seen()
+    CHANGES[change](cluster)
+    after = seen()
+    stale = [id_ for id_ in before.keys() & after.keys() if _is_stale(before[id_], after[id_])]
+    assert not stale
+    assert before != after
+
+
+def _is_stale(before: tuple[Any, bytes], after: tuple[Any, bytes]) -> bool:
+    return before[0] == after[0] and before[1] != after[1]
+
+
+def test_every_kind_has_a_form() -> None:
+    assert set(FORMS) == {Service, Task, Node, Network, Config, Secret, Volume}

@@ -1,0 +1,32 @@
+"""Streams to a manager's own handlers."""
+
+from __future__ import annotations
+
+import weakref
+
+from skep.manager.dockerapi.channel import OwnStream
+from skep.runtime.env import Env, Stream
+from tests.support.simulated import in_simulation
+
+
+class Connection:
+    """The connection that a handler uses."""
+
+
+def test_a_closed_stream_keeps_nothing_of_its_handler() -> None:
+    used: list[weakref.ref[Connection]] = []
+
+    async def handler(stream: Stream) -> None:
+        connection = Connection()
+        used.append(weakref.ref(connection))
+        await stream.receive()
+
+    async def run(env: Env) -> None:
+        stream = OwnStream(env, "skep.v1.Control/Logs", handler)
+        await env.clock.sleep(1)
+        await stream.close()
+        await stream.close()
+        await env.clock.sleep(1)
+        assert used.pop()() is None
+
+    in_simulation(run, range(1))

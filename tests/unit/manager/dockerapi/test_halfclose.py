@@ -1,0 +1,84 @@
+"""TLS whose client ends its input first, as `docker exec` does."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from pathlib import Path
+from typing import Any
+
+import uvloop
+
+from skep.domain.identity import Role
+from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.tls import server_context
+from skep.manager.dockerapi.adapters.halfclose import HalfClosingTls
+from tests.support.identities import Identities
+from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S
+
+
+class Shouting(asyncio.Protocol):
+    """Answers in capitals once the client has said everything."""
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+        self.heard = b""
+
+    def data_received(self, data: bytes) -> None:
+        self.heard += data
+
+    def eof_received(self) -> bool:
+        self.transport.write(self.heard.upper())
+        self.transport.close()
+        return True
+
+
+def test_a_client_that_has_ended_its_input_gets_the_output(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    manager = Credentials(Path(identities.founder("n1")))
+    folder = Path(identities.make(Role.ADMIN, "ann"))
+
+    def visit(port: int) -> bytes:
+        context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+        context.check_hostname = False
+        context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+        heard = b""
+        with socket.create_connection(("127.0.0.1", port), DEADLINE_S) as plain:
+            incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+            tls = context.wrap_bio(incoming, outgoing)
+
+            def exchange(step: Any, *args: Any) -> Any:
+                while True:
+                    try:
+                        return step(*args)
+                    except ssl.SSLWantReadError:
+                        plain.sendall(outgoing.read())
+                        incoming.write(plain.recv(65536))
+                    finally:
+                        if outgoing.pending:
+                            plain.sendall(outgoing.read())
+
+            exchange(tls.do_handshake)
+            exchange(tls.write, b"hello")
+            # It says that it has ended, and waits for no answer to that.
+            try:
+                tls.unwrap()
+            except ssl.SSLWantReadError:
+                plain.sendall(outgoing.read())
+            while data := plain.recv(65536):
+                heard += data
+            incoming.write(heard)
+            return bytes(tls.read(100))
+
+    async def run() -> bytes:
+        loop = asyncio.get_running_loop()
+        context = server_context(manager.present)
+        server = await loop.create_server(lambda: HalfClosingTls(context, Shouting), "127.0.0.1", 0)
+        port = server.sockets[0].getsockname()[1]
+        try:
+            return await asyncio.wait_for(asyncio.to_thread(visit, port), DEADLINE_S)
+        finally:
+            server.close()
+
+    assert uvloop.run(run()) == b"HELLO"

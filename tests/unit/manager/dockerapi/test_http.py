@@ -1,0 +1,254 @@
+"""The gateway's HTTP server, asked by raw requests: what clients of other makes depend on."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from skep.domain.base import ClusterId
+from skep.domain.identity import Identity, Role, current_caller
+from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.tls import server_context
+from skep.manager.dockerapi.adapters.http import BODY_LIMIT_BYTES, HttpServer
+from skep.manager.dockerapi.messages import Answer, Request, Upgrade, answer
+from skep.runtime.env import Stream
+from tests.support.identities import Identities
+from tests.unit.worker.engine.process.adapters.workbench import DEADLINE_S, new_env
+
+MANAGER = Identity(cluster_id=ClusterId("c1"), role=Role.MANAGER, name="n1")
+
+Handler = Callable[[Request], Awaitable[Answer | Upgrade]]
+
+
+class Client:
+    """One connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+
+    async def ask(self, *lines: str, body: bytes = b"") -> bytes:
+        """Send a request; returns the headers of the answer."""
+        head = "\r\n".join((*lines, "Host: docker", "", ""))
+        self.writer.write(head.encode() + body)
+        return await self.reader.readuntil(b"\r\n\r\n")
+
+
+def served(tmp_path: Path, handler: Handler, visit: Callable[[Client], Awaitable[None]]) -> None:
+    async def run() -> None:
+        server = HttpServer(new_env(), handler, MANAGER)
+        path = tmp_path / "docker.sock"
+        server.listen_unix(path)
+        assert path.stat().st_mode & 0o777 == 0o600
+        reader, writer = await asyncio.open_unix_connection(path)
+        await asyncio.wait_for(visit(Client(reader, writer)), DEADLINE_S)
+        writer.close()
+        await server.close()
+        assert not path.exists()
+
+    uvloop.run(run())
+
+
+def test_a_request_reaches_the_handler_whole(tmp_path: Path) -> None:
+    seen = []
+
+    async def handler(request: Request) -> Answer:
+        caller = current_caller.get()
+        assert caller is not None
+        assert caller.identity == MANAGER
+        seen.append(request)
+        return answer({"ID": "s1"}, 201)
+
+    async def visit(client: Client) -> None:
+        head = await client.ask(
+            "POST /v1.41/services/a%20b/update?version=7&x=%C3%BC HTTP/1.1",
+            "Content-Length: 2",
+            body=b"{}",
+        )
+        assert head.startswith(b"HTTP/1.1 201 ")
+        assert b"Api-Version: 1." in head
+        assert await client.reader.readexactly(11) == b'{"ID":"s1"}'
+        # Some clients don't say how long their body is.
+        lines = ("POST /x HTTP/1.1", "Transfer-Encoding: chunked")
+        await client.ask(*lines, body=b"2\r\n[]\r\n0\r\n\r\n")
+
+    served(tmp_path, handler, visit)
+    first, second = seen
+    assert (first.method, first.path) == ("POST", "/v1.41/services/a b/update")
+    assert (first.query, first.body) == ({"version": "7", "x": "ü"}, b"{}")
+    assert second.body == b"[]"
+
+
+def test_bodies_may_be_as_large_as_the_limit(tmp_path: Path) -> None:
+    sizes = []
+
+    async def handler(request: Request) -> Answer:
+        sizes.append(len(request.body))
+        return Answer()
+
+    async def visit(client: Client) -> None:
+        size = BODY_LIMIT_BYTES
+        head = await client.ask("POST /a HTTP/1.1", f"Content-Length: {size}", body=bytes(size))
+        assert head.startswith(b"HTTP/1.1 200 ")
+        # dockerd has no type for nothing, either.
+        assert b"Content-Type" not in head
+        # This one doesn't say how much more there is.
+        chunk = f"{size + 1:x}\r\n".encode() + bytes(size + 1)
+        head = await client.ask("POST /b HTTP/1.1", "Transfer-Encoding: chunked", body=chunk)
+        assert head.startswith(b"HTTP/1.1 413 ")
+        assert b"larger than" in await client.reader.readuntil(b"}")
+
+    served(tmp_path, handler, visit)
+    assert sizes == [BODY_LIMIT_BYTES]
+
+
+def test_a_client_may_wait_before_it_sends_its_body(tmp_path: Path) -> None:
+    async def handler(request: Request) -> Answer:
+        return Answer(body=request.body)
+
+    async def visit(client: Client) -> None:
+        head = await client.ask("POST /a HTTP/1.1", "Expect: 100-continue", "Content-Length: 2")
+        assert head == b"HTTP/1.1 100 Continue\r\n\r\n"
+        client.writer.write(b"{}")
+        assert (await client.reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200 ")
+        assert await client.reader.readexactly(2) == b"{}"
+
+    served(tmp_path, handler, visit)
+
+
+def test_malformed_requests_aren_t_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def handler(request: Request) -> Answer:
+        return Answer()
+
+    async def visit(client: Client) -> None:
+        await client.ask("GET /_ping HTTP/1.1")
+        # A body that is longer than its client has said.
+        sent = b"{}c2VjcmV0 =\r\n\r\n"
+        head = await client.ask("POST /secrets/create HTTP/1.1", "Content-Length: 2", body=sent)
+        assert b" 400 " in head + await client.reader.read()
+
+    served(tmp_path, handler, visit)
+    assert "c2VjcmV0" not in caplog.text
+
+
+def test_headers_come_before_the_first_event(tmp_path: Path) -> None:
+    arrived = asyncio.Event()
+
+    async def events() -> AsyncGenerator[bytes, None]:
+        await arrived.wait()
+        yield b"{}\n"
+
+    async def handler(request: Request) -> Answer:
+        return Answer(chunks=events())
+
+    async def visit(client: Client) -> None:
+        assert b"chunked" in await client.ask("GET /events HTTP/1.1")
+        arrived.set()
+        assert await client.reader.readuntil(b"0\r\n\r\n") == b"3\r\n{}\n\r\n0\r\n\r\n"
+
+    served(tmp_path, handler, visit)
+
+
+def test_a_client_that_has_ended_its_input_gets_the_rest_of_the_output(tmp_path: Path) -> None:
+    async def shout(client: Stream) -> None:
+        found = b""
+        while (data := await client.receive()) is not None:
+            found += data
+        await client.send(found.upper())
+
+    async def handler(request: Request) -> Upgrade:
+        assert request.body == b'{"Tty":false}'
+        return Upgrade("application/vnd.docker.raw-stream", shout)
+
+    async def visit(client: Client) -> None:
+        upgrade = ("Connection: Upgrade", "Upgrade: tcp", "Content-Length: 13")
+        head = await client.ask("POST /exec/e1/start HTTP/1.1", *upgrade, body=b'{"Tty":false}')
+        assert head.startswith(b"HTTP/1.1 101 ")
+        client.writer.write(b"hello")
+        client.writer.write_eof()
+        assert await client.reader.read() == b"HELLO"
+
+    served(tmp_path, handler, visit)
+
+
+def test_the_stream_of_a_client_that_has_gone_ends(tmp_path: Path) -> None:
+    ended = asyncio.Event()
+
+    async def silence() -> AsyncGenerator[bytes, None]:
+        try:
+            await asyncio.Event().wait()
+            yield b""
+        finally:
+            ended.set()
+
+    async def handler(request: Request) -> Answer:
+        return Answer(chunks=silence())
+
+    async def visit(client: Client) -> None:
+        await client.ask("GET /events HTTP/1.1")
+        client.writer.close()
+        await ended.wait()
+
+    served(tmp_path, handler, visit)
+
+
+def test_a_web_page_can_t_use_its_visitor_s_certificate(tmp_path: Path) -> None:
+    identities = Identities(tmp_path)
+    manager = Credentials(Path(identities.founder("n1")))
+    folder = Path(identities.make(Role.ADMIN, "ann"))
+    context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+    context.check_hostname = False
+    context.load_cert_chain(folder / "cert.pem", folder / "key.pem")
+    seen = []
+
+    async def handler(request: Request) -> Answer:
+        seen.append(request.path)
+        return Answer()
+
+    async def run() -> None:
+        server = HttpServer(new_env(), handler, MANAGER)
+        port = server.listen_tls(("127.0.0.1", 0), server_context(manager.present))
+        client = Client(*await asyncio.open_connection("127.0.0.1", port, ssl=context))
+        lines = ("POST /page HTTP/1.1", "Origin: https://example.org", "Content-Length: 0")
+        assert (await client.ask(*lines)).startswith(b"HTTP/1.1 403 ")
+        await client.reader.readuntil(b"}")
+        assert (await client.ask("GET /program HTTP/1.1")).startswith(b"HTTP/1.1 200 ")
+        client.writer.close()
+        await server.close()
+
+    uvloop.run(asyncio.wait_for(run(), DEADLINE_S))
+    assert seen == ["/program"]
+
+
+def test_portainer_passes_on_what_its_page_has_sent(tmp_path: Path) -> None:
+    async def handler(request: Request) -> Answer:
+        return Answer()
+
+    async def visit(client: Client) -> None:
+        lines = ("POST /a HTTP/1.1", "Origin: https://portainer.example.org", "Content-Length: 0")
+        assert (await client.ask(*lines)).startswith(b"HTTP/1.1 200 ")
+
+    served(tmp_path, handler, visit)
+
+
+def test_the_query_may_be_long(tmp_path: Path) -> None:
+    """dockerode repeats a whole spec there, and logins at registries are long as well."""
+    seen = []
+
+    async def handler(request: Request) -> Answer:
+        seen.append((len(request.query["TaskTemplate"]), len(request.registry_login)))
+        return Answer()
+
+    async def visit(client: Client) -> None:
+        long = 100_000 * "x"
+        line = f"POST /services/x/update?TaskTemplate={long} HTTP/1.1"
+        head = await client.ask(line, f"X-Registry-Auth: {long}", "Content-Length: 0")
+        assert head.startswith(b"HTTP/1.1 200 ")
+
+    served(tmp_path, handler, visit)
+    assert seen == [(100_000, 100_000)]

@@ -1,0 +1,188 @@
+"""`docker login` by a manager: who may have it ask where, and what they learn."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from skep.domain.base import ClusterId
+from skep.domain.identity import Caller, Identity, Role, current_caller
+from skep.domain.rows.people import User, UserRole
+from skep.errors import Rejected
+from skep.manager.dockerapi.adapters import registry as adapter
+from skep.manager.dockerapi.adapters.registry import attempt_login
+from skep.manager.dockerapi.core.registries import Login, Outcome, is_for_all, login_of
+from skep.manager.dockerapi.logins import ATTEMPTS_LIMIT, REFUSAL_S
+from skep.manager.store.core.transaction import Transaction
+from tests.support.registry import Registry, serving
+from tests.unit.manager.dockerapi.test_service import Bench, on_bench
+
+LOGIN = {"username": "anna", "password": "pw", "serveraddress": "registry.example.com"}
+
+
+@pytest.mark.parametrize(
+    ("address", "server"),
+    [
+        ("", "registry-1.docker.io"),
+        ("https://index.docker.io/v1/", "registry-1.docker.io"),
+        ("registry.example.com:5000", "registry.example.com:5000"),
+        ("https://ghcr.io/v2/", "ghcr.io"),
+        ("[2001:db8::1]:5000", "[2001:db8::1]:5000"),
+        ("a@b", None),
+        ("../../etc", None),
+        ("a..b", None),
+        ("a?b", None),
+        ("a:b@c:80", None),
+    ],
+)
+def test_server_of_a_login(address: str, server: str | None) -> None:
+    body = {**LOGIN, "serveraddress": address}
+    if server is None:
+        with pytest.raises(Rejected, match="is no registry"):
+            login_of(body)
+    else:
+        assert login_of(body) == Login(server, "anna", "pw")
+
+
+@pytest.mark.parametrize(
+    ("address", "is_open"),
+    [
+        ("203.0.113.7", True),
+        ("10.1.2.3", True),
+        ("2001:db8::1", True),
+        ("127.0.0.1", False),
+        ("127.8.9.1", False),
+        ("0.0.0.0", False),
+        ("169.254.169.254", False),
+        ("::1", False),
+        ("::", False),
+        ("::ffff:127.0.0.1", False),
+        ("::127.0.0.1", False),
+        ("64:ff9b::7f00:1", False),
+        ("2002:7f00:1::", False),
+        ("fe80::1%eth0", False),
+    ],
+)
+def test_addresses_that_the_manager_connects_to_for_anyone(address: str, is_open: bool) -> None:
+    assert is_for_all(address) == is_open
+
+
+def test_a_deployer_learns_yes_or_no_and_an_admin_why() -> None:
+    outcomes = {
+        "yes": Outcome(is_accepted=True),
+        "no": Outcome(is_accepted=False),
+        "away": Outcome(is_accepted=False, problem="connection refused"),
+    }
+    asked: list[bool] = []
+
+    async def attempt(login: Login, is_anywhere: bool) -> Outcome:
+        asked.append(is_anywhere)
+        return outcomes[login.password]
+
+    async def body(bench: Bench) -> None:
+        asked.clear()
+        bench.gateway.try_logins_by(attempt)
+        current_caller.set(None)
+
+        async def answers() -> list[tuple[int, Any, float]]:
+            found = []
+            for password in outcomes:
+                began = bench.env.now()
+                status, said = await bench.ask("POST", "/auth", {**LOGIN, "password": password})
+                found.append((status, said.get("message", ""), bench.env.now() - began))
+            return found
+
+        yes, no, away = await answers()
+        assert (yes[0], no[0], away[0]) == (200, 401, 500)
+        assert "connection refused" in away[1]
+        assert set(asked) == {True}
+
+        asked.clear()
+        await bench.store.update(lambda tx: tx.create(User(id="anna", role=UserRole.DEPLOYER)))
+        identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name="anna")
+        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        yes, no, away = await answers()
+        assert yes[0] == 200
+        # Neither words nor time say whether a server is there.
+        assert no == away
+        assert no[2] == pytest.approx(REFUSAL_S)
+        assert set(asked) == {False}
+
+    on_bench(body)
+
+
+def test_one_deployer_keeps_no_other_from_logging_in() -> None:
+    async def attempt(login: Login, _: bool) -> Outcome:
+        if login.password == "slow":
+            await asyncio.Event().wait()
+        return Outcome(is_accepted=True)
+
+    async def body(bench: Bench) -> None:
+        bench.gateway.try_logins_by(attempt)
+
+        async def ask(name: str, password: str) -> int:
+            identity = Identity(cluster_id=ClusterId("c1"), role=Role.DEPLOYER, name=name)
+            current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+            return (await bench.ask("POST", "/auth", {**LOGIN, "password": password}))[0]
+
+        for name in ("anna", "ben"):
+            row = User(id=name, role=UserRole.DEPLOYER)
+            await bench.store.update(partial(Transaction.create, row=row))
+        many = [asyncio.ensure_future(ask("anna", "slow")) for _ in range(2 * ATTEMPTS_LIMIT)]
+        await bench.env.clock.sleep(REFUSAL_S / 2)
+        assert await ask("ben", "pw") == 200
+        assert set(await asyncio.gather(*many)) == {401, 503}
+
+    on_bench(body)
+
+
+@pytest.mark.parametrize("auth", ["", "basic", "token"])
+def test_logins_at_a_registry(auth: str) -> None:
+    async def script() -> None:
+        async with serving(Registry(auth=auth, users={"anna": "pw"})) as registry:
+            right, wrong = (Login(registry.server, "anna", word) for word in ("pw", "no"))
+            assert await attempt_login(right, True) == Outcome(is_accepted=True)
+            assert (await attempt_login(wrong, True)).is_accepted == (auth == "")
+            registry.asked.clear()
+            assert not (await attempt_login(right, False)).is_accepted
+            assert registry.asked == []
+
+    asyncio.run(script())
+
+
+@pytest.mark.parametrize("answer", ["redirect", "realm"])
+def test_a_registry_leads_no_deployer_to_the_manager_s_own_machine(
+    answer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A registry elsewhere, here at the address 127.0.0.2, names another server."""
+    monkeypatch.setattr(adapter, "is_for_all", lambda address: address == "127.0.0.2")
+
+    async def script() -> None:
+        async with serving(Registry()) as inner:
+
+            async def mislead(_: web.Request) -> web.Response:
+                url = f"http://{inner.server}/v2/"
+                if answer == "redirect":
+                    return web.Response(status=307, headers={"Location": url})
+                asked = f'Bearer realm="{url}"'
+                return web.Response(status=401, headers={"WWW-Authenticate": asked})
+
+            app = web.Application()
+            app.router.add_route("*", "/{path:.*}", mislead)
+            runner = web.AppRunner(app)
+            await runner.setup()
+            site = web.TCPSite(runner, "127.0.0.2", 0)
+            await site.start()
+            port = runner.addresses[0][1]
+            try:
+                found = await attempt_login(Login(f"127.0.0.2:{port}", "anna", "pw"), False)
+            finally:
+                await runner.cleanup()
+            assert not found.is_accepted
+            assert inner.asked == []
+
+    asyncio.run(script())

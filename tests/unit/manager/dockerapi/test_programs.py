@@ -1,0 +1,119 @@
+"""Programs that Docker's clients run in tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+from skep.api import codec
+from skep.domain.base import ClusterId, NodeId
+from skep.domain.identity import Caller, Identity, Role, current_caller
+from skep.domain.messages.execution import ExecMessage, ExecOutput
+from skep.domain.rows.objects import Cluster
+from skep.domain.rows.states import TaskState
+from skep.errors import StreamBroken
+from skep.manager.dockerapi.context import context_of
+from skep.manager.dockerapi.messages import Answer, Request, Upgrade
+from skep.manager.dockerapi.programs import KEPT, KILLED, METHOD, Programs
+from skep.manager.leader.bootstrap import ManagerConfig
+from skep.manager.leader.client import LeaderClient
+from skep.manager.raft.core.members import Members
+from skep.manager.store.store import Store
+from skep.runtime.env import Env, Service, Stream
+from tests.support.simulated import in_simulation
+from tests.unit.manager.build import service, task
+from tests.unit.manager.fake_raft import FakeRaft
+
+CONFIG = ManagerConfig(
+    cluster_id=ClusterId("c1"), node_id=NodeId("n1"), block=1, raft_id=1, founding=Members(())
+)
+
+
+class Client:
+    """Docker's client, which sends some input and is gone without a word if `is_lost`."""
+
+    peer = "client"
+    certificate = b""
+
+    def __init__(self, *inputs: bytes, is_lost: bool = False) -> None:
+        self._inputs = list(inputs)
+        self._is_lost = is_lost
+        self.received = b""
+
+    async def receive(self) -> bytes | None:
+        if self._inputs:
+            return self._inputs.pop(0)
+        if not self._is_lost:
+            await asyncio.Event().wait()
+        raise StreamBroken("gone")
+
+    async def send(self, frame: bytes) -> None:
+        self.received += frame
+
+    async def close(self) -> None:
+        """There is nothing to close."""
+
+
+async def echo(stream: Stream) -> None:
+    """A program that repeats its input, and ends at "exit"."""
+    await stream.receive()
+    await stream.send(codec.encode(ExecOutput()))
+    while frame := await stream.receive():
+        given = codec.decode(ExecMessage, frame).input
+        data = given.data if given else b""
+        await stream.send(
+            codec.encode(ExecOutput(data=data, exit_code=3 if data == b"exit" else None))
+        )
+
+
+def exit_code_after(client: Client, others: int = 0) -> int | None:
+    """Run `echo` for a client until both have ended. Another user has prepared `others`
+    meanwhile."""
+    codes: list[int | None] = []
+
+    async def run(env: Env) -> None:
+        store = Store(env)
+        FakeRaft(store)
+        leader = LeaderClient(env, is_here=True)
+        context = context_of(env, store, leader, CONFIG, Service(streams={METHOD: echo}))
+        handlers = Programs(context).handlers()
+
+        async def ask(path: str, ref: str, body: Any = None) -> Answer | Upgrade:
+            data = b"" if body is None else json.dumps(body).encode()
+            return await handlers[path](Request("", "", {}, data), ref)
+
+        await store.update(lambda tx: tx.create(Cluster(id="c1")))
+        await store.update(lambda tx: tx.create(service()))
+        await store.update(lambda tx: tx.create(task("t1", TaskState.RUNNING)))
+        created = await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"], "Tty": True})
+        assert isinstance(created, Answer)
+        exec_id = json.loads(created.body)["Id"]
+        identity = Identity(cluster_id=ClusterId("c1"), role=Role.ADMIN, name="eve")
+        other = current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        for _ in range(others):
+            await ask("POST /containers/{}/exec", "web.1", {"Cmd": ["cat"]})
+        current_caller.reset(other)
+        upgrade = await ask("POST /exec/{}/start", exec_id)
+        assert isinstance(upgrade, Upgrade)
+        await upgrade.run(client)
+        shown = await ask("GET /exec/{}/json", exec_id)
+        assert isinstance(shown, Answer)
+        codes.append(json.loads(shown.body)["ExitCode"])
+
+    in_simulation(run, range(1))
+    return codes.pop()
+
+
+def test_a_client_that_stays_gets_the_exit_code() -> None:
+    client = Client(b"a", b"exit")
+    assert exit_code_after(client) == 3
+    assert client.received == b"aexit"
+
+
+def test_no_user_s_programs_are_forgotten_for_another_s() -> None:
+    assert exit_code_after(Client(b"exit"), others=KEPT) == 3
+
+
+def test_a_program_ends_with_its_client() -> None:
+    assert exit_code_after(Client(b"a", is_lost=True)) == KILLED

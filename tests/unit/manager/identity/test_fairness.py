@@ -1,0 +1,76 @@
+"""One user can't take what all share: streams, and the readers of logs."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack
+from typing import Any, cast
+
+import pytest
+
+from skep.domain.base import replace
+from skep.domain.identity import Role, current_caller
+from skep.domain.rows.people import Quota
+from skep.errors import CallError
+from skep.manager.identity import authorizer
+from skep.manager.identity.fairness import Pace, Shares
+from tests.unit.manager.identity.test_permissions import LET_IN, ROWS, USERS, Manager, caller
+
+
+def taken(shares: Shares, open_places: ExitStack, role: Role, name: str) -> int:
+    """How many places a user gets who takes all there are."""
+    current_caller.set(caller(role, name))
+    before = shares.taken
+    try:
+        while True:
+            open_places.enter_context(shares.place())
+    except CallError:
+        return shares.taken - before
+
+
+def test_a_user_who_takes_all_leaves_places_for_others() -> None:
+    shares = Shares("readers of logs", 64)
+    with ExitStack() as open_places:
+        assert taken(shares, open_places, Role.DEPLOYER, "dora") == 28
+        assert taken(shares, open_places, Role.DEPLOYER, "eve") == 14
+        assert taken(shares, open_places, Role.VIEWER, "vera") == 7
+        assert taken(shares, open_places, Role.ADMIN, "adam") == 64 - 28 - 14 - 7
+    assert shares.taken == 0
+
+
+def test_one_user_s_changes_are_spread_over_time() -> None:
+    pace, now, mib = Pace(), 1000.0, 1024**2
+    dora = caller(Role.DEPLOYER, "dora")
+    assert [pace.wait_s(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
+    pace.wait_s(dora, now, mib)
+    with pytest.raises(CallError, match="dora writes more than 1024 KiB a second"):
+        pace.wait_s(dora, now, 1)
+    assert pace.wait_s(dora, now + 20, mib) == 0
+    for role, name in ((Role.DEPLOYER, "eve"), (Role.ADMIN, "adam")):
+        assert pace.wait_s(caller(role, name), now, mib) == 0
+
+
+def test_a_user_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(authorizer, "REFUSAL_S", 0.0)
+
+    async def test() -> None:
+        manager = Manager(*ROWS)
+        dora = next(user for user in USERS if user.id == "dora")
+        manager.write(replace(dora, quota=Quota(streams=2)))
+        done = asyncio.Event()
+
+        async def stream(who: str) -> None:
+            current_caller.set(LET_IN[who])
+            await manager.authorizer.guard(lambda _: cast(Any, done.wait()))(cast(Any, None))
+
+        held = [asyncio.ensure_future(stream("deployer")) for _ in range(2)]
+        await asyncio.sleep(0)
+        with pytest.raises(CallError, match="has 2 open streams at this manager"):
+            await stream("deployer")
+        held += [asyncio.ensure_future(stream(who)) for who in ("viewer", "admin", "admin")]
+        await asyncio.sleep(0)
+        done.set()
+        await asyncio.gather(*held)
+        await stream("deployer")
+
+    asyncio.run(test())

@@ -1,0 +1,468 @@
+"""From a client to a task's node and back, on a simulated network: who may speak to whom."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, cast
+
+import pytest
+
+from skep.api import codec
+from skep.client import connect
+from skep.client.errors import ClientError, NotFound, OutcomeUnknown, Refused, Unavailable
+from skep.domain.base import ClusterId, NodeId, SessionId, TaskId, VolumeId, replace
+from skep.domain.messages.execution import (
+    EXEC_FORMAT,
+    ExecAnswer,
+    ExecHeader,
+    ExecMessage,
+    ExecOutput,
+    ExecSpec,
+    ExecStreamRequest,
+    ReleasePackage,
+    TaskJob,
+    TerminalSize,
+    UpgradeRequest,
+    VolumeAction,
+    VolumeJob,
+)
+from skep.domain.messages.logs import LogStream
+from skep.domain.messages.session import LeaderMessage
+from skep.domain.rows.objects import LostPlace, Volume, VolumePlace
+from skep.domain.rows.states import TaskState
+from skep.errors import CallError, Code, Rejected
+from skep.manager.control.core.audit import discard
+from skep.manager.leader.client import LeaderClient
+from skep.manager.nodeproxy import programs
+from skep.manager.nodeproxy.programs import Execs
+from skep.manager.nodeproxy.task_ops import TaskJobs
+from skep.manager.nodeproxy.upgrades import Upgrades
+from skep.manager.nodeproxy.volumes import VolumeJobs
+from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.store import Store
+from skep.runtime.env import Env
+from skep.runtime.env import Service as Served
+from skep.worker.requests.exec import ExecRunner, OtherWork
+from tests.sim.environment.world import World, simulate
+from tests.unit.manager.build import node, service, task
+from tests.unit.manager.fake_raft import FakeRaft
+from tests.unit.worker.fakes import FakeEngine, FakeMachine
+
+CLUSTER = ClusterId("c1")
+M1, M2 = "127.0.0.1:7000", "127.0.0.2:7000"
+SEEDS = range(4)
+
+
+class Echo:
+    """A program that echoes its input, and ends with it."""
+
+    def __init__(self, exit_code: int = 3) -> None:
+        self._exit_code = exit_code
+        self._said: asyncio.Queue[ExecOutput] = asyncio.Queue()
+        self.sizes: list[TerminalSize] = []
+        self.is_closed = False
+
+    async def send(self, data: bytes) -> None:
+        await self._said.put(ExecOutput(stream=LogStream.STDERR, data=data))
+
+    async def end_input(self) -> None:
+        await self._said.put(ExecOutput(exit_code=self._exit_code))
+
+    async def resize(self, size: TerminalSize) -> None:
+        self.sizes.append(size)
+
+    async def receive(self) -> ExecOutput:
+        return await self._said.get()
+
+    async def close(self) -> None:
+        self.is_closed = True
+
+
+class Installation(Echo):
+    """Ends with the whole package."""
+
+    def __init__(self, package: ReleasePackage) -> None:
+        super().__init__()
+        self._said.put_nowait(ExecOutput())
+        self.package = package
+        self.data = b""
+
+    async def send(self, data: bytes) -> None:
+        self.data += data
+
+    async def end_input(self) -> None:
+        await self._said.put(ExecOutput(exit_code=0))
+
+
+class Engine(FakeEngine):
+    """Runs nothing but echoes."""
+
+    def __init__(self, env: Env) -> None:
+        super().__init__(FakeMachine(), env)
+        self.echoes: list[Echo] = []
+
+    async def exec(self, task_id: TaskId, spec: ExecSpec) -> Echo:
+        if spec.argv != ("echo",):
+            raise Rejected(f"{spec.argv[0]} can't be run")
+        self.echoes.append(Echo())
+        return self.echoes[-1]
+
+
+class Stage:
+    """Managers m1 (leading) and m2, a worker w1, a task that runs there and one that has ended."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.execs: list[Execs] = []
+        self.volumes: list[VolumeJobs] = []
+        self.requests: list[ExecStreamRequest] = []
+        self.is_deaf = False
+        self.env = world.node("client").boot()
+        self.worker = world.node("w1").boot()
+        self.engine = Engine(self.worker)
+        self.installations: list[Installation] = []
+        self.runner = ExecRunner(
+            self.worker,
+            CLUSTER,
+            NodeId("w1"),
+            {"process": self.engine},
+            OtherWork(self.install, self.work_on, self.work_for),
+        )
+        self.jobs: list[VolumeJob] = []
+        self.task_jobs: list[TaskJob] = []
+
+    async def work_on(self, job: VolumeJob) -> Echo:
+        self.jobs.append(job)
+        echo = Echo(exit_code=0)
+        if job.action is VolumeAction.DELETE:
+            await echo.end_input()
+        self.engine.echoes.append(echo)
+        return echo
+
+    async def work_for(self, job: TaskJob) -> Echo:
+        self.task_jobs.append(job)
+        self.engine.echoes.append(Echo(exit_code=0))
+        return self.engine.echoes[-1]
+
+    async def install(self, package: ReleasePackage) -> Installation:
+        if package.release == "0":
+            raise Rejected("there is no dpkg")
+        self.installations.append(Installation(package))
+        return self.installations[-1]
+
+    def session_of(self, node_id: NodeId) -> SessionId | None:
+        return SessionId("s1") if node_id == "w1" else None
+
+    def send(self, node_id: NodeId, message: LeaderMessage) -> None:
+        assert message.exec is not None
+        self.requests.append(message.exec)
+        if not self.is_deaf:
+            self.runner.begin(M1, message.exec)
+
+    async def begin(self) -> None:
+        for number, address in enumerate((M1, M2), 1):
+            env = self.world.node(f"m{number}").boot()
+            store = Store(env)
+            FakeRaft(store)
+            await store.update(_rows)
+            leader = LeaderClient(env)
+            leader.address = M1
+            if address == M1:
+                leader.is_here, leader.dispatcher = True, cast(Any, self)
+            execs = Execs(env, store, leader, CLUSTER)
+            upgrades = Upgrades(env, store, execs, discard)
+            volumes = VolumeJobs(env, store, execs, discard)
+            streams = {
+                **execs.streams(),
+                **upgrades.streams(leader),
+                **volumes.streams(leader),
+                **TaskJobs(execs).streams(leader),
+            }
+            await env.transport.listen(address, Served(streams=streams))
+            self.execs.append(execs)
+            self.volumes.append(volumes)
+
+    def is_idle(self) -> bool:
+        left = [len(each._opened) for each in self.execs] + [len(self.runner.running)]
+        return not any(left) and all(echo.is_closed for echo in self.engine.echoes)
+
+
+def _rows(tx: Transaction) -> None:
+    tx.create(service("s1", "web"))
+    for name in ("w1", "w2"):
+        tx.create(node(name))
+    # Shared volumes are known to w1 alone, and "data" to both.
+    storing = node("w1")
+    notes = (("storage.shared", "ready"),)
+    tx.update(replace(storing, description=replace(storing.description, notes=notes)))
+    places = tuple(
+        VolumePlace(service_name="web", slot=1, node_id=NodeId(name)) for name in ("w1", "w2")
+    )
+    tx.create(Volume(id=VolumeId("v1"), name="media", driver="shared"))
+    tx.create(Volume(id=VolumeId("v2"), name="data", places=places))
+    lost = LostPlace(service_name="web", slot=1, node_name="w9")
+    tx.create(Volume(id=VolumeId("v3"), name="lost", lost=(lost,)))
+    tx.create(task("t1", TaskState.RUNNING, node_id="w1", slot=1))
+    tx.create(task("t2", TaskState.COMPLETE, node_id="w1", slot=2))
+    tx.create(task("t3", TaskState.RUNNING, node_id="w2", slot=3))
+
+
+def on_stage(body: Callable[[Stage], Awaitable[None]]) -> None:
+    async def scenario(world: World) -> None:
+        stage = Stage(world)
+        await stage.begin()
+        await body(stage)
+        await world.eventually("nothing leaks", stage.is_idle, within_s=20.0)
+
+    for seed in SEEDS:
+        simulate("exec", scenario, seed)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_what_is_said_comes_back_in_order_and_then_the_end(address: str) -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([address], env=stage.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            words = [str(number).encode() for number in range(50)]
+            for word in words:
+                await running.send(word)
+            await running.resize(4, 5)
+            await running.end_input()
+            seen = []
+            while (expected := await running.receive()) is not None:
+                seen.append((expected.stream, expected.data))
+            assert seen == [(LogStream.STDERR, word) for word in words]
+            assert running.exit_code == 3
+            assert stage.engine.echoes[0].sizes == [TerminalSize(rows=4, columns=5)]
+            await running.close()
+
+    on_stage(body)
+
+
+def test_a_client_that_goes_takes_its_program_along() -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([M2], env=stage.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            await running.send(b"here")
+            assert await running.receive() is not None
+            await running.close()
+            (echo,) = stage.engine.echoes
+            await stage.world.eventually("closed", lambda: echo.is_closed, within_s=5.0)
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize(
+    ("ref", "argv", "kind", "expected"),
+    [
+        ("t9", "echo", NotFound, "no task 't9'"),
+        ("t2", "echo", Refused, "is complete"),
+        ("t3", "echo", Refused, "node w2 is not connected"),
+        ("t1", "vi", Refused, "vi can't be run"),
+    ],
+)
+def test_what_can_t_be_done_is_an_error(
+    ref: str, argv: str, kind: type[ClientError], expected: str
+) -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([M2], env=stage.env) as cluster:
+            with pytest.raises(kind, match=expected):
+                await cluster.tasks.exec(ref, ExecSpec(argv=(argv,)))
+
+    on_stage(body)
+
+
+def test_input_that_is_under_way_hides_no_error() -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([M2], env=stage.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("vi",), has_input=True))
+            for _ in range(3):
+                await running.send(b"here")
+            with pytest.raises(Refused, match="vi can't be run"):
+                await running.receive()
+            await running.close()
+
+    on_stage(body)
+
+
+def test_a_node_that_doesn_t_answer_is_an_error_and_runs_nothing_later() -> None:
+    async def body(stage: Stage) -> None:
+        stage.is_deaf = True
+        async with connect([M1], env=stage.env, deadline_s=3.0) as cluster:
+            with pytest.raises(Unavailable, match="does not answer"):
+                await cluster.tasks.exec("t1", ExecSpec(argv=("echo",)))
+        for request in stage.requests:
+            stage.runner.begin(M1, request)
+        await stage.world.eventually("given up", stage.is_idle, within_s=20.0)
+        assert stage.engine.echoes == []
+
+    on_stage(body)
+
+
+def test_an_order_is_its_own_node_s() -> None:
+    async def body(stage: Stage) -> None:
+        stage.is_deaf = True
+        client = connect([M1], env=stage.env)
+        waiting = stage.env.spawn("run", client.tasks.exec("t1", ExecSpec(argv=("echo",))))
+        await stage.world.eventually("requested", lambda: bool(stage.requests), within_s=5.0)
+        channel = stage.env.transport.channel(M1)
+        stream = await channel.open(programs.RUN, deadline_s=5.0)
+        hello = ExecHeader(
+            format=EXEC_FORMAT,
+            cluster_id=CLUSTER,
+            node_id=NodeId("w2"),
+            stream_id=stage.requests[0].stream_id,
+        )
+        await stream.send(codec.encode(ExecAnswer(header=hello)))
+        with pytest.raises(CallError) as refused:
+            await stream.receive()
+        assert refused.value.code is Code.PERMISSION_DENIED
+        waiting.cancel()
+        await asyncio.wait((waiting,))
+        await client.close()
+        await channel.close()
+
+    on_stage(body)
+
+
+def test_a_program_whose_node_dies_has_no_end() -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([M1], env=stage.env) as cluster:
+            running = await cluster.tasks.start_exec("t1", ExecSpec(argv=("echo",), has_input=True))
+            stage.runner.running.cancel_all()
+            with pytest.raises(OutcomeUnknown):
+                await running.receive()
+            await running.close()
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_a_package_reaches_its_node_whole(address: str) -> None:
+    data = bytes(range(256)) * 4096
+
+    async def body(stage: Stage) -> None:
+        async with connect([address], env=stage.env) as cluster:
+            await cluster.nodes.upgrade("w1", "2", data)
+        (installation,) = stage.installations
+        assert installation.data == data
+        assert installation.package == ReleasePackage(
+            release="2", size_bytes=len(data), sha256=hashlib.sha256(data).hexdigest()
+        )
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize(
+    ("node_name", "release", "kind", "expected"),
+    [
+        ("w9", "2", NotFound, "no node 'w9'"),
+        ("w2", "2", Refused, "node w2 is not connected"),
+        ("w1", "0", Refused, "there is no dpkg"),
+    ],
+)
+def test_a_node_that_can_t_be_upgraded_says_why(
+    node_name: str, release: str, kind: type[ClientError], expected: str
+) -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([M2], env=stage.env) as cluster:
+            with pytest.raises(kind, match=expected):
+                await cluster.nodes.upgrade(node_name, release, bytes(1 << 20))
+
+    on_stage(body)
+
+
+def test_permission_to_run_programs_is_none_to_upgrade() -> None:
+    async def body(stage: Stage) -> None:
+        package = ReleasePackage(release="2", size_bytes=1, sha256="")
+        request = ExecMessage(upgrade=UpgradeRequest(node="w1", package=package))
+        channel = stage.env.transport.channel(M1)
+        stream = await channel.open(programs.METHOD, deadline_s=5.0)
+        await stream.send(codec.encode(request))
+        with pytest.raises(CallError) as refused:
+            await stream.receive()
+        assert refused.value.code is Code.INVALID_ARGUMENT
+        await channel.close()
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_work_on_a_volume_goes_to_a_node_that_has_its_files(address: str) -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([address], env=stage.env) as cluster:
+            await cluster.volumes.restore("media", [b"a", b"b"])
+            await cluster.volumes.restore("data", (), node="w1")
+            with pytest.raises(Refused, match=r"each of w1, w2 has files of its own.*--node"):
+                await cluster.volumes.measure("data")
+            with pytest.raises(Refused, match="node w2 is not ready that has the files"):
+                await cluster.volumes.measure("media", node="w2")
+        assert stage.jobs == [
+            VolumeJob(action=VolumeAction.RESTORE, name="media", driver="shared"),
+            VolumeJob(action=VolumeAction.RESTORE, name="data"),
+        ]
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_volume_is_locked_while_it_is_being_restored(is_cancelled: bool) -> None:
+    async def body(stage: Stage) -> None:
+        def is_locked() -> bool:
+            return any(row.restore_id for row in stage.execs[0].store.tables.all(Volume))
+
+        async def archive() -> AsyncIterator[bytes]:
+            yield b"a"
+            await uploaded.wait()
+
+        uploaded = asyncio.Event()
+        async with connect([M1], env=stage.env) as cluster:
+            restore = stage.env.spawn("restore", cluster.volumes.restore("media", archive()))
+            await asyncio.sleep(1.0)
+            assert is_locked()
+            with pytest.raises(Refused, match="volume media is being restored"):
+                await cluster.volumes.restore("media", [b"b"])
+            assert is_locked()
+            if is_cancelled:
+                restore.cancel()
+                await asyncio.sleep(1.0)
+            else:
+                uploaded.set()
+                await restore
+            assert not is_locked()
+
+    on_stage(body)
+
+
+def test_the_leader_deletes_shared_files_by_itself() -> None:
+    async def body(stage: Stage) -> None:
+        leader, other = stage.volumes
+        volume = leader.store.tables.named(Volume, "media")
+        assert volume is not None
+        await leader.delete(volume)
+        assert stage.jobs == [VolumeJob(action=VolumeAction.DELETE, name="media", driver="shared")]
+        with pytest.raises(CallError, match="does not lead"):
+            await other.delete(volume)
+        with pytest.raises(CallError, match="'data' is not shared"):
+            await leader.delete(replace(volume, name="data", driver=""))
+        assert len(stage.jobs) == 1
+
+    on_stage(body)
+
+
+@pytest.mark.parametrize("address", [M1, M2])
+def test_a_lost_volume_is_restored_where_its_task_can_run(address: str) -> None:
+    async def body(stage: Stage) -> None:
+        async with connect([address], env=stage.env) as cluster:
+            await cluster.volumes.restore("lost", [b"a"])
+        # Once the client knows, so do the managers.
+        [volume] = [row for row in stage.execs[0].store.tables.all(Volume) if row.name == "lost"]
+        assert volume.lost == ()
+        assert [(at.slot, at.node_id) for at in volume.places] == [(1, "w1")]
+        # The node creates it for the service's engine.
+        [job] = stage.jobs
+        assert (job.name, job.engine) == ("lost", "process")
+
+    on_stage(body)

@@ -1,0 +1,122 @@
+"""Lists and documents that a manager makes for `skep`, over the connection that `skep` uses."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep.cli.cluster import fastpath
+from skep.cli.cluster.session import Access
+from skep.cli.parser import options
+from skep.domain.base import NodeId, replace
+from skep.domain.messages.control import CreateServiceRequest
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
+from skep.domain.rows.people import UserRole
+from skep.identity.adapters.credentials import Credentials
+from skep.listing.reads import READS
+from skep.manager.server import tables
+from tests.support.domain import least
+from tests.unit.manager.build import service_spec
+from tests.unit.manager.server.stage import DEADLINE_S, Stage, staged
+
+CREATE = "skep.v1.Control/CreateService"
+TARGET = argparse.Namespace(managers_address=None, context=None, cluster=None)
+PATIENCE_MS = 50_000
+
+
+async def ask(stage: Stage, who: Credentials, *refs: str, command: str = "service.ls") -> Any:
+    """What `skep` gets, once it has been at the cluster."""
+    fastpath.remember(TARGET, Access((stage.control,), str(who.folder)))
+    request = {"command": command, "refs": refs}
+    return await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS)
+
+
+def run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, test: Callable[[Stage], Awaitable[None]]
+) -> None:
+    async def body() -> None:
+        async with asyncio.timeout(DEADLINE_S), staged(tmp_path) as stage:
+            request = CreateServiceRequest(request_id="a", spec=service_spec("web"))
+            await stage.call(stage.admin, CREATE, request)
+            await test(stage)
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("SKEP_HOME", str(tmp_path / "home"))
+    # Such as those of a company, which would be asked for the managers.
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:9")
+    monkeypatch.setattr(fastpath, "CONNECT_LIMIT_MS", PATIENCE_MS)
+    asyncio.run(body())
+
+
+def test_lists_documents_and_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test(stage: Stage) -> None:
+        viewer = await stage.user("eve", UserRole.VIEWER)
+        columns, cells, rows, notes, *_ = await ask(stage, viewer)
+        assert columns[:2] == [["ID", False], ["NAME", False]]
+        assert (cells[0][1], rows[0]["name"], notes) == ("web", "web", [])
+        ((docker, own),) = await ask(stage, viewer, "web", command="service.inspect")
+        assert docker["Spec"]["Name"] == own["service"]["spec"]["name"] == "web"
+        assert await ask(stage, viewer, "services", command="names") == ["web"]
+
+    run(tmp_path, monkeypatch, test)
+
+
+def test_managers_know_the_commands_that_are_left_to_them() -> None:
+    assert {*options._QUICK, "names"} == set(READS)
+
+
+def test_what_is_refused_is_left_to_the_client(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(stage: Stage) -> None:
+        assert await ask(stage, stage.admin) is not None
+        assert await ask(stage, stage.admin, "nope", command="service.inspect") is None
+        assert await ask(stage, stage.admin, command="nope") is None
+        stranger = stage.made.credentials(stage.admin.identity.role, "stranger")
+        assert await ask(stage, stranger) is None
+        # Times that are shown in the user's own time zone.
+        assert await ask(stage, stage.admin, command="node.ls") is not None
+        node: Any = least(Node)
+        drained = replace(node, id=NodeId("w1"), name="w1", jobs_end_ns=1)
+        await stage.node.store.update(lambda tx: tx.create(drained))
+        assert await ask(stage, stage.admin, command="node.ls") is None
+        # A list that would hold up the manager.
+        monkeypatch.setattr(tables, "LIMITS", {Service: 0})
+        assert await ask(stage, stage.admin) is None
+
+    run(tmp_path, monkeypatch, test)
+
+
+def test_the_way_to_a_cluster_is_kept_until_something_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(stage: Stage) -> None:
+        assert await ask(stage, stage.admin) is not None
+        request = {"command": "service.ls"}
+        assert (
+            fastpath.ask(request, argparse.Namespace(**vars(TARGET) | {"context": "lab"})) is None
+        )
+        (tmp_path / "home/default").mkdir(parents=True)
+        (tmp_path / "home/default/cluster.json").write_text(json.dumps({}))
+        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is None
+
+    run(tmp_path, monkeypatch, test)
+
+
+def test_managers_that_are_away_are_passed_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(stage: Stage) -> None:
+        access = Access(("127.0.0.1:1", stage.control), str(stage.admin.folder))
+        fastpath.remember(TARGET, access)
+        request = {"command": "service.ls"}
+        assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is not None
+
+    run(tmp_path, monkeypatch, test)

@@ -1,0 +1,224 @@
+"""Managers take reports of nodes, copy them from the leader, and answer questions."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from skep.api import codec
+from skep.domain.base import SECOND_NS, ClusterId, NodeId, StackId, replace
+from skep.domain.identity import Caller, Identity, Role, current_caller
+from skep.domain.messages.history import (
+    LATENCY_BOUNDS_S,
+    MEASURES,
+    STEP_S,
+    GetHistoryRequest,
+    GetHistoryResponse,
+    HistoryOf,
+    HistoryReport,
+    Moment,
+    Reading,
+    Subject,
+)
+from skep.domain.rows.nodes import Availability, Node, NodeState
+from skep.domain.rows.objects import Service, Task, TaskStatus
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import StackSpec
+from skep.errors import CallError, Code, Rejected
+from skep.manager.leader.client import LeaderClient
+from skep.manager.store.store import Store
+from skep.manager.timeseries.adapters.database import HistoryFile
+from skep.manager.timeseries.core.marks import mark_of
+from skep.manager.timeseries.core.quantiles import quantile
+from skep.manager.timeseries.service import GET, LAG_S, REPORT, REPORT_LIMIT_BYTES, History
+from skep.runtime.env import Env, real_env
+from tests.unit.manager.build import node, service, service_spec, task
+from tests.unit.manager.fake_raft import FakeRaft
+
+
+class Manager:
+    """One manager, that leads, with the history on its disk."""
+
+    def __init__(self, env: Env, path: Path | None) -> None:
+        self.env = env
+        self.store = Store(env)
+        FakeRaft(self.store)
+        self.leader = LeaderClient(env, is_here=True)
+        disk = None if path is None else HistoryFile(path)
+        self.history = History(env, self.store, self.leader, "m1", disk)
+        self.calls = self.history.handlers()
+
+    async def report(self, node_id: str, *readings: Reading, ahead_s: int = 0) -> None:
+        """What a node reports about the last moment that is complete."""
+        now_s = self.env.wall() // SECOND_NS + ahead_s
+        at_s = (now_s - LAG_S) // STEP_S * STEP_S - STEP_S
+        identity = Identity(cluster_id=ClusterId("c1"), role=Role.WORKER, name=node_id)
+        current_caller.set(Caller(identity=identity, serial="1", expires_ns=1 << 62))
+        moment = Moment(at_s=at_s, readings=readings)
+        await self.calls[REPORT](codec.encode(HistoryReport(now_s=now_s, moments=(moment,))))
+
+    async def ask(self, of: HistoryOf, *names: str, **more: Any) -> GetHistoryResponse:
+        more = {"since_s": 60, "step_s": 5} | more
+        request = GetHistoryRequest(of=of, names=names, **more)
+        return codec.decode(GetHistoryResponse, await self.calls[GET](codec.encode(request)))
+
+    async def highest(self, of: HistoryOf, measure: str) -> dict[str, float]:
+        """The highest point of each curve of a measure."""
+        answer = await self.ask(of)
+        return {
+            curve.name: max(each for each in curve.points if each == each)
+            for curve in answer.curves
+            if curve.measure == measure
+        }
+
+
+def run(folder: Path, *bodies: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
+    """Run each on a manager that was started again in between."""
+
+    async def whole(body: Callable[[Manager], Coroutine[Any, Any, None]]) -> None:
+        manager = Manager(real_env("m1", None, None), folder / "history.db")  # type: ignore[arg-type]
+        running = asyncio.ensure_future(manager.history.run())
+        await manager.history.is_open.wait()
+        await body(manager)
+        running.cancel()
+        await manager.history.close()
+
+    for body in bodies:
+        asyncio.run(whole(body))
+
+
+def used(name: str, slot: str, cpu: float) -> Reading:
+    rest = (0.0,) * (len(MEASURES[Subject.TASK]) - 1)
+    return Reading(subject=Subject.TASK, service=name, name=slot, values=(cpu, *rest))
+
+
+def test_questions_about_services_stacks_tasks_and_nodes(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        shop = Stack(id=StackId("k1"), name="shop", spec=StackSpec(name="shop"))
+
+        def write(tx: Any) -> None:
+            tx.create(shop)
+            for number, name in enumerate(("shop_web", "shop_db", "alone")):
+                stack_id = None if name == "alone" else shop.id
+                spec = service_spec(name)
+                tx.create(service(f"s{number}", name, spec=spec, stack_id=stack_id))
+            tx.create(replace(node("w1"), id=NodeId("n1")))
+
+        await manager.store.update(write)
+        machine = (4.0,) + (0.0,) * (len(MEASURES[Subject.NODE]) - 1)
+        about = Reading(subject=Subject.NODE, values=machine)
+        await manager.report("n1", used("shop_web", "1", 1.0), used("shop_db", "1", 0.5), about)
+        # A clock that is an hour ahead.
+        await manager.report(
+            "n2", used("shop_web", "2", 2.0), used("alone", "1", 0.1), ahead_s=3600
+        )
+        assert await manager.highest(HistoryOf.STACKS, "cpu") == pytest.approx({"shop": 3.5})
+        assert await manager.highest(HistoryOf.NODES, "cpu") == pytest.approx({"w1": 4.0})
+        tasks = await manager.ask(HistoryOf.TASKS, "shop_web.2")
+        assert {curve.name for curve in tasks.curves} == {"shop_web.2"}
+        assert {mark.service for mark in (await manager.ask(HistoryOf.SERVICES)).marks} == {
+            *("shop_web", "shop_db", "alone")
+        }
+        [mark] = (await manager.ask(HistoryOf.SERVICES, "alone")).marks
+        assert (mark.what, mark.text) == ("release", "revision 1")
+
+    async def after(manager: Manager) -> None:
+        assert await manager.highest(HistoryOf.SERVICES, "cpu") == pytest.approx(
+            {"shop_web": 3.0, "shop_db": 0.5, "alone": 0.1}
+        )
+
+    run(tmp_path, body, after)
+
+
+def test_a_manager_copies_from_all_others_that_answer(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        others = {name: Manager(manager.env, tmp_path / f"{name}.db") for name in ("m3", "m4")}
+        for name, other in others.items():
+            await other.report("n1", used(f"at_{name}", "1", 1.0))
+        manager.leader.managers = ("m1", "m2", *others)
+
+        async def call(address: str, method: str, data: bytes, *, deadline_s: float) -> bytes:
+            assert address != "m1", "that is this one"
+            if address not in others:
+                raise CallError(Code.UNAVAILABLE, "it is down")
+            return await others[address].calls[method](data)
+
+        manager.leader.call = call  # type: ignore[method-assign, assignment]
+        await manager.history._follow()
+        assert await manager.highest(HistoryOf.SERVICES, "cpu") == {"at_m3": 1.0, "at_m4": 1.0}
+
+    run(tmp_path, body)
+
+
+def test_releases_in_quick_succession_each_have_a_mark(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        await manager.store.update(lambda tx: tx.create(service()))
+        [web] = manager.store.tables.all(Service)
+        await manager.store.update(lambda tx: tx.update(replace(web, revision=2, task_revision=2)))
+        marks = (await manager.ask(HistoryOf.SERVICES)).marks
+        assert [mark.text for mark in marks] == ["revision 1", "revision 2"]
+
+    run(tmp_path, body)
+
+
+def test_a_question_that_has_no_answer_says_why(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        for wrong, why in (
+            ({"step_s": 7}, "multiple of 5"),
+            ({"since_s": 7200, "step_s": 60}, "multiple of 900"),
+            ({"since_s": 3600, "step_s": 0}, "multiple of 5"),
+            ({"since_s": 15 * 86400, "step_s": 900}, "14 days"),
+        ):
+            with pytest.raises(Rejected, match=why):
+                await manager.ask(HistoryOf.SERVICES, **wrong)
+        without = Manager(manager.env, None)
+        await without.report("n1", used("web", "1", 1.0))
+        with pytest.raises(CallError, match="keeps no history"):
+            await without.ask(HistoryOf.SERVICES)
+
+    run(tmp_path, body)
+
+
+def test_an_oversized_report_is_acknowledged_without_being_decoded(tmp_path: Path) -> None:
+    async def body(manager: Manager) -> None:
+        assert await manager.calls[REPORT](bytes(REPORT_LIMIT_BYTES + 1))
+
+    run(tmp_path, body)
+
+
+def test_marks() -> None:
+    def mark(old: Any, new: Any) -> tuple[str, str] | None:
+        found = mark_of(old, new, 1, lambda node_id: f"name of {node_id}")
+        return None if found is None else (found.what, found.text)
+
+    web = service(spec=service_spec(replicas=2))
+    assert mark(None, web) == ("release", "revision 1")
+    assert mark(web, replace(web, revision=2, task_revision=2)) == ("release", "revision 2")
+    more = replace(web, spec=replace(web.spec, replicas=5))
+    assert mark(web, more) == ("scaled", "2 to 5 replicas")
+    assert mark(web, replace(web, version=9)) is None
+    running = task(state=TaskState.RUNNING, node_id=NodeId("n1"))
+    failed = replace(running, status=TaskStatus(state=TaskState.FAILED, error="exit 3"))
+    assert mark(running, failed) == ("crash", "exit 3")
+    assert mark(failed, replace(failed, version=2)) is None
+    here = node()
+    assert mark(here, replace(here, state=NodeState.DOWN)) == ("lost", "lost")
+    assert mark(here, replace(here, availability=Availability.DRAIN)) == ("drained", "drained")
+    kinds = (Service, Task, Node)
+    assert all(mark(None, each) is None for each in (running, here) if isinstance(each, kinds))
+
+
+def test_quantiles_are_between_the_bounds() -> None:
+    counts = [0.0] * (len(LATENCY_BOUNDS_S) + 1)
+    assert math.isnan(quantile(counts, LATENCY_BOUNDS_S, 0.5))
+    counts[3], counts[4] = 90.0, 10.0
+    assert quantile(counts, LATENCY_BOUNDS_S, 0.5) == pytest.approx(0.025 + 0.025 * 50 / 90)
+    assert quantile(counts, LATENCY_BOUNDS_S, 0.99) == pytest.approx(0.095)
+    counts[-1] = 1000.0
+    assert quantile(counts, LATENCY_BOUNDS_S, 0.99) == LATENCY_BOUNDS_S[-1]

@@ -1,0 +1,225 @@
+"""A manager's web page, as a browser sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+import uvloop
+
+from skep.api import codec
+from skep.domain import ingress
+from skep.domain.identity import Role
+from skep.domain.messages.control import CreateServiceRequest, RemoveRequest
+from skep.domain.messages.files import CreateSecretRequest
+from skep.domain.messages.joining import RotateRootRequest
+from skep.domain.rows.people import (
+    CreatePageLinkRequest,
+    ListAuditRequest,
+    ListAuditResponse,
+    PageLink,
+    RotateUserRequest,
+    UserRole,
+)
+from skep.domain.spec.storage import SecretSpec
+from skep.identity import authority, certificates
+from skep.identity.adapters.credentials import Credentials
+from skep.identity.adapters.tls import browser_context
+from skep.manager.dockerapi.adapters.tls import ServerCertificate
+from skep.manager.webui.adapters.listener import OwnCertificates, PageListener
+from skep.runtime.env import Env, Sandbox
+from skep.ui.adapters.server import LOGGED_OUT, SUBPROTOCOL
+from tests.support.identities import Identities
+from tests.support.local_cluster import ROOT
+from tests.unit.manager.build import service_spec
+from tests.unit.manager.server.stage import PEOPLE, Stage, staged
+from tests.unit.worker.engine.process.adapters.workbench import new_env
+
+HOST = "127.0.0.1"
+
+
+class Browser:
+    """One browser, which is logged in or not."""
+
+    def __init__(self, stage: Stage, http: aiohttp.ClientSession, base: str) -> None:
+        self.stage, self.http, self.base, self.key = stage, http, base, ""
+
+    async def link(self, who: Credentials) -> str:
+        data = await self.stage.call(who, f"{PEOPLE}/CreatePageLink", CreatePageLinkRequest())
+        return codec.decode(PageLink, data).token
+
+    async def log_in(self, token: str) -> int:
+        status, answer = await self.post("/login", {"token": token})
+        self.key = json.loads(answer).get("key", self.key)
+        return status
+
+    async def get(self, path: str) -> tuple[int, str]:
+        headers = {"Authorization": f"Bearer {self.key}"}
+        async with self.http.get(self.base + path, headers=headers) as answer:
+            return answer.status, await answer.text()
+
+    async def post(self, path: str, given: object, origin: str = "") -> tuple[int, str]:
+        headers = {"Authorization": f"Bearer {self.key}", "Origin": origin or self.base}
+        async with self.http.post(self.base + path, json=given, headers=headers) as answer:
+            return answer.status, await answer.text()
+
+    @asynccontextmanager
+    async def live(self) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
+        """The open page, once it shows the cluster."""
+        protocols = (SUBPROTOCOL, self.key)
+        async with self.http.ws_connect(
+            f"{self.base}/live", protocols=protocols, origin=self.base
+        ) as live:
+            while "is_whole" not in await live.receive_str():
+                pass
+            yield live
+
+
+def visit(
+    folder: Path, script: Callable[[Browser], Awaitable[None]], sandbox: Sandbox | None = None
+) -> None:
+    """Run a script with a browser and a manager that has one service, "web"."""
+
+    async def run() -> None:
+        async with staged(folder, sandbox) as stage:
+            create = CreateServiceRequest(request_id="1", spec=service_spec(name="web"))
+            await stage.call(stage.admin, "skep.v1.Control/CreateService", create)
+            own = stage.made.credentials(Role.MANAGER, "n1")
+            listener = PageListener(stage.node.page(own.identity), own)
+            port = listener.listen((HOST, 0), None)
+            try:
+                async with aiohttp.ClientSession() as http:
+                    await script(Browser(stage, http, f"http://{HOST}:{port}"))
+            finally:
+                await listener.close()
+
+    uvloop.run(run())
+
+
+def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
+    tmp_path: Path,
+) -> None:
+    async def script(browser: Browser) -> None:
+        vera = await browser.stage.user("vera", UserRole.VIEWER)
+        token = await browser.link(vera)
+        assert await browser.log_in("a guess") == 401
+        assert (await browser.get("/me"))[0] == 401
+        assert await browser.log_in(token) == 200
+        assert json.loads((await browser.get("/me"))[1]) == {
+            "user": "vera",
+            "role": "viewer",
+            "may": [],
+            "at": "",
+        }
+        assert await browser.log_in(token) == 401
+        assert '"name":"web"' in (await browser.get("/ask/service?ref=web"))[1]
+        scaled = {"ref": "web", "replicas": 7, "is_confirmed": True}
+        status, why = await browser.post("/do/scale", scaled)
+        assert status == 403
+        assert "and not for viewer vera" in why
+        protocols = (SUBPROTOCOL, browser.key)
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await browser.http.ws_connect(
+                f"{browser.base}/exec?ref=web.1&command=sh",
+                protocols=protocols,
+                origin=browser.base,
+            )
+        assert await browser.log_in(await browser.link(browser.stage.admin)) == 200
+        assert (await browser.post("/do/scale", scaled, "http://evil.example"))[0] == 403
+        assert (await browser.post("/do/scale", scaled))[0] == 200
+        stage = browser.stage
+        data = await stage.call(stage.admin, f"{PEOPLE}/ListAudit", ListAuditRequest())
+        entries = codec.decode(ListAuditResponse, data).entries
+        assert "127.0.0.1 (web page)" in {
+            each.address for each in entries if each.call.endswith("/UpdateService")
+        }
+
+    visit(tmp_path, script)
+
+
+def test_the_pages_of_a_removed_or_rotated_user_end_at_once(tmp_path: Path) -> None:
+    async def script(browser: Browser) -> None:
+        public = certificates.public_key(certificates.new_key())
+        for number, (method, request) in enumerate(
+            (
+                ("RotateUser", RotateUserRequest(request_id="2", ref="vera0", public_key=public)),
+                ("RemoveUser", RemoveRequest(request_id="3", ref="vera1")),
+            )
+        ):
+            vera = await browser.stage.user(f"vera{number}", UserRole.VIEWER)
+            await browser.log_in(await browser.link(vera))
+            async with browser.live() as live:
+                await browser.stage.call(browser.stage.admin, f"{PEOPLE}/{method}", request)
+                while (await live.receive()).type is aiohttp.WSMsgType.TEXT:
+                    pass
+                assert live.close_code == LOGGED_OUT
+            assert (await browser.get("/ask/service?ref=web"))[0] == 401
+
+    visit(tmp_path, script)
+
+
+def test_pages_end_with_the_root_whose_key_signed_theirs(tmp_path: Path) -> None:
+    async def script(browser: Browser) -> None:
+        await browser.log_in(await browser.link(browser.stage.admin))
+        async with browser.live() as live:
+            rotate = RotateRootRequest()
+            await browser.stage.call(browser.stage.admin, "skep.v1.Identity/RotateRoot", rotate)
+            while (await live.receive()).type is aiohttp.WSMsgType.TEXT:
+                pass
+            assert live.close_code == LOGGED_OUT
+
+    visit(tmp_path, script)
+
+
+def test_browsers_see_the_cluster_s_certificate_or_the_users_own(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with staged(tmp_path) as stage:
+            env, store = new_env(), stage.node.store
+            credentials = stage.made.credentials(Role.MANAGER, "n1")
+            find = OwnCertificates(store, credentials).find
+            certificate = ServerCertificate(
+                env, store, credentials, (HOST,), make=browser_context, find=find
+            )
+            listener = PageListener(stage.node.page(credentials.identity), credentials)
+            port = listener.listen((HOST, 0), certificate.context())
+            roots = stage.made.authority.roots.decode()
+            other = Identities(tmp_path / "other")
+            await _add_certificate(stage, env, other, "*.example.org")
+            try:
+                for host, trusted in (
+                    (HOST, roots),
+                    ("skep.example.org", other.authority.roots.decode()),
+                ):
+                    context = ssl.create_default_context(cadata=trusted)
+                    _, writer = await asyncio.open_connection(
+                        HOST, port, ssl=context, server_hostname=host
+                    )
+                    writer.close()
+            finally:
+                await listener.close()
+
+    uvloop.run(run())
+
+
+async def _add_certificate(stage: Stage, env: Env, by: Identities, host: str) -> None:
+    """As users add their own: with its key, in a secret."""
+    key = certificates.new_key()
+    public = certificates.public_key(key)
+    chain = authority.issue_server(by.authority, public, (host,), env.wall(), 3600)
+    spec = SecretSpec(name="own", data=key + chain, labels=((ingress.HOST, host),))
+    request = CreateSecretRequest(request_id="9", spec=spec)
+    await stage.call(stage.admin, "skep.v1.Control/CreateSecret", request)
+
+
+def test_a_manager_loads_nothing_of_it_at_its_start() -> None:
+    code = "import sys, skep.manager.main; print([m for m in sys.modules if m in sys.argv[1:]])"
+    command = (sys.executable, "-c", code, "skep.ui", "skep.client", "aiohttp")
+    assert subprocess.check_output(command, cwd=ROOT) == b"[]\n"
