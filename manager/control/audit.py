@@ -15,7 +15,7 @@ from skep.domain.base import replace
 from skep.domain.identity import Caller, current_caller
 from skep.domain.rows.people import AuditEntry, AuditReport, AuditReportResponse
 from skep.errors import CallError, Retryable
-from skep.manager.control.core import audit
+from skep.manager.authorization.core import audit
 from skep.manager.leader.client import LeaderClient, no_leader
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env

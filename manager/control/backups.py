@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from skep.api import codec
 from skep.domain.base import ClusterId
 from skep.domain.messages.managers import BackupHead, BackupPart, BackupRequest
-from skep.manager.control.core.audit import Note
+from skep.manager.authorization.core.audit import Note
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler

@@ -39,8 +39,7 @@ from skep.errors import CallError, Code, Rejected
 from skep.identity import authority as authorities
 from skep.identity import certificates
 from skep.identity.certificates import Lifetime
-from skep.manager.control.core.audit import Note, discard, subject_of
-from skep.manager.control.core.find import find
+from skep.manager.authorization.core.audit import Note, discard, subject_of
 from skep.manager.control.core.nodes import check_content, check_jobs, forget
 from skep.manager.control.managers import CHANGE_DEADLINE_S, change_members
 from skep.manager.dispatcher.core.machines import check_is_node
@@ -49,6 +48,7 @@ from skep.manager.identity.core import joining, rotation
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.raft.core.members import Member
 from skep.manager.raft.node import RaftNode
+from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading, Store

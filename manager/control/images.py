@@ -14,8 +14,8 @@ from skep.domain.rows.objects import Request
 from skep.domain.spec.imagename import registry_of
 from skep.domain.spec.service import DOCKER
 from skep.errors import Retryable
-from skep.manager.control.core.images import Pin, image_lookups, image_of, specs_of
 from skep.manager.dispatcher.core.dependencies import Dependencies
+from skep.manager.images.core.digests import Pin, image_lookups, image_of, specs_of
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.store.store import Store
 from skep.runtime.env import Env

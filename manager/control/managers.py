@@ -30,7 +30,7 @@ from skep.domain.messages.managers import (
 from skep.domain.rows.authority import Authority, Revocation, identity_id
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.audit import Note, discard
+from skep.manager.authorization.core.audit import Note, discard
 from skep.manager.control.core.managers import manager_views, percentile_ns
 from skep.manager.dispatcher.core.nodes import remove_manager_role
 from skep.manager.identity.core.joining import demote, welcome_back

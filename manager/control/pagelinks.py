@@ -10,7 +10,7 @@ from skep.api import codec
 from skep.domain.identity import Caller, current_caller
 from skep.domain.rows.people import CreatePageLinkRequest, PageLink, PageLogin, UsePageLinkRequest
 from skep.errors import CallError, Code
-from skep.manager.control.core.audit import Note, discard
+from skep.manager.authorization.core.audit import Note, discard
 from skep.manager.leader.client import LeaderClient
 from skep.runtime.env import CallHandler, Env
 

@@ -19,27 +19,21 @@ from skep.domain.rows.objects import Cluster, Config, Network, Secret, Service, 
 from skep.domain.rows.pool import GetStorageRequest, StorageView
 from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code
-from skep.manager.control.core import (
-    audit,
-    autolock,
-    files,
-    networks,
-    ownimages,
-    rights,
-    storage,
-    volumes,
-)
-from skep.manager.control.core.find import find
-from skep.manager.control.core.partial_rollback import downgraded_services
-from skep.manager.control.core.quotas import Owners
-from skep.manager.control.core.redaction import Redactor
-from skep.manager.control.core.service_views import ServiceViews
-from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.authorization.core import audit, permissions
+from skep.manager.authorization.core.redaction import Redactor
+from skep.manager.control.core import autolock
 from skep.manager.control.core.tasklists import list_tasks
-from skep.manager.control.core.views import with_phase
 from skep.manager.control.pauses import with_pauses
+from skep.manager.images.core import registry
 from skep.manager.leader.client import LeaderClient
 from skep.manager.reconciler.index import Followed
+from skep.manager.resources.core import files, networks, storage, volumes
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.quotas import Owners
+from skep.manager.resources.core.stack_revisions import revisions_of
+from skep.manager.resources.core.status import with_phase
+from skep.manager.resources.core.status_cache import ServiceViews
+from skep.manager.stacks.core.partial_rollback import downgraded_services
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
 from skep.runtime.env import Env
@@ -168,8 +162,8 @@ class Reads:
         caller = current_caller.get()
         if request.service:
             service = find(self._tables, Service, request.service)
-            return rights.rights_to_service(self._tables, caller, service)
-        return rights.rights_to_stack(self._tables, caller, request.stack)
+            return permissions.rights_to_service(self._tables, caller, service)
+        return permissions.rights_to_stack(self._tables, caller, request.stack)
 
     # -------------------------------------------------------------------- what runs on it
 
@@ -201,7 +195,7 @@ class Reads:
     def _view(self, views: ServiceViews, service: Service) -> control.ServiceView:
         """A service, converged only if every netproxy has its endpoints and its ports open."""
         view, dispatcher = views.of(self._tables, service), self._leader.dispatcher
-        if at_risk := ownimages.images_at_risk(self._tables, service):
+        if at_risk := registry.images_at_risk(self._tables, service):
             view = replace(view, problems=(*view.problems, *at_risk))
         if dispatcher is None:
             return view

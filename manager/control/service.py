@@ -22,38 +22,23 @@ from skep.domain.rows.objects import Config, Object, Registry, Secret, Service
 from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.errors import CallError, Code, Retryable
-from skep.manager.control.core import (
-    audit,
-    authorization,
-    autolock,
-    cluster,
-    duplicates,
-    files,
-    images,
-    networks,
-    nodes,
-    ownimages,
-    people,
-    quotas,
-    rights,
-    services,
-    stacks,
-    stackupdates,
-    storage,
-    volumes,
-)
+from skep.manager.authorization.core import audit, permissions, writes
+from skep.manager.authorization.core.targets import check_targets
+from skep.manager.control.core import autolock, cluster, duplicates, nodes, services, stacks, users
 from skep.manager.control.core.diskalerts import with_disk_alerts
-from skep.manager.control.core.find import find
+from skep.manager.control.core.idempotency import is_own_retry, once
 from skep.manager.control.core.planning import plan_stack
-from skep.manager.control.core.requests import is_own_retry, once
 from skep.manager.control.core.stored import adds_no_spec
-from skep.manager.control.core.targets import check_targets
 from skep.manager.control.images import Images
 from skep.manager.control.reads import Read, Reads
 from skep.manager.identity.fairness import Pace
 from skep.manager.identity.meter import UserMeter
+from skep.manager.images.core import digests, registry
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.reconciler.index import Followed
+from skep.manager.resources.core import files, networks, quotas, storage, volumes
+from skep.manager.resources.core.find import find
+from skep.manager.stacks.core import stack_updates
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import NotLeading, Store
 from skep.runtime.env import CallHandler, Env
@@ -95,17 +80,17 @@ MUTATIONS: Mapping[str, tuple[Callable[..., Any], ...]] = {
         volumes.create_volume,
         volumes.remove_volume,
         volumes.renew_volume,
-        ownimages.remove_image,
+        registry.remove_image,
         autolock.set_autolock,
         cluster.update_cluster,
         storage.enable_storage,
     ),
     "skep.v1.People": (
-        people.create_user,
-        people.rotate_user,
-        people.set_quota,
-        people.renew_user,
-        people.remove_user,
+        users.create_user,
+        users.rotate_user,
+        users.set_quota,
+        users.renew_user,
+        users.remove_user,
     ),
 }
 """Each function is the method that is named like it: `update_node` is UpdateNode. Its annotations
@@ -171,7 +156,7 @@ class Control:
         hints = _hints(change)
         sources = {"new_id": self._env.ids.new_id, "new_key": self._new_unlock_key}
         given = {name: source for name, source in sources.items() if name in hints}
-        has_images = images.has_specs(hints["request"])
+        has_images = digests.has_specs(hints["request"])
 
         async def handle(data: bytes) -> bytes:
             request = self._decode(hints["request"], data)
@@ -195,15 +180,15 @@ class Control:
                     if pins is None:
                         # Its images have not been checked.
                         raise CallError(Code.UNAVAILABLE, "the request id has expired; try again")
-                    answer = change(tx, images.pinned(tx, request, pins), **given)
-                    answer = with_disk_alerts(tx, images.noted(tx, answer, pins))
-                    if change is not people.renew_user:
-                        authorization.check_writes(tx, user, had)
+                    answer = change(tx, digests.pinned(tx, request, pins), **given)
+                    answer = with_disk_alerts(tx, digests.noted(tx, answer, pins))
+                    if change is not users.renew_user:
+                        writes.check_writes(tx, user, had)
                     quotas.set_owner(tx, "" if user is None else user.id)
                     if isinstance(answer, DeployStackResponse) and not request.is_rollback:
                         stack = tx.get(Stack, answer.stack.id)
                         assert stack is not None, answer
-                        return replace(answer, stack=stackupdates.hold_back(tx, stack))
+                        return replace(answer, stack=stack_updates.hold_back(tx, stack))
                     return answer
 
                 if not is_own_retry(tx, request):
@@ -218,7 +203,7 @@ class Control:
     def _check_early(self, caller: Caller | None, method: str, request: Struct) -> None:
         """Check permission and quota before any image is resolved. Raises CallError."""
         tables = self._store.tables
-        quotas.check_request(tables, rights.limited_user(tables, caller), request)
+        quotas.check_request(tables, permissions.limited_user(tables, caller), request)
         check_targets(tables, caller, method, request)
 
     def _decode(self, kind: type[S], data: bytes) -> S:
@@ -250,7 +235,7 @@ class Control:
     ) -> T:
         """Run a change within its caller's time limit, unless it adds no spec."""
         tx.caller = caller
-        user = rights.limited_user(tx, caller)
+        user = permissions.limited_user(tx, caller)
         if user is None:
             return change(tx, None, None)
         # Updating the index must not be interrupted.
@@ -269,8 +254,8 @@ class Control:
         pins = await self._images.pins(deploy, authorize=lambda: None) or {}
 
         def plan(tx: Transaction, user: User | None, had: quotas.Count | None) -> Struct:
-            pinned = replace(request, deploy=images.pinned(tx, deploy, pins))
-            authorize = functools.partial(authorization.check_writes, tx, user, had)
+            pinned = replace(request, deploy=digests.pinned(tx, deploy, pins))
+            authorize = functools.partial(writes.check_writes, tx, user, had)
             return plan_stack(tx, pinned, self._env.ids.new_id, authorize)
 
         await self._meter.wait()

@@ -20,9 +20,9 @@ from skep.domain.messages.control import WatchEvent, WatchRequest
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Object, Secret, Task
 from skep.errors import Rejected
-from skep.manager.control.core.files import shown, without_data
-from skep.manager.control.core.redaction import Redactor
+from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.control.pauses import with_pauses
+from skep.manager.resources.core.files import shown, without_data
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import TABLES
 from skep.manager.store.store import Store

@@ -16,11 +16,11 @@ from skep.domain.messages.endpoints import NetworkQuestion
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
-from skep.manager.control.core.find import find
 from skep.manager.diagnose.core.compare import compared, merged
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.endpoints.service import EndpointServer
 from skep.manager.leader.client import LeaderClient
+from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.store import Store
 from skep.runtime.env import CallHandler, Env

@@ -16,9 +16,9 @@ from skep.domain.messages.control import GetClusterRequest, GetClusterResponse
 from skep.domain.messages.managers import ListManagersRequest, ListManagersResponse
 from skep.domain.rows.objects import Config, Object, Secret
 from skep.errors import CallError, Code, Rejected, Retryable
-from skep.manager.control.core.audit import Note, discard, note_denials
-from skep.manager.control.core.redaction import RedactedView, Redactor
-from skep.manager.control.core.rights import check_rows, limited_user
+from skep.manager.authorization.core.audit import Note, discard, note_denials
+from skep.manager.authorization.core.permissions import check_rows, limited_user
+from skep.manager.authorization.core.redaction import RedactedView, Redactor
 from skep.manager.control.pauses import with_pauses
 from skep.manager.dockerapi.channel import OwnChannel
 from skep.manager.dockerapi.core.facts import Facts

@@ -11,7 +11,7 @@ from skep.domain.digest import mentions_digest, strip_digests
 from skep.domain.identity import current_caller
 from skep.domain.messages.control import WatchAction
 from skep.domain.rows.objects import Object, Task
-from skep.manager.control.core.redaction import Redactor
+from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.control.pauses import with_pauses
 from skep.manager.dockerapi.core.objects import Kind
 from skep.manager.store.core.command import Change

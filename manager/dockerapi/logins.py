@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from skep.domain.identity import current_caller
 from skep.errors import CallError, Code
-from skep.manager.control.core.rights import limited_user
+from skep.manager.authorization.core.permissions import limited_user
 from skep.manager.dockerapi.context import Context
 from skep.manager.dockerapi.core.registries import Attempt, Login, Outcome, login_of
 from skep.manager.dockerapi.messages import Answer, Request, answer

@@ -14,7 +14,6 @@ from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.messages.logs import LogEvent, LogsRequest, LogStream
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.find import find
 from skep.manager.dockerapi.context import CONTROL, Context
 from skep.manager.dockerapi.core import events, frames
 from skep.manager.dockerapi.core.containers import task_of_container
@@ -26,6 +25,7 @@ from skep.manager.dockerapi.messages import (
     Request,
 )
 from skep.manager.identity.fairness import Shares
+from skep.manager.resources.core.find import find
 from skep.manager.store.core.command import Change
 
 # A stream of logs is taken up again after a change of leaders, which takes a few seconds.

@@ -1,1 +1,1 @@
-"""Decides which of the cluster's own images are kept, and on which nodes. Runs on the leader."""
+"""The built-in registry, image digests, and the replication of images between nodes."""

@@ -25,8 +25,8 @@ from skep.domain.messages.session import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
 from skep.errors import CallError, Code
-from skep.manager.control.core.audit import Note, discard, note_denials
-from skep.manager.control.core.rights import check_rows, limited_user
+from skep.manager.authorization.core.audit import Note, discard, note_denials
+from skep.manager.authorization.core.permissions import check_rows, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.identity.fairness import Shares
 from skep.manager.leader.client import LeaderClient, catch_up

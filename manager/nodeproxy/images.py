@@ -33,12 +33,12 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code, Rejected, Retryable
 from skep.identity.certificates import read_caller
-from skep.manager.control.core import ownimages, sharedimages
-from skep.manager.control.core.audit import Note
-from skep.manager.control.core.imageneeds import image_needs
-from skep.manager.control.core.pushedblobs import PushedManifests, check_output
-from skep.manager.control.core.rights import limited_user
+from skep.manager.authorization.core.audit import Note
+from skep.manager.authorization.core.permissions import limited_user
 from skep.manager.dispatcher.actor import Dispatcher
+from skep.manager.images.core import peers, registry
+from skep.manager.images.core.needs import image_needs
+from skep.manager.images.core.pushed_blobs import PushedManifests, check_output
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.nodeproxy.programs import Execs
 from skep.manager.store.core.transaction import Transaction
@@ -92,13 +92,13 @@ class Pushes:
         view = self.store.tables
         user = limited_user(view, current_caller.get())
         try:
-            ownimages.check_push(user, request.name)
+            registry.check_push(user, request.name)
         except CallError as error:
             self.note(PUSH, request.name, error.message)
             raise
         node = await first_connected(
             self.env,
-            ownimages.nodes_for(view, request),
+            registry.nodes_for(view, request),
             lambda node_id: sessions.session_of(node_id) is not None,
         )
         message = ExecStreamRequest(
@@ -106,7 +106,7 @@ class Pushes:
             # Releases that know no such work look for this task, and refuse the request.
             task_id=TaskId(""),
             spec=ExecSpec(argv=()),
-            push=PushJob(name=request.name, readable=ownimages.readable(view, user, node.id)),
+            push=PushJob(name=request.name, readable=registry.readable(view, user, node.id)),
         )
         log.info("push=%s image=%s node=%s", message.stream_id, request.name, node.name)
         recorded = _Recorded(stream, request.name, node.id, self._recorder(request.name, node.id))
@@ -120,7 +120,7 @@ class Pushes:
             def write(tx: Transaction) -> None:
                 tx.caller = caller
                 user: User | None = limited_user(tx, caller)
-                ownimages.record_push(tx, user, image, node_id)
+                registry.record_push(tx, user, image, node_id)
 
             try:
                 await self.store.update(write)
@@ -241,11 +241,11 @@ class ImageCalls:
     async def _locate(self, data: bytes, node_id: str) -> ImageSources:
         digest = codec.decode(LocateImageRequest, data).digest
         self._check_needed(node_id, digest)
-        return ownimages.sources_of(self.store.tables, digest, node_id)
+        return registry.sources_of(self.store.tables, digest, node_id)
 
     async def _locate_pulled(self, data: bytes, node_id: str) -> PulledSources:
         digest = codec.decode(LocatePulledRequest, data).digest
-        return sharedimages.pulled_sources(self.store.tables, digest, node_id)
+        return peers.pulled_sources(self.store.tables, digest, node_id)
 
     async def _needs(self, data: bytes, node_id: str) -> ImageNeeds:
         return image_needs(self.store.tables, codec.decode(ImageNeedsRequest, data).references)
@@ -259,7 +259,7 @@ class ImageCalls:
         name, digest = reader.identity.name, request.digest
         if not request.repository:
             self._check_needed(name, digest)
-        elif not sharedimages.may_read_pulled(
+        elif not peers.may_read_pulled(
             self.store.tables, name, request.repository, digest, request.login
         ):
             why = f"node {name} has no task that may use {request.repository}@{digest}"
@@ -267,14 +267,14 @@ class ImageCalls:
         return CheckReaderResponse()
 
     def _check_needed(self, node_id: str, digest: str) -> None:
-        if not ownimages.may_read(self.store.tables, node_id, digest):
+        if not registry.may_read(self.store.tables, node_id, digest):
             why = f"node {node_id} neither runs nor keeps image {digest}"
             raise CallError(Code.PERMISSION_DENIED, why)
 
     async def _report(self, data: bytes, node_id: str) -> ImageReportResponse:
         report = codec.decode(ImageReport, data)
         try:
-            await self.store.update(lambda tx: ownimages.take_report(tx, NodeId(node_id), report))
+            await self.store.update(lambda tx: registry.take_report(tx, NodeId(node_id), report))
         except Retryable as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from None
         return ImageReportResponse()

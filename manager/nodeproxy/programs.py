@@ -28,13 +28,13 @@ from skep.domain.rows.objects import Task
 from skep.domain.rows.people import User
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, StreamBroken
-from skep.manager.control.core.audit import Note, discard
-from skep.manager.control.core.find import find
-from skep.manager.control.core.rights import check_program, limited_user
+from skep.manager.authorization.core.audit import Note, discard
+from skep.manager.authorization.core.permissions import check_program, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.identity.fairness import Shares
 from skep.manager.leader.client import LeaderClient, catch_up
+from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.rpc.handshake import receive_handshake
 from skep.manager.services.authors import is_limited

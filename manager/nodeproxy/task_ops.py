@@ -21,7 +21,7 @@ from skep.domain.messages.execution import (
 from skep.domain.rows.objects import Task
 from skep.domain.rows.people import User
 from skep.errors import CallError, Code
-from skep.manager.control.core.rights import check_program, check_rows
+from skep.manager.authorization.core.permissions import check_program, check_rows
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient
 from skep.manager.nodeproxy.programs import OBSERVING, Execs

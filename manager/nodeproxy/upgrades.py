@@ -14,11 +14,11 @@ from skep.domain.base import TaskId
 from skep.domain.messages.execution import ExecMessage, ExecSpec, ExecStreamRequest
 from skep.domain.rows.nodes import Node
 from skep.errors import CallError, Code
-from skep.manager.control.core.audit import Note
-from skep.manager.control.core.find import find
+from skep.manager.authorization.core.audit import Note
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.nodeproxy.programs import Execs
+from skep.manager.resources.core.find import find
 from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
 

@@ -31,16 +31,16 @@ from skep.domain.spec.storage import SHARED
 from skep.domain.storage import writes_to_any
 from skep.domain.volumes import can_use, why_invalid_name
 from skep.errors import CallError, Code, Retryable
-from skep.manager.control.core.audit import Note, note_denials
-from skep.manager.control.core.checks import why_needed
-from skep.manager.control.core.find import find
-from skep.manager.control.core.losses import is_lost_as_a_whole, resolve_loss
-from skep.manager.control.core.rights import check_volume, limited_user
-from skep.manager.control.core.volume_users import VolumeMatcher
-from skep.manager.control.core.volumes import uses, why_in_use
+from skep.manager.authorization.core.audit import Note, note_denials
+from skep.manager.authorization.core.permissions import check_volume, limited_user
 from skep.manager.dispatcher.actor import Dispatcher
 from skep.manager.leader.client import LeaderClient, catch_up
 from skep.manager.nodeproxy.programs import Execs
+from skep.manager.resources.core.checks import why_needed
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.losses import is_lost_as_a_whole, resolve_loss
+from skep.manager.resources.core.volume_users import VolumeMatcher
+from skep.manager.resources.core.volumes import uses, why_in_use
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.scheduler.core.requirements import nodes_for
 from skep.manager.services import restores

@@ -18,12 +18,10 @@ from skep.identity.certificates import read_caller
 from skep.manager.control import watch
 from skep.manager.control.audit import AuditLog
 from skep.manager.control.backups import Backups
-from skep.manager.control.expiry import Expiry
 from skep.manager.control.identity import IdentityService
 from skep.manager.control.managers import Managers, Sizes
 from skep.manager.control.pagelinks import PageLinks
 from skep.manager.control.service import Control
-from skep.manager.control.updater import StackUpdater
 from skep.manager.control.watch import Watches
 from skep.manager.diagnose.service import Diagnoses
 from skep.manager.dockerapi.context import Freshness, context_of
@@ -48,6 +46,8 @@ from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.tables import Shows
+from skep.manager.stacks.preview_reaper import Expiry
+from skep.manager.stacks.updater import StackUpdater
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import HistoryDisk
 from skep.manager.timeseries.service import History

@@ -33,7 +33,7 @@ from skep.domain.messages.history import (
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.errors import CallError, Code, refuse
-from skep.manager.control.core.redaction import Redactor
+from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.leader.client import LeaderClient
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.command import Change

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from skep.domain.base import replace
 from skep.domain.identity import Caller
-from skep.manager.control.core.redaction import Redactor
+from skep.manager.authorization.core.redaction import Redactor
 from skep.manager.webui.accounts import ManagerAccount
 from skep.manager.webui.client import connect
 from skep.manager.webui.context import PageContext

@@ -4,7 +4,7 @@ To add a call of users, such as RestartTask:
 1. Add a row here. The messages are structs in `skep.domain`; `make api` describes all of it in
    proto/skep/v1, for clients in other languages.
 2. Say who may call it, in `skep.manager.identity.permissions`. A change also names its target, in
-   `skep.manager.control.core.targets`.
+   `skep.manager.authorization.core.targets`.
 3. Write it: a change is a function `restart_task` in skep/manager/control/core/, which is listed in
    `skep.manager.control.service`; a read is a method of `skep.manager.control.reads`.
 4. Give it to the clients, in `skep.client.objects` and `skep.client.sync`, and to the command, in

@@ -38,8 +38,8 @@ from skep.identity.adapters.credentials import Credentials, read_note, replace_f
 from skep.machine import host
 from skep.machine.managerdisk import plant_database
 from skep.manager.adapters.authority import write_founding_authority
-from skep.manager.control.core.losses import restore_database
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
+from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
 from skep.runtime.env import RandomIds
 from skep.worker.adapters.fingerprint import read_claim

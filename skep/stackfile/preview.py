@@ -2,7 +2,7 @@
 
 A preview has its own name, so that most of it is apart by itself. What the files name or number for
 the whole cluster is changed here. Managers isolate or reject everything else that reaches outside
-the stack: see `skep.manager.control.core.previews`.
+the stack: see `skep.manager.stacks.core.previews`.
 """
 
 from __future__ import annotations

@@ -21,12 +21,12 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.manager.allocator.core.numbers import ports_for
-from skep.manager.control.core.stackupdates import RELEASES_LIMIT
 from skep.manager.dispatcher.core.assignments import SentAssignments
 from skep.manager.dispatcher.core.dependencies import Dependencies
 from skep.manager.orchestrator.core.reconcile import reconcile
 from skep.manager.orchestrator.core.snapshot import read_snapshot
 from skep.manager.scheduler.core import budget, volumes
+from skep.manager.stacks.core.stack_updates import RELEASES_LIMIT
 from tests.support.effort import measured
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec

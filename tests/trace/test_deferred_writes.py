@@ -17,10 +17,13 @@ from skep.domain.spec.order import Condition
 from skep.domain.spec.service import DOCKER, Port, ServiceMode, ServiceSpec, StackSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
-from skep.manager.control.core import authorization, quotas, rights, stacks, stackupdates
-from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.authorization.core import permissions, writes
+from skep.manager.control.core import stacks
+from skep.manager.resources.core import quotas
+from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.services import revisions
 from skep.manager.services.authors import act_for
+from skep.manager.stacks.core import stack_updates
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, at_once
@@ -48,13 +51,13 @@ def deploy(stage: Stage, user: User, spec: StackSpec, **how: Any) -> None:
         if tx.get(User, user.id) is None:
             tx.create(user)
         step = Transaction(tx, tx.now_ns)
-        limited = rights.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
+        limited = permissions.limited_user(tx, act_for(step, f"{user.role.value} {user.id}"))
         request = DeployStackRequest(request_id="r", spec=spec, **how)
         stack = stacks.deploy_stack(step, request, stage.env.ids.new_id).stack
-        authorization.check_writes(step, limited, quotas.count_usage(tx, user))
+        writes.check_writes(step, limited, quotas.count_usage(tx, user))
         quotas.set_owner(step, "" if limited is None else user.id)
         if not request.is_rollback:
-            stackupdates.hold_back(step, step.get(type(stack), stack.id) or stack)
+            stack_updates.hold_back(step, step.get(type(stack), stack.id) or stack)
         tx.merge(step)
 
     stage.store.commit(write)

@@ -23,8 +23,8 @@ from skep.errors import CallError
 from skep.explain.jobs import explain_any, progress_text
 from skep.explain.services import Scene, lines
 from skep.explain.state import of_service
-from skep.manager.control.core.views import service_view
 from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage, spec
 

@@ -28,8 +28,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.explain.state import of_service, problems
-from skep.manager.control.core.views import service_view
 from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import assert_events, stage, status_of
 from tests.trace.support.stage import Behaviour, Stage, spec
 

@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Revision, Service, revision_id
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import RunState, Schedule
 from skep.domain.spec.service import RestartCondition, RestartPolicy, ServiceMode, ServiceSpec
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.status import service_view
 from skep.manager.services import revisions
 from skep.manager.services.runs import retried
 from skep.manager.store.core.transaction import Transaction

@@ -26,9 +26,9 @@ from skep.domain.spec.service import (
 )
 from skep.errors import CallError, Rejected
 from skep.explain.state import problems
-from skep.manager.control.core.networks import network_views, update_network
-from skep.manager.control.core.views import service_view
 from skep.manager.reconciler.index import Followed
+from skep.manager.resources.core.networks import network_views, update_network
+from skep.manager.resources.core.status import service_view
 from tests.support.effort import measured
 from tests.trace.support.stage import Stage, spec
 

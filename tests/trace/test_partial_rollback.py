@@ -33,9 +33,9 @@ from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
 from skep.explain.stacks import WholeStack
-from skep.manager.control.core import files
-from skep.manager.control.core.stackrevisions import revisions_of
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core import files
+from skep.manager.resources.core.stack_revisions import revisions_of
+from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Behaviour, Stage
 from tests.trace.test_stack_order import after, commands, exists, job, service, update

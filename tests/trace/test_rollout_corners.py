@@ -25,8 +25,8 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.manager.control.core import stacks
-from skep.manager.control.core.views import service_view
 from skep.manager.orchestrator.core.slots import is_running
+from skep.manager.resources.core.status import service_view
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Behaviour, Stage, at_once, spec
 

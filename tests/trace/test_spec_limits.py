@@ -24,8 +24,8 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import CallError
+from skep.manager.authorization.core.spec_limits import LIST_LIMITS, STACK_LIST_LIMITS, check_sizes
 from skep.manager.control.core import services
-from skep.manager.control.core.spec_limits import LIST_LIMITS, STACK_LIST_LIMITS, check_sizes
 from skep.manager.store.core.transaction import Transaction
 from tests.trace.support.events import stage
 from tests.trace.support.stage import Stage

@@ -8,8 +8,8 @@ from skep.domain.base import replace
 from skep.domain.messages.control import AcceptDuplicateRequest, DismissDuplicateRequest
 from skep.domain.rows.nodes import Duplicate, Node, NodeState
 from skep.errors import CallError, Code
-from skep.manager.control.core.find import find
 from skep.manager.dispatcher.core import machines
+from skep.manager.resources.core.find import find
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.store.core.transaction import Transaction
 

@@ -14,13 +14,13 @@ from skep.domain.rows.nodes import (
     NodeState,
 )
 from skep.errors import refuse
-from skep.manager.control.core.checks import check_version
-from skep.manager.control.core.find import find
-from skep.manager.control.core.losses import lose_volumes, why_needed_for_volumes
-from skep.manager.control.core.ownimages import why_needed_for_images
-from skep.manager.control.core.storage import why_needed_for_storage
 from skep.manager.dispatcher.core.statuses import orphaned
 from skep.manager.identity.core.joining import revoke
+from skep.manager.images.core.registry import why_needed_for_images
+from skep.manager.resources.core.checks import check_version
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.losses import lose_volumes, why_needed_for_volumes
+from skep.manager.resources.core.storage import why_needed_for_storage
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View

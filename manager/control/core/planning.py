@@ -19,15 +19,15 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import ServiceChange
 from skep.domain.spec.service import ServiceSpec, StackSpec, UpdateOrder
 from skep.domain.spec.storage import FileReference
-from skep.manager.control.core.files import create_config, create_secret
-from skep.manager.control.core.partial_rollback import with_rollback_notes
 from skep.manager.control.core.stacks import deploy_stack
 from skep.manager.orchestrator.core.snapshot import read_snapshot
+from skep.manager.resources.core.files import create_config, create_secret
 from skep.manager.scheduler.core.filters import loads_by_node
 from skep.manager.scheduler.core.place import NO_PORT_YET, count_loads, place
 from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.scheduler.core.volumes import VolumePlaces
 from skep.manager.services.revisions import needs_new_tasks
+from skep.manager.stacks.core.partial_rollback import with_rollback_notes
 from skep.manager.store.core.transaction import Transaction
 
 NewId = Callable[[], str]

@@ -26,18 +26,18 @@ from skep.domain.spec.jobs import JobStatus, Overlap
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.spec.stacklabel import labelled_stack
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.checks import check_name_free, check_version, mark_removed
-from skep.manager.control.core.dockerstacks import forget_service, write_spec
-from skep.manager.control.core.files import check_files, with_ids
-from skep.manager.control.core.find import find
-from skep.manager.control.core.networks import check_uses
-from skep.manager.control.core.stackupdates import restart_dependents
-from skep.manager.control.core.volumes import with_drivers
 from skep.manager.orchestrator.core.progress import TAKES_PLACE_NS
 from skep.manager.orchestrator.core.slots import in_order, is_running
+from skep.manager.resources.core.checks import check_name_free, check_version, mark_removed
+from skep.manager.resources.core.files import check_files, with_ids
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.networks import check_uses
+from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import already_exists, failed_precondition
 from skep.manager.services import revisions
 from skep.manager.services.runs import begun, is_under_way, replaced, succeeded
+from skep.manager.stacks.core.docker_stacks import forget_service, write_spec
+from skep.manager.stacks.core.stack_updates import restart_dependents
 from skep.manager.store.core.transaction import Transaction
 
 NewId = Callable[[], str]

@@ -19,34 +19,34 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.manager.control.core import (
-    dockerstacks,
-    partial_rollback,
-    previews,
-    removal,
-    renames,
-    rights,
-    stack_changes,
-    stackupdates,
-)
-from skep.manager.control.core.checks import check_of_stack
-from skep.manager.control.core.files import with_ids
-from skep.manager.control.core.find import find
-from skep.manager.control.core.networks import (
-    check_uses,
-    deploy_networks,
-)
+from skep.manager.authorization.core import permissions
 from skep.manager.control.core.services import (
     NewId,
     add_service,
     change_service,
     check_published,
 )
-from skep.manager.control.core.stackrevisions import add_revision, revisions_of
-from skep.manager.control.core.volumes import with_drivers
+from skep.manager.resources.core.checks import check_of_stack
+from skep.manager.resources.core.files import with_ids
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.networks import (
+    check_uses,
+    deploy_networks,
+)
+from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
+from skep.manager.resources.core.volumes import with_drivers
 from skep.manager.rpc.errors import failed_precondition
 from skep.manager.services.revisions import has_run
 from skep.manager.services.runs import retried
+from skep.manager.stacks.core import (
+    docker_stacks,
+    partial_rollback,
+    previews,
+    removal,
+    renames,
+    stack_changes,
+    stack_updates,
+)
 from skep.manager.store.core.transaction import Transaction
 
 
@@ -61,7 +61,7 @@ def deploy_stack(
     services that have to wait for others."""
     check_stack(request.spec)
     request, preview_notes = previews.isolate(tx, request)
-    old = dockerstacks.adopted(tx, request.spec.name, new_id)
+    old = docker_stacks.adopted(tx, request.spec.name, new_id)
     previews.check(tx, old, request)
     if request.reject_downgrade:
         partial_rollback.reject_downgrades(tx, old, request.spec)
@@ -93,7 +93,7 @@ def deploy_stack(
     if is_changed or found.before or removed or _is_unfinished(stack):
         for spec in request.spec.services:
             stack_changes.pass_ports_on(tx, spec, removed)
-        update = stackupdates.begun(tx, stack, found.before, removed, request)
+        update = stack_updates.begun(tx, stack, found.before, removed, request)
         stack = replace(stack, update=update)
         tx.update(stack)
     return DeployStackResponse(
@@ -131,11 +131,11 @@ def _without_digests(stack: StackSpec) -> StackSpec:
 def _check_unchecked_jobs(tx: Transaction, stack: StackSpec) -> None:
     """Reject a job's spec that has never run and needs more than a deployer's permissions. An admin
     who rolls back to it has not written it. Raises CallError."""
-    deployer = rights.stack_deployer(stack.name)
+    deployer = permissions.stack_deployer(stack.name)
     for spec in stack.services:
         job = tx.named(Service, spec.name)
         if job is not None and spec.mode.is_job and not has_run(tx, job, spec):
-            rights.check_service(tx, deployer, job, replace(job, spec=spec))
+            permissions.check_service(tx, deployer, job, replace(job, spec=spec))
 
 
 def _is_unfinished(stack: Stack) -> bool:
@@ -270,7 +270,7 @@ def _write_stack(
     if not kept:
         # An earlier release kept none.
         add_revision(tx, old)
-    old = dockerstacks.with_completion(tx, old)
+    old = docker_stacks.with_completion(tx, old)
     stack = replace(old, spec=request.spec, revision=old.revision + 1)
     tx.update(stack)
     numbers = (row.number for row in kept if row.spec == stack.spec)

@@ -19,7 +19,7 @@ from skep.domain.messages.control import (
 from skep.domain.options.option import with_value
 from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
-from skep.manager.control.core.stackrevisions import revisions_of
+from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.store.core.tables import View
 
 _BY_REFERENCE = (

@@ -9,7 +9,7 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.errors import Rejected
-from skep.manager.control.core.find import find
+from skep.manager.resources.core.find import find
 from skep.manager.store.core.tables import View
 
 Position = tuple[str, int, int, str]

@@ -9,9 +9,9 @@ from skep.domain.base import SECOND_NS
 from skep.domain.rows.objects import Task, default_hostname
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.find import find
 from skep.manager.dockerapi.core.filters import Filters, has_labels
 from skep.manager.dockerapi.core.tasks import container_id, container_object, invented_id
+from skep.manager.resources.core.find import find
 from skep.manager.store.core.tables import View
 
 _UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))

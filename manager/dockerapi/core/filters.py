@@ -16,7 +16,6 @@ from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.volume_users import VolumeUsers
 from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.dockerapi.core.networks import scope_of, stack_of
 from skep.manager.dockerapi.core.nodenetworks import NODE_NETWORKS, is_of_nodes, node_network
@@ -24,6 +23,7 @@ from skep.manager.dockerapi.core.nodes import engine_labels, node_role
 from skep.manager.dockerapi.core.specs import labels_of
 from skep.manager.dockerapi.core.tasks import desired_state
 from skep.manager.dockerapi.core.volumes import driver_of, is_unused, labels_of_volume
+from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import KINDS, NAMED, View
 from skep.runtime.env import ID_LENGTH

@@ -9,10 +9,10 @@ from skep.domain.rows.objects import Network, Revision, Service, Vip, revision_i
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import EndpointMode, Port, PortMode
-from skep.manager.control.core.views import service_view
 from skep.manager.dockerapi.core.facts import timestamp
 from skep.manager.dockerapi.core.networks import has_own_addresses, with_mask
 from skep.manager.dockerapi.core.specs import docker_spec, network_ids, present_spec
+from skep.manager.resources.core.status import service_view
 from skep.manager.services.revisions import stack_name
 from skep.manager.store.core.tables import View
 

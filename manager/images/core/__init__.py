@@ -1,1 +1,1 @@
-"""The rules by which images are kept."""
+"""Rules for pushing, resolving, replicating and retaining images."""

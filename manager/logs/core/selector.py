@@ -13,7 +13,7 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState, order
 from skep.errors import Rejected
-from skep.manager.control.core.find import find
+from skep.manager.resources.core.find import find
 from skep.manager.store.core.tables import View
 
 # A command line has room for some thousands.

@@ -22,7 +22,7 @@ from skep.domain.rows import objects
 from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Volume
 from skep.machine.managerdisk import plant_database
-from skep.manager.control.core.losses import restore_database
+from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
 
 

@@ -1,9 +1,10 @@
 """Classifies every field of a stack by its effect outside a preview.
 
 A new field must be added to exactly one of the three sets, or
-tests/unit/manager/control/test_preview_options.py fails. If it can affect anything outside the
-stack, also add it to the table in docs/previews.md. A path such as "ports.published" is a field of
-the items of a list. A path that ends in ".*" covers all fields below it, including future fields.
+tests/unit/manager/authorization/test_preview_options.py fails. If it can affect anything outside
+the stack, also add it to the table in docs/previews.md. A path such as "ports.published" is a field
+of the items of a list. A path that ends in ".*" covers all fields below it, including future
+fields.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ CHECKED = frozenset[str]().union(
     _paths(_RUN, "configs.name configs.id secrets.name secrets.id"),
     _paths(_CONTAINER, "hostname labels network_mode"),
 )
-"""Fields with a dedicated rule in `skep.manager.control.core.previews`."""
+"""Fields with a dedicated rule in `skep.manager.authorization.core.previews`."""
 
 OPT_IN = frozenset[str]().union(
     _paths(_RUN, " ".join(f"{hook}.is_privileged" for hook in _HOOKS)),

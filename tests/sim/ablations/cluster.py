@@ -19,7 +19,7 @@ from skep.domain.updates import Obstacle
 from skep.errors import Rejected
 from skep.manager.allocator.core import index
 from skep.manager.control import service as control
-from skep.manager.control.core.requests import once
+from skep.manager.control.core.idempotency import once
 from skep.manager.dispatcher.core import liveness
 from skep.manager.dispatcher.core.drain import DrainWatch
 from skep.manager.dispatcher.core.liveness import GRACE_S, Liveness

@@ -14,14 +14,16 @@ from skep.domain.filesystems import Filesystem
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.service import ServiceSpec
 from skep.domain.storage import StorageKind
-from skep.manager.control.core import losses, nodes, renames, stacks
+from skep.manager.control.core import nodes, stacks
 from skep.manager.orchestrator import actor as orchestrator
 from skep.manager.orchestrator.core import desired_slots, snapshot
 from skep.manager.orchestrator.core import storage as recording
 from skep.manager.orchestrator.core.snapshot import Snapshot
+from skep.manager.resources.core import losses
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.scheduler.core import volumes
 from skep.manager.services import writers
+from skep.manager.stacks.core import renames
 from skep.manager.store.core.tables import View
 from skep.worker.core import agent, start_blockers
 from tests.sim.ablations.ablation import Ablation

@@ -9,10 +9,10 @@ import pytest
 from skep.domain.base import NodeId, SessionId
 from skep.domain.messages.session import TaskReport
 from skep.domain.rows.objects import Task
-from skep.manager.control.core import authorization, rights
-from skep.manager.control.core.stack_changes import StackTransaction
+from skep.manager.authorization.core import permissions, writes
 from skep.manager.dispatcher import reports, session
 from skep.manager.dispatcher.core import nodes, statuses
+from skep.manager.stacks.core.stack_changes import StackTransaction
 from skep.manager.store.core.transaction import Transaction
 from tests.sim.ablations.ablation import Ablation
 from tests.sim.checkers.permissions import OTHER_STACK, STALE_AUTHOR, UNGRANTED
@@ -24,19 +24,19 @@ SEEDS = (1, 0, *range(2, 16))
 
 def _skip_deferred_checks(patch: pytest.MonkeyPatch) -> None:
     """The later steps of a deploy have the leader's authority."""
-    patch.setattr(authorization, "_find_user", lambda *_: None)
-    patch.setattr(authorization, "_check_rollback", lambda *_: None)
+    patch.setattr(writes, "_find_user", lambda *_: None)
+    patch.setattr(writes, "_check_rollback", lambda *_: None)
 
 
 def _skip_stored_specs(patch: pytest.MonkeyPatch) -> None:
     """As in Skep 0.2.0, a spec is also unchecked until a call gives it to a service."""
     _skip_deferred_checks(patch)
-    patch.setattr(rights, "_find_stored_specs", lambda _: ())
+    patch.setattr(permissions, "_find_stored_specs", lambda _: ())
 
 
 def _skip_owner_checks(patch: pytest.MonkeyPatch) -> None:
     """Neither a call's targets nor the rows that it writes have to be the caller's."""
-    patch.setattr(rights, "check_row", lambda *_: None)
+    patch.setattr(permissions, "check_row", lambda *_: None)
 
 
 def _find_services_of_all_stacks(patch: pytest.MonkeyPatch) -> None:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from skep.manager.control.core import gates, partial_rollback, previews, stack_rollback
 from skep.manager.orchestrator.core import downgrades
+from skep.manager.stacks.core import dependencies, partial_rollback, previews, stack_rollback
 from tests.sim.ablations.ablation import Ablation
 
 
 def _open(patch: pytest.MonkeyPatch) -> None:
     """Services don't wait for others."""
-    patch.setattr(gates.Progress, "obstacle", lambda *_: "")
+    patch.setattr(dependencies.Progress, "obstacle", lambda *_: "")
 
 
 def _mixed(patch: pytest.MonkeyPatch) -> None:

@@ -11,13 +11,15 @@ from skep.domain.base import replace
 from skep.domain.messages.session import AssignmentSet, FileDependency, FileKind
 from skep.domain.rows.objects import Config
 from skep.domain.spec.service import TaskSpec
-from skep.manager.control.core import checks, files, nodes, removal, volumes
+from skep.manager.control.core import nodes
 from skep.manager.dispatcher.core import assignments
 from skep.manager.dispatcher.core.assignments import Needs
 from skep.manager.dispatcher.core.dependencies import Dependencies
 from skep.manager.raft.core.encryption import NONCE_BYTES, TAG_BYTES, Cipher
+from skep.manager.resources.core import checks, files, volumes
 from skep.manager.scheduler.core import filters
 from skep.manager.scheduler.core.volumes import VolumePlaces
+from skep.manager.stacks.core import removal
 from skep.manager.storage.core import pool
 from skep.manager.store.core.transaction import Transaction
 from skep.worker.adapters.removals import VolumeRemovals

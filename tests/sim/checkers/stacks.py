@@ -10,7 +10,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.order import Condition, Dependency
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import Tables
 

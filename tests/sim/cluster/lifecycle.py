@@ -10,9 +10,9 @@ import pytest
 from skep.domain.rows.objects import Service, Task, Volume
 from skep.domain.storage import is_engine_generated
 from skep.manager.control.core import stacks
-from skep.manager.control.core.losses import restore_database
 from skep.manager.orchestrator import actor as orchestrator
 from skep.manager.raft.offline import bootstrap
+from skep.manager.resources.core.losses import restore_database
 from skep.manager.scheduler.core import storage as placement
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.snapshot import Loader, pieces

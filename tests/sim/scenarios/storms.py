@@ -10,7 +10,7 @@ from skep.domain.rows.authority import NODE_LIFE_S, Authority
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Revision, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.store import Store
 from tests.sim.checkers.connectivity import why_not_connected

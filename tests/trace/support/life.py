@@ -23,8 +23,8 @@ from skep.domain.spec.service import (
     ServiceSpec,
 )
 from skep.errors import CallError
-from skep.manager.control.core.views import service_view
 from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.resources.core.status import service_view
 from tests.trace.support.stage import Stage
 
 NAMES = ("web", "db")

@@ -25,10 +25,11 @@ from skep.domain.rows.objects import Service
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate
 from skep.errors import CallError
-from skep.manager.control.core import stacks, stackupdates
-from skep.manager.control.core.find import find
-from skep.manager.control.core.views import service_view
+from skep.manager.control.core import stacks
 from skep.manager.dispatcher.core.liveness import mark_ended
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.status import service_view
+from skep.manager.stacks.core import stack_updates
 from skep.manager.store.core.transaction import Transaction
 from skep.stackfile import StackFileError
 from tests.order.plays import NAME, read_files
@@ -88,7 +89,7 @@ class _Caller:
             answer = stacks.deploy_stack(tx, request, self.ids.new_id)
             stack = tx.get(Stack, answer.stack.id)
             assert stack is not None, answer
-            return replace(answer, stack=stackupdates.hold_back(tx, stack))
+            return replace(answer, stack=stack_updates.hold_back(tx, stack))
 
         return self._store.commit(write)
 

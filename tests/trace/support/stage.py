@@ -43,15 +43,17 @@ from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, Writer, o
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import ENGINES, NetworkSpec, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.manager.allocator.actor import Allocator
-from skep.manager.control.core import networks, nodes, services, stacks, stackupdates
+from skep.manager.control.core import nodes, services, stacks
 from skep.manager.control.core.planning import plan_stack
-from skep.manager.control.expiry import Expiry
-from skep.manager.control.updater import StackUpdater
 from skep.manager.dispatcher.core.statuses import store_reports
 from skep.manager.orchestrator.actor import Orchestrator, Reaper
 from skep.manager.reconciler.index import Followed
 from skep.manager.reconciler.loop import Reconciler, key_queue
+from skep.manager.resources.core import networks
 from skep.manager.scheduler.actor import Scheduler
+from skep.manager.stacks.core import stack_updates
+from skep.manager.stacks.preview_reaper import Expiry
+from skep.manager.stacks.updater import StackUpdater
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import Store
@@ -220,7 +222,7 @@ class Stage:
 
         def write(tx: Transaction) -> Stack:
             stack = stacks.deploy_stack(tx, request, new_id).stack
-            return stack if request.is_rollback else stackupdates.hold_back(tx, stack)
+            return stack if request.is_rollback else stack_updates.hold_back(tx, stack)
 
         return self.store.commit(write)
 

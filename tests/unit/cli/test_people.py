@@ -14,7 +14,7 @@ from skep.domain.identity import Role
 from skep.domain.rows.people import AuditEntry
 from skep.identity.adapters.credentials import Credentials, read_note
 from skep.identity.certificates import DAY_S
-from skep.manager.control.core import audit
+from skep.manager.authorization.core import audit
 from tests.support.identities import Identities
 from tests.unit.cli.shell import Shell
 

@@ -18,7 +18,7 @@ from skep.domain.spec.service import RestartCondition, RestartPolicy, UpdatePoli
 from skep.explain.changes import Sight
 from skep.explain.services import Scene, explain
 from skep.listing.services import FIELDS
-from skep.manager.control.core.views import service_view, with_phase
+from skep.manager.resources.core.status import service_view, with_phase
 from skep.ui.core.viewmodels import of_service
 from tests.support.problems import cause_of, problem
 from tests.unit.manager.build import node, service, service_spec, task

@@ -33,7 +33,7 @@ from skep.domain.spec.service import (
 )
 from skep.explain.services import Scene, explain, lines
 from skep.explain.slots import verdict
-from skep.manager.control.core.views import with_phase
+from skep.manager.resources.core.status import with_phase
 from tests.support.problems import cause_of, problem
 from tests.unit.cli.shell import Shell
 from tests.unit.client.fake import FakeControl

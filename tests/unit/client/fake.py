@@ -38,7 +38,7 @@ from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import PROCESS, NetworkSpec, RestartCondition, ServiceSpec
 from skep.errors import NEEDS_IDENTITY, CallError, Code, Rejected, StreamBroken
 from skep.manager.control.core.nodes import jobs_end_ns
-from skep.manager.control.core.views import with_phase
+from skep.manager.resources.core.status import with_phase
 from skep.runtime.env import (
     Channel,
     Listener,

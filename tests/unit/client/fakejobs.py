@@ -9,7 +9,7 @@ from skep.domain.messages.control import PauseJobRequest, RunJobRequest, RunJobR
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import JobStatus, RunState
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.status import service_view
 from skep.manager.services.runs import begun
 from skep.manager.store.core.tables import Tables
 

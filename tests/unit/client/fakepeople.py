@@ -12,7 +12,8 @@ from skep.domain.identity import Caller, Identity, Role
 from skep.domain.messages import control as c
 from skep.domain.rows import people as p
 from skep.identity import authority
-from skep.manager.control.core import audit, people
+from skep.manager.authorization.core import audit
+from skep.manager.control.core import users
 from skep.manager.leader.bootstrap import found_users
 from skep.manager.store.core.command import Database, encode_command
 from skep.manager.store.core.transaction import Transaction
@@ -49,19 +50,19 @@ class FakePeople:
         return answer
 
     def on_CreateUser(self, q: p.CreateUserRequest) -> p.UserCertificate:  # noqa: N802
-        return self.do(lambda tx: people.create_user(tx, q))
+        return self.do(lambda tx: users.create_user(tx, q))
 
     def on_RotateUser(self, q: p.RotateUserRequest) -> p.UserCertificate:  # noqa: N802
-        return self.do(lambda tx: people.rotate_user(tx, q))
+        return self.do(lambda tx: users.rotate_user(tx, q))
 
     def on_SetQuota(self, q: p.SetQuotaRequest) -> p.User:  # noqa: N802
-        return self.do(lambda tx: people.set_quota(tx, q))
+        return self.do(lambda tx: users.set_quota(tx, q))
 
     def on_RenewUser(self, q: p.RenewUserRequest) -> p.UserCertificate:  # noqa: N802
-        return self.do(lambda tx: people.renew_user(tx, q))
+        return self.do(lambda tx: users.renew_user(tx, q))
 
     def on_RemoveUser(self, q: c.RemoveRequest) -> c.RemoveResponse:  # noqa: N802
-        return self.do(lambda tx: people.remove_user(tx, q))
+        return self.do(lambda tx: users.remove_user(tx, q))
 
     def on_ListUsers(self, q: p.ListUsersRequest) -> p.ListUsersResponse:  # noqa: N802
         self.do(lambda tx: None)

@@ -10,8 +10,8 @@ from skep.domain.messages import control as c
 from skep.domain.messages import files as f
 from skep.domain.rows.objects import Config, Object, Secret, Service, Volume
 from skep.domain.spec.service import ServiceSpec
-from skep.manager.control.core import files, volumes
-from skep.manager.control.core.find import find
+from skep.manager.resources.core import files, volumes
+from skep.manager.resources.core.find import find
 from skep.manager.store.core.command import Database, encode_command
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction

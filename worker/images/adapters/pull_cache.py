@@ -1,7 +1,7 @@
 """Images of registries, which nodes give each other, so that each crosses the cluster's line once.
 
 The engine asks this node's agent instead of the registry. The agent asks the nodes before it in the
-image's order (see `skep.manager.control.core.sharedimages`), which pass on what arrives there, and
+image's order (see `skep.manager.images.core.peers`), which pass on what arrives there, and
 the registry only if none of them has the image or gets it. Whatever goes wrong here, the engine can
 still ask the registry by itself, unless a manifest exceeds one of `skep.domain.download_limits`.
 

@@ -12,7 +12,7 @@ from skep.domain.messages.control import DeployStackRequest, RemoveRequest, Upda
 from skep.domain.rows.people import User, UserRole
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Code
-from skep.manager.control.core import rights
+from skep.manager.authorization.core import permissions
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.control.memorystore import MemoryStore
 
@@ -35,7 +35,7 @@ class World(MemoryStore):
     def as_user(self, how: Callable[..., Any], request: Any, user: User = ANNA) -> Any:
         def run(tx: Transaction) -> Any:
             answer = self.call(how, tx, request)
-            rights.check_writes(tx, user)
+            permissions.check_writes(tx, user)
             return answer
 
         return self.do(run)

@@ -21,13 +21,13 @@ from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.service import ServiceSpec, StackSpec
-from skep.manager.control.core import stackupdates
 from skep.manager.control.core.services import (
     create_service,
     rollback_service,
     update_service,
 )
 from skep.manager.control.core.stacks import deploy_stack
+from skep.manager.stacks.core import stack_updates
 from skep.manager.store.core.command import Database, encode_command
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
@@ -66,7 +66,7 @@ class MemoryStore:
         def write(tx: Transaction) -> None:
             found = tx.named(Stack, stack)
             assert found is not None
-            stackupdates.complete(tx, found)
+            stack_updates.complete(tx, found)
 
         self.do(write)
 

@@ -14,8 +14,8 @@ from skep.domain.rows.objects import Request, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Resources, RestartPolicy, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import Rejected
-from skep.manager.control.core.requests import once
-from skep.manager.control.core.views import service_view
+from skep.manager.control.core.idempotency import once
+from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from tests.unit.manager.build import node, service, task

@@ -22,24 +22,25 @@ from skep.domain.spec.order import Dependency
 from skep.domain.spec.service import NetworkSpec, NetworkUse, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind
 from skep.errors import Code
+from skep.manager.authorization.core.ownership import Owners
+from skep.manager.authorization.core.spec_permissions import check_spec
 from skep.manager.control import pauses
-from skep.manager.control.core import storage_history, volume_users
-from skep.manager.control.core.ownership import Owners
-from skep.manager.control.core.partial_rollback import downgraded_services
-from skep.manager.control.core.spec_permissions import check_spec
 from skep.manager.control.core.stacks import remove_stack
-from skep.manager.control.core.volume_users import VolumeMatcher, VolumeUsers
-from skep.manager.control.core.volumes import volume_views
 from skep.manager.dockerapi.core.filters import select
+from skep.manager.resources.core import volume_users
+from skep.manager.resources.core.volume_users import VolumeMatcher, VolumeUsers
+from skep.manager.resources.core.volumes import volume_views
 from skep.manager.server import tables
+from skep.manager.stacks.core import storage_history
+from skep.manager.stacks.core.partial_rollback import downgraded_services
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import Env
 from tests.support.simulated import in_simulation
+from tests.unit.manager.authorization.test_noninterference import Manager, act_as
 from tests.unit.manager.build import node, service, task
 from tests.unit.manager.control.deployers import ANNA, named, spec
 from tests.unit.manager.control.memorystore import MemoryStore
-from tests.unit.manager.control.test_noninterference import Manager, act_as
 
 SHOP = Stack(id=StackId("shop"), name="shop", spec=StackSpec(name="shop"))
 Work = Callable[[], object]

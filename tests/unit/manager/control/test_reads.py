@@ -15,9 +15,9 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import Placement, Port, RunSpec, StackSpec, TaskSpec
 from skep.errors import CallError, Code, Rejected
 from skep.explain.state import problems
-from skep.manager.control.core.find import find
 from skep.manager.control.core.tasklists import list_tasks
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.find import find
+from skep.manager.resources.core.status import service_view
 from skep.manager.store.core.tables import Tables
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.control.memorystore import MemoryStore

@@ -33,7 +33,7 @@ from skep.manager.control.core.services import (
     remove_task,
 )
 from skep.manager.control.core.stacks import remove_stack
-from skep.manager.control.core.views import service_view
+from skep.manager.resources.core.status import service_view
 from tests.unit.manager.build import node, service, service_spec, task
 from tests.unit.manager.control.memorystore import MemoryStore
 

@@ -31,8 +31,8 @@ from skep.domain.rows.updates import (
 from skep.domain.spec.jobs import JobStatus, Run
 from skep.domain.spec.service import UpdatePolicy
 from skep.errors import CallError, Code
+from skep.manager.authorization.core.audit import Note
 from skep.manager.control import watch
-from skep.manager.control.core.audit import Note
 from skep.manager.control.managers import Managers
 from skep.manager.control.pagelinks import PageLinks
 from skep.manager.control.service import Control

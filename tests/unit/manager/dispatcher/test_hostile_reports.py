@@ -24,11 +24,11 @@ from skep.domain.rows.pool import (
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState
 from skep.explain.state import problem_text
-from skep.manager.control.core.ownimages import address_of
 from skep.manager.dispatcher.core.descriptions import DESCRIPTION_LIMIT_BYTES, IGNORED_NOTE
 from skep.manager.dispatcher.core.nodes import register, storage_directive
 from skep.manager.dispatcher.core.statuses import START_BOUND_LIMIT_NS, store_reports
 from skep.manager.dispatcher.session import _validated
+from skep.manager.images.core.registry import address_of
 from skep.manager.storage.core.pool import candidates
 from skep.worker.storage.core.gluster import gateway_rules
 from tests.unit.manager.build import node, task

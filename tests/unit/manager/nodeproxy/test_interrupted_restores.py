@@ -14,8 +14,8 @@ from skep.domain.messages.execution import ExecOutput
 from skep.domain.messages.files import RenewVolumeRequest
 from skep.domain.rows.objects import Volume, VolumePlace
 from skep.errors import CallError
-from skep.manager.control.core.losses import lose_volumes
-from skep.manager.control.core.volumes import renew_volume
+from skep.manager.resources.core.losses import lose_volumes
+from skep.manager.resources.core.volumes import renew_volume
 from skep.manager.services import restores
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction

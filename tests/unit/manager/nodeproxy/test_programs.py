@@ -33,7 +33,7 @@ from skep.domain.messages.session import LeaderMessage
 from skep.domain.rows.objects import LostPlace, Volume, VolumePlace
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code, Rejected
-from skep.manager.control.core.audit import discard
+from skep.manager.authorization.core.audit import discard
 from skep.manager.leader.client import LeaderClient
 from skep.manager.nodeproxy import programs
 from skep.manager.nodeproxy.programs import Execs

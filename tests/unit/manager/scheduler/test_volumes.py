@@ -26,7 +26,7 @@ from skep.domain.spec.storage import Mount, MountKind
 from skep.domain.volumes import is_node_local
 from skep.errors import CallError
 from skep.manager.control.core.nodes import remove_node
-from skep.manager.control.core.volumes import renew_volume
+from skep.manager.resources.core.volumes import renew_volume
 from skep.manager.scheduler.actor import place_pending
 from skep.manager.scheduler.core.requirements import nodes_for
 from skep.manager.store.core.tables import Tables

@@ -20,7 +20,7 @@ from skep.domain.rows.objects import Revision
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, TaskSpec
 from skep.errors import CallError, Code, Retryable
-from skep.manager.control.core.imageneeds import image_needs
+from skep.manager.images.core.needs import image_needs
 from skep.runtime.env import real_env
 from skep.worker.images.adapters import node as node_module
 from skep.worker.images.adapters.node import ImageSettings, NodeImages

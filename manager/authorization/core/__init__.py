@@ -1,0 +1,1 @@
+"""Permission checks, admission checks, redaction and audit entries."""

@@ -1,0 +1,1 @@
+"""Admission checks that keep a preview from affecting anything outside itself."""

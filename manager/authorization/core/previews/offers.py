@@ -1,0 +1,76 @@
+"""Decides who may give a preview something: a stack offers only what is its own, and only an admin
+can take what a stack has not offered."""
+
+from __future__ import annotations
+
+from skep.domain.options.templates import may_become
+from skep.domain.rows.objects import Config, Network, Object, Secret, Volume
+from skep.domain.rows.people import User
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import READ_ONLY, SCHEDULES, is_allowed
+from skep.errors import CallError, Code
+from skep.manager.authorization.core.previews.boundary import (
+    RESERVATIONS,
+    Boundary,
+    find_network_stack,
+)
+from skep.manager.images.core.copies import stack_of
+from skep.manager.services.previews import find_offers
+from skep.manager.store.core.tables import View
+
+
+def find_unwilling_owner(boundary: Boundary, needed: str, *, is_admin: bool) -> str:
+    """Return a stack that owns what the allowance `needed` names and has not offered it, or "".
+
+    An admin's own allowance overrides the owner.
+    """
+    preview = boundary.preview
+    if preview is None or (is_admin and is_allowed(needed, preview.allow)):
+        return ""
+    owners = _find_owners(boundary.view, needed) - {"", boundary.name}
+    if is_allowed(needed, find_offers(boundary.view, preview)):
+        owners.discard(preview.stack)
+    return min(owners, default="")
+
+
+def _find_owners(view: View, needed: str) -> set[str]:
+    kind, _, name = needed.partition(":")
+    if kind == "image":
+        return {stack_of(name)}
+    if kind == "network":
+        network = view.named(Network, name)
+        return set() if network is None else {find_network_stack(view, network)}
+    if kind in ("config", "secret"):
+        file = view.named(Config, name) if kind == "config" else view.named(Secret, name)
+        return set() if file is None else {file.stack}
+    if kind != "volume":
+        return set()
+    source = name.removesuffix(READ_ONLY)
+    owners = {volume.stack for volume in view.all(Volume) if may_become(source, volume.name)}
+    # A name with a stack's prefix is that stack's, even before the volume exists.
+    stacks = (stack.name for stack in view.all(Stack))
+    return owners | {stack for stack in stacks if may_become(source, f"{stack}_", is_prefix=True)}
+
+
+def check_offers(user: User, before: Object | None, after: Stack) -> None:
+    """Reject a limited user's new offer of something that the user could not use either. It would
+    take effect as soon as an admin deploys a preview.
+
+    Raises:
+        CallError: Only an admin may make the offer.
+    """
+    existing = before.spec.preview_allow if isinstance(before, Stack) else ()
+    for offer in after.spec.preview_allow:
+        kind, _, name = offer.partition(":")
+        is_own = name.startswith(f"{after.name}_") and "{{" not in name
+        if not (
+            offer in (*existing, SCHEDULES, RESERVATIONS)
+            or kind in ("alias", "config", "image", "network")
+            or (kind in ("secret", "volume") and (is_own or user.covers("")))
+        ):
+            raise CallError(
+                Code.PERMISSION_DENIED,
+                f"x-previews.allow: only admins may offer {offer[:200]!r} to the previews of stack "
+                f"{after.name!r}, not {user.role.value} {user.id}; remove it, or ask an admin to "
+                "deploy the stack once",
+            )

@@ -1,0 +1,247 @@
+"""Removes from responses what a limited user may not know about other stacks.
+
+A task's error can quote the output of a health check, hook or process, and the status messages of
+services, jobs and stacks repeat it. Those texts therefore need the same permission as logs. They
+are replaced as a whole, because nothing marks where a quote starts.
+
+An image's digests can open it in an engine's layer cache, so they are removed from every text that
+is not the caller's. This depends only on who owns a row, never on which digests exist: a response
+cannot confirm a guess, and the caller's own specs can be written back unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from skep.domain.base import SECOND_NS, Struct, replace
+from skep.domain.digest import mentions_digest, strip_digests
+from skep.domain.identity import Caller
+from skep.domain.messages.control import ServiceView
+from skep.domain.messages.files import SecretView
+from skep.domain.messages.history import Mark
+from skep.domain.rows.images import Image
+from skep.domain.rows.objects import Object, Revision, Service, Task
+from skep.domain.rows.people import User
+from skep.domain.rows.problems import Problem
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.rows.states import NEVER_STARTED_MESSAGE, TaskState
+from skep.domain.rows.updates import PartialRollback
+from skep.domain.spec.service import NAMESPACE
+from skep.manager.authorization.core.ownership import Owners
+from skep.manager.store.core.tables import View
+
+M = TypeVar("M", bound=Struct)
+R = TypeVar("R", bound=Object)
+
+HIDDEN = "details are visible only to users of this stack"
+_MAY_HOLD_TEXT = (str, tuple, Struct)
+# Status messages that quote nothing.
+_PLAIN_MESSAGES = frozenset(
+    (
+        *(state.value for state in TaskState),
+        *("", "prepared", "started", "healthy", "stopped", "finished", NEVER_STARTED_MESSAGE),
+    )
+)
+
+
+class Redactor:
+    """Redacts messages for one caller, by the current state of `view`. Use it for one response."""
+
+    def __init__(self, view: View, caller: Caller | None) -> None:
+        self._view = view
+        self._owners = Owners(view)
+        self._is_covered: dict[str, bool] = {}
+        self._user: User | None = None
+        self.scope: tuple[str, ...] | None = None
+        """Equal for callers who see the same: their stack patterns, or None if nothing is
+        hidden."""
+        if caller is not None and caller.identity.role.is_limited:
+            self._user = view.get(User, caller.identity.name)
+            self.scope = () if self._user is None else self._user.stacks or None
+
+    def apply(self, message: M) -> M:
+        """Return a row or a response as the caller may see it; the same object if that is all."""
+        return self.hide_digests(self.hide_errors(message))
+
+    def hide_errors(self, message: M) -> M:
+        """Like `apply`, but only for errors and status messages."""
+        if self.scope is None:
+            return message
+        redacted: M = self._redact(message)
+        return redacted
+
+    def hide_digests(self, message: M) -> M:
+        """Like `apply`, but only for digests."""
+        return message if self.scope is None else cast("M", self._strip(message))
+
+    def may_see_digests(self, value: Struct) -> bool:
+        """Whether the caller may see the digests in a row, or in the view of a row."""
+        if self.scope is None:
+            return True
+        match value:
+            case Image() if not self._owners.of(value):
+                return True  # Everyone may run the images of no stack.
+            case ServiceView():
+                return self._is_own(value.service)
+            case Revision():
+                service = self._view.get(Service, value.service_id)
+                return service is not None and self._is_own(service)
+            case Mark():
+                return self._is_own_mark(value)
+            case SecretView():
+                return self._user is not None and self._user.covers(value.stack)
+        return isinstance(value, Object) and self._is_own(value)
+
+    def _strip(self, value: Any) -> Any:
+        if isinstance(value, str):
+            return strip_digests(value)
+        if not isinstance(value, tuple | Struct):
+            return value
+        if not mentions_digest(msgspec.msgpack.encode(value)):
+            return value
+        if isinstance(value, tuple):
+            return tuple(
+                [strip_digests(item) if type(item) is str else self._strip(item) for item in value]
+            )
+        if self.may_see_digests(value):
+            return value
+        fields = {
+            name: self._strip(field)
+            for name in value.__struct_fields__
+            if (field := getattr(value, name)) and isinstance(field, _MAY_HOLD_TEXT)
+        }
+        return replace(value, **fields)
+
+    def _redact(self, message: Any) -> Any:
+        match message:
+            case Object():
+                hide = _HIDE.get(type(message))
+                if hide is None or self._is_own(message):
+                    return message
+                hidden = hide(message)
+                return message if hidden == message else hidden
+            case ServiceView() if message.problems and not self._is_own(message.service):
+                # Problems are grouped by their text, so even their number depends on it.
+                message = replace(message, problems=(Problem(text=HIDDEN),))
+            case Mark() if message.service and not self._is_own_mark(message):
+                return replace(message, text=message.what)
+        changes: dict[str, Any] = {}
+        for name in message.__struct_fields__:
+            value = getattr(message, name)
+            if isinstance(value, Struct):
+                changes[name] = self._redact(value)
+            elif isinstance(value, tuple) and value and isinstance(value[0], Struct):
+                changes[name] = tuple(map(self._redact, value))
+        return replace(message, **changes) if changes else message
+
+    def _is_own(self, row: Object) -> bool:
+        owner = self._view.get(Stack, row.stack_id) if isinstance(row, StackRevision) else row
+        stack = None if owner is None else self._owners.of(owner)
+        if stack is None or self._user is None:
+            return False
+        if stack not in self._is_covered:
+            self._is_covered[stack] = self._user.covers(stack)
+        return self._is_covered[stack]
+
+    def _is_own_mark(self, mark: Mark) -> bool:
+        """A mark outlives its service, whose name another stack may have taken since."""
+        service = self._view.named(Service, mark.service)
+        if service is None or mark.at_s < service.created_ns // SECOND_NS:
+            return False
+        return self._is_own(service)
+
+
+class RedactedView:
+    """A `View` with redacted rows, for code that derives or searches by values from specs."""
+
+    def __init__(self, view: View, redactor: Redactor) -> None:
+        self._view = view
+        self._redactor = redactor
+        # The tasks of a service share its rows.
+        self._rows: dict[int, tuple[Object, Any]] = {}
+
+    def get(self, kind: type[R], id_: str) -> R | None:
+        row = self._view.get(kind, id_)
+        return None if row is None else self._redact(row)
+
+    def all(self, kind: type[R]) -> Iterable[R]:
+        return [self._redact(row) for row in self._view.all(kind)]
+
+    def count(self, kind: type[Object]) -> int:
+        return self._view.count(kind)
+
+    def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
+        row = self._view.named(kind, name, namespace)
+        return None if row is None else self._redact(row)
+
+    def tasks_of_service(self, service_id: str) -> Iterable[Task]:
+        return [self._redact(row) for row in self._view.tasks_of_service(service_id)]
+
+    def tasks_of_node(self, node_id: str) -> Iterable[Task]:
+        return [self._redact(row) for row in self._view.tasks_of_node(node_id)]
+
+    def revisions_of(self, service_id: str) -> Iterable[Revision]:
+        return [self._redact(row) for row in self._view.revisions_of(service_id)]
+
+    def _redact(self, row: R) -> R:
+        if id(row) not in self._rows:
+            self._rows[id(row)] = row, self._redactor.apply(row)
+        return cast("R", self._rows[id(row)][1])
+
+
+def _hide_text(text: str) -> str:
+    return text and HIDDEN
+
+
+def _hide_task(task: Task) -> Task:
+    status = task.status
+    message = status.message if status.message in _PLAIN_MESSAGES else HIDDEN
+    status = replace(status, message=message, error=_hide_text(status.error), cause=None)
+    return replace(task, status=status)
+
+
+def _hide_service(service: Service) -> Service:
+    update, job = service.update, service.job
+    if update is not None:
+        reason = _hide_text(update.reason)
+        update = replace(update, message=reason or update.state.value, reason=reason, cause=None)
+    if job is not None:
+        runs = tuple(replace(run, message=_hide_text(run.message)) for run in job.runs)
+        job = replace(job, runs=runs)
+    return replace(service, update=update, job=job)
+
+
+def _hide_stack(stack: Stack) -> Stack:
+    update = stack.update
+    if update is None:
+        return stack
+    reason = _hide_text(update.reason)
+    update = replace(
+        update,
+        message=reason or update.state.value,
+        reason=reason,
+        services=tuple(
+            replace(change, message=_hide_text(change.message)) for change in update.services
+        ),
+        partial=_hide_partial(update.partial),
+    )
+    return replace(stack, update=update)
+
+
+def _hide_stack_revision(revision: StackRevision) -> StackRevision:
+    return replace(revision, partial=_hide_partial(revision.partial))
+
+
+def _hide_partial(partial: PartialRollback | None) -> PartialRollback | None:
+    return None if partial is None else replace(partial, message=_hide_text(partial.message))
+
+
+_HIDE: dict[type[Object], Any] = {
+    Task: _hide_task,
+    Service: _hide_service,
+    Stack: _hide_stack,
+    StackRevision: _hide_stack_revision,
+}

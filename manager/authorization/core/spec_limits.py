@@ -1,0 +1,283 @@
+"""Limits the size of the specs of limited users and previews.
+
+Reconcilers, agents and netproxies work through a spec's lists for each task or node, long after the
+request that stored the spec. `LIST_LIMITS` and `SERVICE_LIMITS` bound one spec, and `TOTAL_LIMITS`
+all services of a user. The limits apply to new input only: a service may keep what it has, and
+return to what one of its stored revisions had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from skep.domain.base import encode, replace
+from skep.domain.claims import count_routes
+from skep.domain.options.option import value_at
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Object, Service
+from skep.domain.rows.people import User
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.routing import LABEL_PREFIX, routing_of
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.errors import CallError
+from skep.manager.authorization.core.ownership import denied, describe_user
+from skep.manager.resources.core.stack_revisions import revisions_of
+from skep.manager.services.revisions import stack_name
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import PENDING_VERSION, Transaction
+
+_VALIDATED = "validation limits it for everyone"
+_NOT_READ = "managers only copy it; the size of the spec limits it"
+
+LIST_LIMITS: Mapping[str, int | str] = {
+    "ports": 20_000,
+    "exposed": 20_000,
+    "routes": 256,
+    "task.placement.constraints": 32,
+    "task.placement.preferences": 8,
+    "task.placement.platforms": 32,
+    "labels": _VALIDATED,
+    "task.networks": _VALIDATED,
+    "task.networks.aliases": _VALIDATED,
+    **{f"task.run.{name}": _VALIDATED for name in ("mounts", "configs", "secrets", "env")},
+    **{f"task.run.{name}": _VALIDATED for name in ("pre_start", "post_start", "pre_stop")},
+    "task.run.container.*": _VALIDATED,
+    "written_defaults": _NOT_READ,
+    "task.networks.driver_options": _NOT_READ,
+    "task.run.command": _NOT_READ,
+    "task.run.args": _NOT_READ,
+    "task.run.health.test": _NOT_READ,
+    "task.run.health.unset": _NOT_READ,
+    "task.run.container.device_requests.*": _NOT_READ,
+    **{f"task.run.{name}.*": _NOT_READ for name in ("pre_start", "post_start", "pre_stop")},
+    "task.run.mounts.labels": _NOT_READ,
+    "task.run.mounts.driver_options": 32,
+}
+"""For each list in a service's spec, the most items, or the reason why it needs no limit here. "*"
+stands for all lists directly in a struct. A test fails for a list that is missing."""
+
+STACK_LIST_LIMITS: Mapping[str, int | str] = {
+    "dependencies": 5_000,
+    "services": "the quota of objects limits it",
+    "networks": "the quota of objects limits it",
+    "networks.*": _VALIDATED,
+    "preview_allow": _VALIDATED,
+    "replicas_kept": 5_000,
+    "omitted": 5_000,
+}
+"""The same for a stack's spec."""
+
+# Long rules take time to read even if they have few alternatives.
+_LABEL_BYTES_PER_ROUTE = 1024
+
+
+class Limit(NamedTuple):
+    """The most `unit` that `measure` may find in a service's spec. `field` is the path to blame."""
+
+    field: str
+    unit: str
+    most: int
+    measure: Callable[[ServiceSpec], int]
+
+
+class Total(NamedTuple):
+    """A limit for the sum of `measure` over a user's services. It is `factor` times the user's
+    quota of objects or, if it `is_per_task`, of tasks; each task then counts."""
+
+    unit: str
+    factor: int
+    is_per_task: bool
+    measure: Callable[[ServiceSpec], int]
+
+
+def _count_items(path: str, spec: ServiceSpec | StackSpec) -> int:
+    """The length of a list; the longest if the path leads through another list."""
+    parent, _, name = path.rpartition(".")
+    holder = value_at(spec, parent)
+    holders = holder if isinstance(holder, tuple) else (holder,)
+    return max((len(getattr(item, name)) for item in holders), default=0)
+
+
+def _measure_router_labels(spec: ServiceSpec) -> int:
+    labels = (label for label in spec.labels if label[0].lower().startswith(LABEL_PREFIX))
+    size = sum(len(key) + len(value) for key, value in labels)
+    return size + sum(len(route.host) + len(route.path) for route in spec.routes)
+
+
+def _list_templated_names(spec: ServiceSpec) -> list[str]:
+    """The templates that managers expand for each task."""
+    run = spec.task.run
+    names = (run.container.hostname, *(mount.source for mount in run.mounts))
+    return [name for name in names if "{{" in name]
+
+
+def _count_global_rules(spec: ServiceSpec) -> int:
+    """The rules that are evaluated on all nodes whenever a service's status is read."""
+    placement = spec.task.placement
+    return 0 if spec.mode.is_counted else len(placement.constraints) + len(placement.platforms)
+
+
+def _count_ports(spec: ServiceSpec) -> int:
+    return len(spec.ports) + len(spec.exposed)
+
+
+SERVICE_LIMITS = (
+    *(
+        Limit(path, "items", most, partial(_count_items, path))
+        for path, most in LIST_LIMITS.items()
+        if isinstance(most, int)
+    ),
+    Limit("labels", "characters of routes and labels for Traefik", 32_768, _measure_router_labels),
+    Limit("ports", "addresses", 16, lambda spec: len({port.host_ip for port in spec.ports})),
+    Limit(
+        "task.run",
+        "characters in a templated hostname or volume name",
+        256,
+        lambda spec: max(map(len, _list_templated_names(spec)), default=0),
+    ),
+    Limit(
+        "task.run",
+        "templates in a hostname or volume name",
+        8,
+        lambda spec: max((name.count("{{") for name in _list_templated_names(spec)), default=0),
+    ),
+)
+
+TOTAL_LIMITS = (
+    Total(
+        "routes",
+        3,
+        False,
+        lambda spec: count_routes(spec) + _measure_router_labels(spec) // _LABEL_BYTES_PER_ROUTE,
+    ),
+    Total("published and exposed ports", 30, False, _count_ports),
+    Total("published and exposed ports in all tasks", 100, True, _count_ports),
+    Total("mounts in all tasks", 2, True, lambda spec: len(spec.task.run.mounts)),
+    Total("constraints and platforms in all global tasks", 4, True, _count_global_rules),
+    Total(
+        "templates in the hostnames and volume names of all tasks",
+        3,
+        True,
+        lambda spec: sum(name.count("{{") for name in _list_templated_names(spec)),
+    ),
+    # Each task's node gets a copy of the spec, and each router a copy of the labels for each task.
+    Total("bytes of specs in all tasks", 32_768, True, lambda spec: len(encode(spec))),
+    Total(
+        "bytes of routing in all tasks",
+        2_048,
+        True,
+        lambda spec: sum(len(key) + len(value) for key, value in routing_of(spec).labels),
+    ),
+)
+
+
+def check_sizes(tx: Transaction, user: User | None) -> None:
+    """Reject a transaction that makes a spec larger than the limits for one spec.
+
+    `user` is its author, if that is a limited user. Otherwise only previews are checked.
+    Raises CallError (PERMISSION_DENIED).
+    """
+    for before, after in tx.rows():
+        if isinstance(after, Stack) and (user is not None or after.expires_ns is not None):
+            _check_stack(tx, before, after)
+        if not isinstance(after, Service) or getattr(before, "spec", None) == after.spec:
+            continue
+        stack = tx.named(Stack, stack_name(tx, after))
+        if user is not None or (stack is not None and stack.expires_ns is not None):
+            _check_service(tx, before, after.spec, stack)
+
+
+def _check_stack(view: View, before: Object | None, stack: Stack) -> None:
+    old = before.spec if isinstance(before, Stack) else None
+    if old == stack.spec:
+        return
+    for path, most in STACK_LIST_LIMITS.items():
+        if isinstance(most, int) and (count := _count_items(path, stack.spec)) > most:
+            history = (row.spec for row in revisions_of(view, stack) if row.number < stack.revision)
+            if all(count > _count_items(path, spec) for spec in (old, *history) if spec):
+                raise _explain_size(path, f"stack {stack.name!r}", f"{count} items", most)
+    # A rollback stores specs without giving them to a service.
+    for spec in stack.spec.services:
+        service = view.named(Service, spec.name)
+        if service is None or service.spec != spec:
+            _check_service(view, service, spec, stack)
+
+
+def _check_service(
+    view: View, before: Object | None, spec: ServiceSpec, stack: Stack | None
+) -> None:
+    for limit in SERVICE_LIMITS:
+        amount = limit.measure(spec)
+        if amount > limit.most:
+            earlier = _list_earlier_specs(view, before, spec.name, stack)
+            if all(amount > limit.measure(old) for old in earlier):
+                subject = f"service {spec.name!r}"
+                raise _explain_size(limit.field, subject, f"{amount} {limit.unit}", limit.most)
+
+
+def _list_earlier_specs(
+    view: View, before: Object | None, name: str, stack: Stack | None
+) -> Iterator[ServiceSpec]:
+    """Yield the specs that a service had before the change that is being checked."""
+    if isinstance(before, Service):
+        yield before.spec
+        yield from (
+            row.spec for row in view.revisions_of(before.id) if row.number <= before.revision
+        )
+    for row in () if stack is None else revisions_of(view, stack):
+        if row.version != PENDING_VERSION:
+            yield from (spec for spec in row.spec.services if spec.name == name)
+
+
+def _explain_size(field: str, subject: str, amount: str, most: int) -> CallError:
+    return denied(
+        f"spec.{field}: {subject} has {amount}, and the limit for deployers and previews is "
+        f"{most}; use fewer, or ask an admin to deploy it"
+    )
+
+
+def check_totals(tx: Transaction, user: User) -> None:
+    """Reject a transaction that takes a user's services beyond one of the `TOTAL_LIMITS`.
+
+    A user who is beyond a limit already may still scale, within the quota of tasks, and roll back.
+    Raises CallError (PERMISSION_DENIED).
+    """
+    changed = {
+        after.id: (before if isinstance(before, Service) else None, after)
+        for before, after in tx.rows()
+        if isinstance(after, Service) and getattr(before, "spec", None) != after.spec
+    }
+    if not changed:
+        return
+    others = [row.spec for row in tx.all(Service) if row.owner == user.id and row.id not in changed]
+    for total in TOTAL_LIMITS:
+        weigh = partial(_weigh, total, tx.count(Node))
+        new = sum(weigh(after.spec) for _, after in changed.values())
+        old = sum(weigh(before.spec) for before, _ in changed.values() if before is not None)
+        if new <= old:
+            continue
+        option = "tasks" if total.is_per_task else "objects"
+        most, unchanged = total.factor * getattr(user.quota, option), sum(map(weigh, others))
+        if unchanged + new <= most:
+            continue
+        if unchanged + old > most and all(_has_had(tx, total, *rows) for rows in changed.values()):
+            continue
+        raise denied(
+            f"{describe_user(user)} would have {unchanged + new} {total.unit}, and the limit is "
+            f"{most}, {total.factor} times the quota of {option}; an admin can change it: "
+            f"skep user limit {user.id} --{option} N"
+        )
+
+
+def _weigh(total: Total, node_count: int, spec: ServiceSpec) -> int:
+    tasks = spec.replicas if spec.mode.is_counted else node_count
+    return total.measure(spec) * (tasks if total.is_per_task else 1)
+
+
+def _has_had(view: View, total: Total, before: Service | None, after: Service) -> bool:
+    """Whether a service has had as much before, whatever its number of replicas."""
+    amount = total.measure(replace(after.spec, replicas=1))
+    earlier = _list_earlier_specs(view, before, after.name, None)
+    return any(amount <= total.measure(replace(spec, replicas=1)) for spec in earlier)

@@ -1,0 +1,234 @@
+"""The target of every mutation and plan, and the permission check that precedes the call.
+
+`permissions.check_writes` sees only what a call writes. Whether a call writes, and how it fails,
+can depend on what the caller must not know: storing a password that is already stored writes
+nothing. So a limited user must own a call's targets before the call looks at anything else.
+
+A target is a row. For an object that may not exist yet, it is a placeholder that is never stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from skep.domain.base import NetworkId, RegistryId, ServiceId, StackId, VolumeId
+from skep.domain.checks.files import registry_name
+from skep.domain.identity import Caller
+from skep.domain.messages.control import (
+    CreateNetworkRequest,
+    CreateServiceRequest,
+    DeployStackRequest,
+    RemoveRequest,
+    UpdateServiceRequest,
+)
+from skep.domain.messages.files import CreateVolumeRequest, SetRegistryRequest
+from skep.domain.rows.images import Image, own_images
+from skep.domain.rows.objects import (
+    Config,
+    Network,
+    Object,
+    Registry,
+    Secret,
+    Service,
+    Task,
+    Volume,
+)
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.preview import is_allowed
+from skep.domain.spec.service import ServiceSpec, StackSpec
+from skep.domain.spec.stacklabel import labelled_stack
+from skep.errors import CallError, Code
+from skep.manager.authorization.core import permissions
+from skep.manager.images.core.copies import stack_of
+from skep.manager.resources.core.find import find
+from skep.manager.services.previews import find_offers
+from skep.manager.store.core.tables import View
+
+FindTargets = Callable[[View, Any], Iterable[Object]]
+
+# Denials quote names that have not been validated yet.
+MESSAGE_LIMIT = 1_000
+
+
+def check_targets(view: View, caller: Caller | None, method: str, request: Any) -> None:
+    """Reject a limited user's call unless all of its targets belong to that user's stacks.
+
+    Args:
+        view: The state in which the owners are looked up.
+        caller: Who makes the call. Admins, managers and the process itself (None) always pass.
+        method: The call's full name, a key of `TARGETS`.
+        request: The decoded request, which need not be valid.
+
+    Raises:
+        CallError: PERMISSION_DENIED; NOT_FOUND for a missing target; INVALID_ARGUMENT for an empty
+            or ambiguous reference.
+    """
+    user = permissions.limited_user(view, caller)
+    if user is None:
+        return
+    try:
+        permissions.check_rows(view, user, TARGETS[method](view, request))
+    except CallError as error:
+        if len(error.message) <= MESSAGE_LIMIT:
+            raise
+        raise CallError(error.code, f"{error.message[:MESSAGE_LIMIT]}...") from None
+
+
+def _by_ref(kind: type[Object]) -> FindTargets:
+    return lambda view, request: (find(view, kind, request.ref),)
+
+
+def _new_file(kind: Callable[..., Config | Secret]) -> FindTargets:
+    return lambda view, request: (
+        kind(id="", name=request.spec.name, spec=request.spec, stack=request.stack),
+    )
+
+
+def _stacks(*names: str) -> Iterator[Stack]:
+    """Placeholders for the stacks that a request names in optional fields."""
+    for name in filter(None, names):
+        yield Stack(id=StackId(""), name=name, spec=StackSpec(name=name))
+
+
+def _deployed_stack(view: View, request: DeployStackRequest) -> Iterator[Object]:
+    yield Stack(id=StackId(""), name=request.spec.name, spec=request.spec)
+    for spec in request.spec.services:
+        for image in _images_by_digest(view, spec):
+            if not _is_offered(view, request, image):
+                yield image
+
+
+def _is_offered(view: View, request: DeployStackRequest, image: Image) -> bool:
+    """Whether the request deploys a preview of the image's stack, which offers that image."""
+    stack = view.named(Stack, request.spec.name)
+    preview = request.preview or (None if stack is None else stack.preview)
+    return (
+        preview is not None
+        and request.spec.name == f"{preview.stack}-{preview.name}"
+        and preview.stack == stack_of(image.name)
+        and is_allowed(f"image:{image.name}", find_offers(view, preview))
+    )
+
+
+def _new_service(view: View, request: CreateServiceRequest) -> Iterator[Object]:
+    spec = request.spec
+    if not request.stack:
+        yield Service(id=ServiceId(""), name=spec.name, spec=spec)
+    # The label selects the registry login with which the image is resolved.
+    yield from _stacks(request.stack, labelled_stack(spec.labels))
+    yield from _named_by_spec(view, spec)
+
+
+def _updated_service(view: View, request: UpdateServiceRequest) -> Iterator[Object]:
+    yield find(view, Service, request.ref)
+    yield from _stacks(request.stack)
+    if view.named(Service, request.spec.name) is None:
+        yield from _stacks(labelled_stack(request.spec.labels))
+    yield from _named_by_spec(view, request.spec)
+
+
+def _named_by_spec(view: View, spec: ServiceSpec) -> Iterator[Object]:
+    # An existing service with this name selects the registry login, too.
+    if (service := view.named(Service, spec.name)) is not None:
+        yield service
+    yield from _images_by_digest(view, spec)
+
+
+def _images_by_digest(view: View, spec: ServiceSpec) -> Iterator[Image]:
+    """Placeholders for the stacks' images that a spec newly names by digest. Whether a digest
+    exists says something about an image's contents."""
+    service = view.named(Service, spec.name)
+    in_use = () if service is None else own_images(service.spec)
+    known = {(name.repository, name.digest) for name in in_use}
+    for name in own_images(spec):
+        is_new = name.digest and (name.repository, name.digest) not in known
+        if is_new and stack_of(name.repository):
+            yield Image(id="", name=name.repository, digest=name.digest)
+
+
+def _removed_service(view: View, request: RemoveRequest) -> Iterator[Object]:
+    yield find(view, Service, request.ref)
+    yield from _stacks(request.stack)
+
+
+def _new_network(view: View, request: CreateNetworkRequest) -> Iterator[Object]:
+    yield Network(id=NetworkId(""), name=request.spec.name, spec=request.spec)
+
+
+def _new_volume(view: View, request: CreateVolumeRequest) -> Iterator[Object]:
+    yield view.named(Volume, request.name) or Volume(id=VolumeId(""), name=request.name)
+
+
+def _new_login(view: View, request: SetRegistryRequest) -> Iterator[Object]:
+    yield Registry(id=RegistryId(""), name=registry_name(request.name), username="", password="")
+
+
+def _removed_login(view: View, request: RemoveRequest) -> Iterator[Object]:
+    yield find(view, Registry, registry_name(request.ref) if request.ref else "")
+
+
+def _removed_image(view: View, request: RemoveRequest) -> Iterator[Object]:
+    """The name decides before the digest is looked at: prefixes would reveal it digit by digit."""
+    name = request.ref.partition("@")[0]
+    yield from [image for image in view.all(Image) if image.name == name][:1]
+    yield find(view, Image, request.ref)
+
+
+def _cluster(view: View, request: object) -> Iterable[Object]:
+    raise CallError(Code.PERMISSION_DENIED, "only admins may change the cluster, nodes or users")
+
+
+def _own_user(view: View, request: object) -> Iterable[Object]:
+    return ()
+
+
+_BY_SERVICE: Mapping[str, Mapping[str, FindTargets]] = {
+    "skep.v1.Control": {
+        "PlanStack": lambda view, request: _deployed_stack(view, request.deploy),
+        "DeployStack": _deployed_stack,
+        "RemoveStack": _by_ref(Stack),
+        "CreateService": _new_service,
+        "UpdateService": _updated_service,
+        "RollbackService": _by_ref(Service),
+        "RemoveService": _removed_service,
+        "RunJob": _by_ref(Service),
+        "PauseJob": _by_ref(Service),
+        "RemoveTask": _by_ref(Task),
+        "RestartTask": _by_ref(Task),
+        "CreateNetwork": _new_network,
+        "UpdateNetwork": _by_ref(Network),
+        "RemoveNetwork": _by_ref(Network),
+        "CreateConfig": _new_file(Config),
+        "RemoveConfig": _by_ref(Config),
+        "CreateSecret": _new_file(Secret),
+        "RemoveSecret": _by_ref(Secret),
+        "SetRegistry": _new_login,
+        "RemoveRegistry": _removed_login,
+        "CreateVolume": _new_volume,
+        "RemoveVolume": _by_ref(Volume),
+        "RenewVolume": _by_ref(Volume),
+        "RemoveImage": _removed_image,
+        "UpdateNode": _cluster,
+        "RemoveNode": _cluster,
+        "AcceptDuplicate": _cluster,
+        "DismissDuplicate": _cluster,
+        "SetAutolock": _cluster,
+        "UpdateCluster": _cluster,
+        "EnableStorage": _cluster,
+    },
+    "skep.v1.People": {
+        "CreateUser": _cluster,
+        "RotateUser": _cluster,
+        "SetQuota": _cluster,
+        "RemoveUser": _cluster,
+        "RenewUser": _own_user,
+    },
+}
+
+TARGETS: Mapping[str, FindTargets] = {
+    f"{service}/{name}": find_targets
+    for service, calls in _BY_SERVICE.items()
+    for name, find_targets in calls.items()
+}
+"""How to find the targets of each mutation and of PlanStack, by the call's full name."""

@@ -1,0 +1,95 @@
+"""Authorizes writes: those of API calls, and those that the leader makes later for their author.
+
+Both pass through `check_writes`. A deferred write is checked against the state at that moment, so
+it fails if its author has since been removed or has run out of quota. Two kinds are exempt, because
+they must work in any case: returning to a spec that has already run, and finishing a removal.
+"""
+
+from __future__ import annotations
+
+from skep.domain.identity import Caller
+from skep.domain.rows.objects import Service
+from skep.domain.rows.people import User
+from skep.domain.rows.stacks import Stack
+from skep.errors import CallError, Code
+from skep.manager.authorization.core import permissions, spec_limits
+from skep.manager.authorization.core.previews import admission
+from skep.manager.resources.core import quotas
+from skep.manager.services import revisions
+from skep.manager.services.authors import UNKNOWN_USER
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+def check_writes(tx: Transaction, user: User | None, usage: quotas.Count | None) -> None:
+    """Reject a transaction that exceeds its author's permissions or quota, or a cluster's policy.
+
+    Args:
+        tx: The transaction, after all of its writes.
+        user: Its author, if that is a limited user.
+        usage: What that user had before the transaction.
+
+    Raises:
+        CallError: A write is not allowed.
+    """
+    permissions.check_processes(tx)
+    # This comes first, because the other checks take longer for larger specs.
+    spec_limits.check_sizes(tx, user)
+    if user is not None:
+        assert usage is not None, user.id
+        permissions.check_writes(tx, user)
+        quotas.check_quota(tx, user, usage)
+        spec_limits.check_totals(tx, user)
+    admission.check_writes(tx, user)
+
+
+def check_deferred_step(
+    step: Transaction, before: View, stack: Stack, caller: Caller, *, rollback: bool
+) -> None:
+    """Reject a step of a stack update that its author is not allowed to make.
+
+    Args:
+        step: The writes of the step.
+        before: The state before the step.
+        stack: The stack before the step.
+        caller: The author of the update.
+        rollback: Whether the step is part of an automatic rollback.
+
+    Raises:
+        CallError: A write is not allowed, or the author has been removed.
+    """
+    if rollback:
+        _check_rollback(step, before, stack, caller)
+    else:
+        _check_as(step, before, _find_user(before, caller, stack))
+
+
+def _check_as(step: Transaction, before: View, user: User | None) -> None:
+    check_writes(step, user, None if user is None else quotas.count_usage(before, user))
+
+
+def _check_rollback(step: Transaction, before: View, stack: Stack, caller: Caller) -> None:
+    """A spec that has never run may come from a revision that was never checked. It needs the
+    author's permissions, and gets no more than those of the stack's deployer."""
+    assert stack.update is not None, stack.id
+    for old, new in step.rows():
+        if not isinstance(new, Service):
+            continue
+        if isinstance(old, Service):
+            has_run = old.spec == new.spec or revisions.has_run(before, old, new.spec)
+        else:
+            has_run = new.name in stack.update.restorable
+        if not has_run:
+            _check_as(step, before, _find_user(before, caller, stack))
+            permissions.check_service(step, permissions.stack_deployer(stack.name), old, new)
+
+
+def _find_user(view: View, caller: Caller, stack: Stack) -> User | None:
+    """Return the author if it is a limited user. Raises CallError if it has been removed."""
+    role, name = caller.identity.role, caller.identity.name
+    if name == UNKNOWN_USER:
+        return permissions.stack_deployer(stack.name)
+    user = view.get(User, name)
+    if role.is_person and (user is None or user.role.certified is not role):
+        raise CallError(Code.PERMISSION_DENIED, f"{role.value} {name} has been removed")
+    return user if role.is_limited else None

@@ -1,0 +1,1 @@
+"""Networks, volumes, configs, secrets, quotas and the status of services."""

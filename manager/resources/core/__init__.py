@@ -1,0 +1,1 @@
+"""Transactions and queries on resources, shared by the API handlers and the reconcilers."""

@@ -1,0 +1,203 @@
+"""Storage that is lost with a node or a cluster, and the operator's decision about it.
+
+A task never starts empty where there was data. Its slot is recorded in `Volume.lost`, and the
+scheduler holds it back until an operator restores the files or accepts what a node has.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+
+from skep.domain.base import ClusterId, NodeId, VolumeId, replace
+from skep.domain.filesystems import Filesystem, filesystem_of
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import LostPlace, Service, Volume, VolumePlace
+from skep.domain.rows.states import TaskState, order
+from skep.domain.spec.storage import SHARED
+from skep.domain.storage import StorageKind, storage_of, writable_storage_of
+from skep.manager.orchestrator.core.storage import record_storage
+from skep.manager.resources.core.checks import NAMES_LIMIT
+from skep.manager.services.restores import without_node
+from skep.manager.services.revisions import stack_name
+from skep.manager.store.core.command import Database
+from skep.manager.store.core.restore import renewed
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+_LOST_AS_A_WHOLE = (LostPlace(service_name="", slot=0, node_name=""),)
+
+
+def why_needed_for_volumes(view: View, node: Node) -> str:
+    """Why a node can't be removed because of data that is only there; empty if it can."""
+    users: dict[str, set[str]] = {}
+    for volume, place in _only_copies_on(view, node):
+        users.setdefault(volume.name, set()).add(place.service_name)
+    if not users:
+        return ""
+    names = ", ".join(sorted(users)[:NAMES_LIMIT])
+    # A renamed service keeps its entry for a rollback, but its successor has the files.
+    owners = ({name for name in own if view.named(Service, name)} or own for own in users.values())
+    services = ", ".join(sorted(set[str]().union(*owners))[:NAMES_LIMIT])
+    start = "start the node again, and " if node.state is NodeState.DOWN else ""
+    first = min(users)
+    how = f"skep volume backup {first} {first}.tar --node {node.name}"
+    return (
+        f"node {node.name!r} has the only content of the volumes {names} of {services}; {start}"
+        f"save it first ({f'copy {first} from the node' if first.startswith('/') else how}), or "
+        "lose it by --force: the tasks then wait until you restore a backup or accept an empty "
+        "volume"
+    )
+
+
+def lose_volumes(tx: Transaction, node: Node) -> None:
+    """Record which slots lose their data with a node that is being removed."""
+    lost: dict[str, list[LostPlace]] = {}
+    for volume, place in _only_copies_on(tx, node):
+        lost.setdefault(volume.id, []).append(_as_lost(place, node.name))
+    for volume in tx.all(Volume):
+        places = []
+        for place in volume.places:
+            if place.node_id != node.id:
+                places.append(place)
+            elif (other := _other_network_node(tx, volume, place)) is not None:
+                places.append(replace(place, node_id=other))
+        changed = replace(
+            volume,
+            places=tuple(places),
+            former_places=tuple(at for at in volume.former_places if at.node_id != node.id),
+            lost=(*volume.lost, *lost.get(volume.id, ())),
+            partly_restored_on=without_node(volume, node.id),
+        )
+        if changed != volume:
+            tx.update(changed)
+
+
+def restore_database(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
+    """Return the database of a new cluster that is restored from a backup.
+
+    The new cluster has none of the old nodes, so all data that slots were pinned to counts as lost.
+    So do shared volumes: the new cluster's storage may be empty, and machines of the old cluster
+    may still be writing to external storage. `now_ns` is the wall time.
+    """
+    tx = Transaction(old.tables, old.wall_ns)
+    ids = (f"restored-{old.version}-{number}" for number in itertools.count())
+    for service in tx.all(Service):
+        # A backup of an earlier release does not list bind mounts.
+        record_storage(tx, service.id, ids.__next__)
+        _lose_external_volumes(tx, service, ids)
+    names = {node.id: node.name for node in tx.all(Node)}
+    new = renewed(old, cluster_id, block, now_ns)
+    for volume in tx.all(Volume):
+        missed = (place for place in volume.places if _needs_data(tx, volume, place))
+        lost = (*volume.lost, *(_as_lost(at, names.get(at.node_id, at.node_id)) for at in missed))
+        lost = _LOST_AS_A_WHOLE if volume.driver == SHARED else lost
+        restored = replace(volume, places=(), former_places=(), lost=lost, version=new.version)
+        # The operator decides about the files anyway, and the old nodes cannot finish a restore.
+        new.tables.put(replace(restored, partly_restored_on=()))
+    return new
+
+
+def resolve_loss(tx: Transaction, volume: Volume, node: Node | None) -> Volume:
+    """Let slots that have lost a volume continue, and return the changed row.
+
+    With a `node`, the slots of one lost node continue with the files that `node` has: those of the
+    node with the same name if there was one, else those of the first. Slots that had separate
+    copies are never given the same files. Without a node, all slots start wherever they fit.
+    """
+    if node is None or volume.lost == _LOST_AS_A_WHOLE:
+        volume = replace(volume, lost=())
+    else:
+        names = [place.node_name for place in volume.lost]
+        name = node.name if node.name in names else next(iter(names), "")
+        restored = (
+            VolumePlace(service_name=place.service_name, slot=place.slot, node_id=node.id)
+            for place in volume.lost
+            if place.node_name == name
+        )
+        remaining = tuple(place for place in volume.lost if place.node_name != name)
+        volume = replace(volume, places=(*volume.places, *restored), lost=remaining)
+    tx.update(volume)
+    return volume
+
+
+def is_lost_as_a_whole(volume: Volume) -> bool:
+    """Whether a shared volume awaits a decision after a cluster restore."""
+    return volume.lost == _LOST_AS_A_WHOLE
+
+
+def _lose_external_volumes(tx: Transaction, service: Service, ids: Iterator[str]) -> None:
+    """Hold back a fenced service with a volume on NFS or a plugin. The new cluster cannot know when
+    the old task has stopped."""
+    for storage in writable_storage_of(service.spec) if service.spec.task.is_exclusive else ():
+        if storage.kind is not StorageKind.SHARED or "{{" in storage.name:
+            continue
+        if (row := tx.named(Volume, storage.name)) is not None:
+            tx.update(replace(row, lost=_LOST_AS_A_WHOLE))
+            continue
+        row = Volume(
+            id=VolumeId(next(ids)),
+            name=storage.name,
+            stack=stack_name(tx, service),
+            driver=storage.mount.driver,
+            driver_options=storage.mount.driver_options,
+            lost=_LOST_AS_A_WHOLE,
+        )
+        tx.create(row)
+
+
+def _as_lost(place: VolumePlace, node_name: str) -> LostPlace:
+    return LostPlace(service_name=place.service_name, slot=place.slot, node_name=node_name)
+
+
+def _only_copies_on(view: View, node: Node) -> Iterator[tuple[Volume, VolumePlace]]:
+    """The volumes whose content is only on this node, for each slot that used them."""
+    for volume in view.all(Volume):
+        for place in volume.places:
+            if (
+                place.node_id == node.id
+                and _needs_data(view, volume, place)
+                and _was_used(view, volume, place)
+                and _other_network_node(view, volume, place) is None
+            ):
+                yield volume, place
+
+
+def _other_network_node(view: View, volume: Volume, place: VolumePlace) -> NodeId | None:
+    """Another node that has the files of a bind mount on a network file system."""
+    others = (node for node in view.all(Node) if place.is_network and node.id != place.node_id)
+    mounting = (n.id for n in others if filesystem_of(n, volume.name) is not Filesystem.LOCAL)
+    return next(mounting, None)
+
+
+def _needs_data(view: View, volume: Volume, place: VolumePlace) -> bool:
+    """Whether a slot would miss its data, now or when its service is scaled up or deployed again.
+    Global services have a volume on each node, and movable ones may start empty. For the host path
+    behind a volume, the decision about that volume is enough."""
+    service = view.named(Service, place.service_name)
+    if service is None:
+        return True
+    is_exempt = any(
+        (storage.mount.is_movable or storage.is_behind_volume) and storage.may_be(volume.name)
+        for storage in storage_of(service.spec)
+    )
+    return service.spec.mode.is_counted and not is_exempt
+
+
+def _was_used(view: View, volume: Volume, place: VolumePlace) -> bool:
+    """Whether a task of a slot may have started with its volume. The remaining tasks can rule that
+    out only if they go back to the volume's creation."""
+    service = view.named(Service, place.service_name)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    of_slot = [task for task in tasks if task.slot == place.slot]
+    if not of_slot or min(task.created_ns for task in of_slot) > volume.created_ns:
+        return True
+    # These rows may be younger than the data.
+    if volume.is_bind or volume.anonymous is not None:
+        return True
+    return any(
+        order(task.status.state) >= order(TaskState.STARTING)
+        and task.status.state is not TaskState.REJECTED
+        for task in of_slot
+        if task.node_id == place.node_id
+    )

@@ -1,0 +1,1 @@
+"""Transactions that update, roll back and remove stacks."""

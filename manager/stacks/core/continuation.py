@@ -1,0 +1,72 @@
+"""Continues a stack's update, rollback or removal with the permissions of its author."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from skep.domain.base import replace
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.errors import CallError
+from skep.manager.authorization.core.audit import TEXT_LIMIT
+from skep.manager.authorization.core.writes import check_deferred_step
+from skep.manager.services.authors import act_for, audit_deferred
+from skep.manager.stacks.core.removal import go_on
+from skep.manager.stacks.core.stack_changes import StackTransaction
+from skep.manager.stacks.core.stack_updates import advance
+from skep.manager.store.core.transaction import Transaction
+
+
+def continue_stack(tx: Transaction, stack_id: str, new_id: Callable[[], str]) -> int | None:
+    """Continue a stack's update, rollback or removal on behalf of its author.
+
+    A step that is not allowed is not written, and pauses the update instead.
+
+    Returns:
+        The wall time at which to call this again, unless something changes first.
+    """
+    stack = tx.get(Stack, stack_id)
+    if stack is None:
+        return None
+    if stack.is_removing:
+        act_for(tx, stack.removed_by)
+        go_on(tx, stack)
+        if not tx.is_empty:
+            audit_deferred(tx, "ContinueRemoval", stack.name)
+        return None
+    if stack.update is None:
+        return None
+    step = Transaction(tx, tx.now_ns)
+    caller = step.caller = act_for(tx, stack.update.author)
+    scoped = StackTransaction(step, stack_id)
+    again_ns = advance(scoped, stack_id, new_id)
+    step.merge(scoped)
+    after = step.get(Stack, stack_id)
+    assert after is not None, stack_id
+    assert after.update is not None, stack_id
+    if after.spec != stack.spec or any(kind is not Stack for kind in step.kinds):
+        is_rollback = after.update.state.is_rollback or after.update.partial is not None
+        action = "AutomaticRollback" if is_rollback else "ContinueDeploy"
+        try:
+            check_deferred_step(step, tx, stack, caller, rollback=is_rollback)
+        except CallError as error:
+            tx.update(replace(stack, update=_pause(stack.update, error.message, tx.now_ns)))
+            audit_deferred(tx, action, stack.name, error.message[:TEXT_LIMIT])
+            return None
+        audit_deferred(step, action, stack.name)
+    tx.merge(step)
+    return again_ns
+
+
+def _pause(update: StackUpdate, why: str, now_ns: int) -> StackUpdate:
+    reason = f"its next step is not allowed: {why}"
+    if update.state.is_rollback:
+        message = f"{update.message}; the rollback is paused, because {reason}"
+        return replace(update, state=UpdateState.ROLLBACK_PAUSED, ended_ns=now_ns, message=message)
+    return replace(
+        update,
+        state=UpdateState.PAUSED,
+        ended_ns=now_ns,
+        reason=reason,
+        message=f"paused, because {reason}",
+    )

@@ -1,0 +1,95 @@
+"""Removes stacks, one service after the other where they depend on each other."""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Config, Network, Secret, Service, Task
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.manager.resources.core.checks import mark_removed
+from skep.manager.resources.core.files import remove_stack_files
+from skep.manager.resources.core.networks import remove_stack_networks
+from skep.manager.resources.core.stack_revisions import revisions_of
+from skep.manager.services.authors import author_of
+from skep.manager.store.core.tables import View
+from skep.manager.store.core.transaction import Transaction
+
+
+def remove(tx: Transaction, stack: Stack) -> None:
+    """Begin to remove a stack: at once what no other service depends on. `go_on` removes the rest.
+    Raises CallError where others use what belongs to the stack."""
+    _remove_all(tx, stack)
+    _hold_back(tx, stack)
+
+
+def _remove_all(tx: Transaction, stack: Stack) -> None:
+    """Remove a stack at once. Raises CallError where others use what belongs to it."""
+    for service in tx.all(Service):
+        if service.stack_id == stack.id:
+            mark_removed(tx, service)
+    remove_stack_networks(tx, stack)
+    remove_stack_files(tx, stack)
+    for row in revisions_of(tx, stack):
+        tx.remove(StackRevision, row.id)
+    tx.remove(Stack, stack.id)
+
+
+def _hold_back(tx: Transaction, stack: Stack) -> None:
+    """Take back the removal of services on which others depend, and of all that they use."""
+    names = _find_needed(tx, stack)
+    needed = [
+        service
+        for service in tx.all(Service)
+        if service.stack_id == stack.id and service.name in names
+    ]
+    if not needed:
+        return
+    for service in needed:
+        tx.take_back(Service, service.id)
+    for old, _ in tuple(tx.rows()):
+        if isinstance(old, Stack | StackRevision | Network | Config | Secret):
+            tx.take_back(type(old), old.id)
+    tx.update(replace(stack, is_removing=True, removed_by=author_of(tx)))
+
+
+def go_on(tx: Transaction, stack: Stack) -> None:
+    """Remove the next services of a stack that is being removed, and the stack with the last."""
+    left = [
+        service
+        for service in tx.all(Service)
+        if service.stack_id == stack.id and not service.is_removing
+    ]
+    needed = _find_needed(tx, stack)
+    free = [service for service in left if service.name not in needed]
+    if len(free) == len(left):
+        _remove_all(tx, stack)
+        return
+    for service in free:
+        mark_removed(tx, service)
+
+
+def _find_needed(view: View, stack: Stack) -> set[str]:
+    """Return the names of the services that tasks of other services may still need."""
+    dependencies: dict[str, list[str]] = {}
+    for dependency in stack.spec.dependencies:
+        dependencies.setdefault(dependency.service, []).append(dependency.on)
+    pending = [name for name in dependencies if _has_live_tasks(view, name)]
+    needed: set[str] = set()
+    while pending:
+        # They may need a service by way of a job that ended long ago.
+        for name in dependencies.pop(pending.pop(), ()):
+            needed.add(name)
+            pending.append(name)
+    return needed
+
+
+def _has_live_tasks(view: View, name: str) -> bool:
+    """Tasks on lost nodes do not count."""
+    service = view.named(Service, name)
+    tasks = () if service is None else view.tasks_of_service(service.id)
+    return any(not task.is_terminal and _is_reachable(view, task) for task in tasks)
+
+
+def _is_reachable(view: View, task: Task) -> bool:
+    node = None if task.node_id is None else view.get(Node, task.node_id)
+    return node is not None and node.state is not NodeState.DOWN

@@ -1,0 +1,204 @@
+"""Handles a failed stack update: pauses it, or rolls back all of its services together.
+
+Jobs are never rolled back, because the effects of a migration cannot be undone. Nor are services
+that have started a new version on their data (see `partial_rollback`).
+"""
+
+from __future__ import annotations
+
+from skep.domain.base import replace
+from skep.domain.rows.objects import Revision, Service, revision_id
+from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
+from skep.domain.rows.updates import PartialRollback, ServiceChange, StackUpdate, UpdateState
+from skep.domain.spec.service import FailureAction
+from skep.manager.orchestrator.core.downgrades import cancel_unstarted
+from skep.manager.resources.core.checks import mark_removed
+from skep.manager.resources.core.files import collect_files
+from skep.manager.resources.core.networks import prune_networks
+from skep.manager.resources.core.stack_revisions import add_revision
+from skep.manager.services import revisions
+from skep.manager.stacks.core import partial_rollback
+from skep.manager.stacks.core.dependencies import Progress
+from skep.manager.stacks.core.renames import settle_owners
+from skep.manager.stacks.core.stack_changes import NewId, apply_change
+from skep.manager.store.core.transaction import Transaction
+
+
+def fail_update(tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str) -> None:
+    """End an update with the failure of a service: pause it, or take all of it back."""
+    update = replace(update, failed=name, reason=why, ended_ns=tx.now_ns)
+    spec = next((each for each in stack.spec.services if each.name == name), None)
+    is_pausing = spec is not None and spec.update.failure_action is FailureAction.PAUSE
+    # Taking the release back would help no service that it hasn't changed.
+    is_pausing |= all(change.name != name for change in update.services)
+    base_id = stack_revision_id(stack.id, update.base_revision or 0)
+    base = tx.get(StackRevision, base_id)
+    if base is None or update.is_kept or is_pausing:
+        message = f"paused, since {name} has failed: {why}"
+        paused = replace(update, state=UpdateState.PAUSED, message=message)
+        tx.update(replace(stack, update=paused))
+        return
+    _start_rollback(tx, stack, update, base)
+
+
+def _start_rollback(
+    tx: Transaction, stack: Stack, update: StackUpdate, base: StackRevision
+) -> None:
+    """Roll a failed update back, except for services that must stay on their new version."""
+    name, cause = update.failed, f"since {update.failed} has failed: {update.reason}"
+    plan = partial_rollback.plan_rollback(tx, stack, update, base)
+    for superseded in plan.superseded:
+        if (service := tx.named(Service, superseded)) is not None:
+            mark_removed(tx, service)
+    partial = plan.summary and partial_rollback.with_failure(tx, plan.summary, name)
+    if partial is not None and _restores_nothing(tx, update, plan):
+        message = f"paused, {cause}; {partial.message}"
+        update = replace(update, state=UpdateState.PAUSED, message=message, partial=partial)
+        tx.update(replace(stack, update=update))
+        _record_partial(tx, stack, partial)
+        return
+    message = f"rolled back to revision {base.number}, {cause}"
+    # An earlier update, which this one has replaced, may have changed those that wait.
+    rolled_back = (
+        _retain(tx, change, plan.retained[change.name], name, message)
+        if change.name in plan.retained
+        else _roll_back_service(tx, change, name, message)
+        for change in update.services
+    )
+    changes = tuple(change for change in rolled_back if change is not None)
+    # A job that is gone would run once more.
+    services = {spec.name for spec in plan.spec.services if not spec.mode.is_job}
+    changes += tuple(
+        ServiceChange(name=gone, message="comes back")
+        for gone in update.removed
+        if gone in services and ((row := tx.named(Service, gone)) is None or row.is_removing)
+    )
+    update = replace(
+        update,
+        state=UpdateState.ROLLBACK_STARTED,
+        services=changes,
+        removed=(),
+        started_ns=tx.now_ns,
+        ended_ns=None,
+        message=message if partial is None else f"partially {message}; {partial.message}",
+        partial=partial,
+        removed_writers=(),
+    )
+    stack = replace(stack, spec=plan.spec, revision=stack.revision + 1, update=update)
+    if partial is not None:
+        # A deploy that interrupts this rollback must not fall back to the previous base either.
+        stack = replace(stack, complete_revision=stack.revision)
+    tx.update(stack)
+    note = f"automatic rollback to {base.number}"
+    add_revision(tx, stack, note, partial, is_checked=base.is_checked, is_automatic=True)
+
+
+def _restores_nothing(
+    tx: Transaction, update: StackUpdate, plan: partial_rollback.RollbackPlan
+) -> bool:
+    """Whether every service of an update stays as it is, so that there is nothing to roll back."""
+    for change in update.services:
+        service, row = tx.named(Service, change.name), plan.retained.get(change.name)
+        if service is None or row is None or row.number != service.revision:
+            return False
+    return set(update.removed) <= set(plan.superseded)
+
+
+def _record_partial(tx: Transaction, stack: Stack, partial: PartialRollback) -> None:
+    """Show a partial rollback in the history, at the stack's current revision."""
+    row = tx.get(StackRevision, stack_revision_id(stack.id, stack.revision))
+    if row is not None:
+        tx.update(replace(row, partial=partial))
+
+
+def _retain(
+    tx: Transaction, change: ServiceChange, retained: Revision, failed: str, why: str
+) -> ServiceChange | None:
+    """Leave a service on the `retained` revision, or return it there from a later version that has
+    not started. Returns the change that the rollback waits for, if any."""
+    service = tx.named(Service, change.name)
+    assert service is not None, change
+    if retained.number != service.revision:
+        return _roll_back_service(tx, replace(change, before=retained.number), failed, why)
+    if change.name == failed:
+        return None
+    return replace(change, is_waiting=False, is_retained=True, message="")
+
+
+def _roll_back_service(
+    tx: Transaction, change: ServiceChange, failed: str, why: str
+) -> ServiceChange | None:
+    """Return one service to its spec from before the update, which has `failed` with another one or
+    this. None if it stays as it is."""
+    service = tx.named(Service, change.name)
+    if service is None or service.is_removing:
+        return None
+    if change.before is None:
+        if service.job is not None and service.job.active:
+            # A migration is never ended half-way.
+            return replace(change, since_ns=tx.now_ns, message="ends its run")
+        if service.job is None or change.name != failed:
+            # The output of a job that has failed says why.
+            cancel_unstarted(tx, service)
+            mark_removed(tx, service)
+        return None
+    row = tx.get(Revision, revision_id(service.id, change.before))
+    if row is not None and row.spec != service.spec:
+        since = tx.get(Revision, revision_id(service.id, change.before + 1))
+        if revisions.needs_new_tasks(row.spec, service.spec):
+            cancel_unstarted(tx, service)
+        revisions.roll_back(tx, service, row, why, is_automatic=True, since=since)
+    elif service.job is not None:
+        return None  # Only its run has failed.
+    return replace(change, is_waiting=False, since_ns=tx.now_ns, message="")
+
+
+def continue_rollback(
+    tx: Transaction, stack: Stack, update: StackUpdate, new_id: NewId
+) -> int | None:
+    """Advance a rollback. Returns when to check it again, unless an event comes first."""
+    progress = Progress(tx, stack, update, tx.now_ns)
+    changes: list[ServiceChange] = []
+    for change in update.services:
+        service = tx.named(Service, change.name)
+        if why := progress.retained_failure(change):
+            update = _with_retained_failure(tx, stack, update, change.name, why)
+            continue
+        is_new = change.before is None and not change.is_retained
+        if is_new and not change.is_waiting and service is not None:
+            if service.job is not None and not service.job.active:
+                mark_removed(tx, service)
+                continue
+        elif change.is_waiting and service is None:
+            problem = apply_change(tx, stack, progress.specs, change, new_id)
+            change = replace(change, is_waiting=False, since_ns=tx.now_ns, message=problem)
+            progress.forget(change.name)
+        changes.append(change)
+    changed = replace(update, services=tuple(changes))
+    if all(map(progress.is_done, changes)):
+        changed = replace(changed, state=UpdateState.ROLLBACK_COMPLETED, ended_ns=tx.now_ns)
+        stack = replace(stack, update=changed, complete_revision=stack.revision)
+        tx.update(stack)
+        prune_networks(tx, stack, stack.spec)
+        collect_files(tx, stack)
+        settle_owners(tx, stack)
+        return None
+    stuck = {change.name: why for change in changes if (why := progress.stuck(change))}
+    for name, why in stuck.items():
+        message = f"{update.message}; {name} isn't back: {why}"
+        state = UpdateState.ROLLBACK_PAUSED
+        changed = replace(changed, state=state, ended_ns=tx.now_ns, message=message)
+    if changed != stack.update:
+        tx.update(replace(stack, update=changed))
+    return progress.next_ns(changes)
+
+
+def _with_retained_failure(
+    tx: Transaction, stack: Stack, update: StackUpdate, name: str, why: str
+) -> StackUpdate:
+    """Report that a service has failed after the rollback left it on its new version."""
+    assert update.partial is not None, update
+    partial = partial_rollback.with_failure(tx, update.partial, name, why)
+    _record_partial(tx, stack, partial)
+    message = update.message.removesuffix(update.partial.message) + partial.message
+    return replace(update, partial=partial, message=message)

@@ -1,0 +1,116 @@
+"""Removes previews at the end of their time, on the leader."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Hashable
+from typing import ClassVar
+
+from skep.domain.messages.control import RemoveRequest
+from skep.domain.rows.objects import Object, Volume
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.storage import SHARED
+from skep.errors import CallError
+from skep.manager.reconciler.loop import Reconciler
+from skep.manager.resources.core.volumes import remove_volume
+from skep.manager.services.authors import act_for, audit_deferred
+from skep.manager.stacks.core import previews
+from skep.manager.store.core.command import Change
+from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.store import Store
+from skep.runtime.actor import Mailbox
+from skep.runtime.env import Env
+
+log = logging.getLogger(__name__)
+
+# Tasks end within seconds, as a rule.
+RECHECK_S = 5.0
+# A user has to change the other stack first.
+IN_USE_RECHECK_S = 60.0
+
+DeleteFiles = Callable[[Volume], Awaitable[None]]
+"""Deletes the files of a shared volume. Raises CallError, StreamBroken."""
+
+
+class Expiry(Reconciler):
+    """Removes previews whose time is over, and their volumes once no task uses them. Its keys are
+    the ids of both."""
+
+    kinds: ClassVar[frozenset[type[Object]]] = frozenset((Stack, Volume))
+
+    def __init__(
+        self,
+        env: Env,
+        mailbox: Mailbox[Hashable],
+        store: Store,
+        term: int,
+        delete_files: DeleteFiles,
+    ) -> None:
+        super().__init__(env, mailbox, store, term)
+        self._delete_files = delete_files
+
+    def all_keys(self) -> tuple[Hashable, ...]:
+        """All previews, and the volumes of those that are gone."""
+        tables = self.store.tables
+        stacks = (row.id for row in tables.all(Stack) if row.expires_ns is not None)
+        return (*stacks, *(row.id for row in tables.all(Volume) if row.is_expired))
+
+    def keys_for(self, change: Change) -> tuple[Hashable, ...]:
+        """A preview, also if it has got a volume; or an expired volume."""
+        row = change.row
+        if type(row) is Volume:
+            if row.is_expired:
+                return (row.id,)
+            row = self.store.tables.named(Stack, row.stack) or row
+        return (row.id,) if type(row) is Stack and row.expires_ns is not None else ()
+
+    async def reconcile(self, key: Hashable) -> None:
+        """Remove a preview or a volume, if it is time."""
+        stack = self.store.tables.get(Stack, str(key))
+        volume = self.store.tables.get(Volume, str(key))
+        if stack is not None and stack.expires_ns is not None:
+            left_s = (stack.expires_ns - self.store.wall_ns) / 1e9
+            if left_s > 0:
+                self.requeue_after(key, left_s)
+            else:
+                await self._expire(stack)
+        elif volume is not None and volume.is_expired:
+            if previews.why_kept(self.store.tables, volume):
+                self.requeue_after(key, RECHECK_S)
+            else:
+                await self._remove(volume)
+
+    async def _expire(self, stack: Stack) -> None:
+        def write(tx: Transaction) -> None:
+            row = tx.get(Stack, stack.id)
+            if row is not None:
+                act_for(tx, "" if row.update is None else row.update.author)
+                previews.expire(tx, row)
+                if not tx.is_empty:
+                    audit_deferred(tx, "ExpirePreview", row.name)
+
+        try:
+            await self.update_if_due(write)
+        except CallError as error:
+            # Another stack uses one of its networks, configs or secrets.
+            log.info("stack=%s not removed yet why=%s", stack.name, error)
+            self.requeue_after(stack.id, IN_USE_RECHECK_S)
+            return
+        log.info("stack=%s removed, since its time is over", stack.name)
+
+    async def _remove(self, volume: Volume) -> None:
+        if volume.driver == SHARED:
+            try:
+                await self._delete_files(volume)
+            except CallError as error:
+                log.info("volume=%s files not deleted yet why=%s", volume.name, error)
+                self.requeue_after(volume.id, RECHECK_S)
+                return
+
+        def write(tx: Transaction) -> None:
+            row = tx.get(Volume, volume.id)
+            if row is not None and row.is_expired and not previews.why_kept(tx, row):
+                remove_volume(tx, RemoveRequest(request_id="", ref=row.id))
+
+        await self.update_if_due(write)
+        log.info("volume=%s removed with its stack", volume.name)

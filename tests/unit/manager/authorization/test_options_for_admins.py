@@ -1,0 +1,415 @@
+"""The options and labels that only admins may use, as the transactions see it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import SECOND_NS, VolumeId, pairs, replace
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    RollbackServiceRequest,
+    UpdateClusterRequest,
+)
+from skep.domain.messages.files import CreateSecretRequest, CreateVolumeRequest
+from skep.domain.options.option import Option
+from skep.domain.options.service import SERVICE, for_admins
+from skep.domain.options.types import TEXT
+from skep.domain.rows.objects import Cluster, ProcessUse, Volume
+from skep.domain.spec.container import BlockLimit, ContainerSpec, Device, DeviceRequest, Ulimit
+from skep.domain.spec.service import (
+    HttpRoute,
+    NetworkSpec,
+    RunSpec,
+    ServiceSpec,
+    StackSpec,
+    TaskSpec,
+)
+from skep.domain.spec.storage import ConfigSpec, Mount, MountKind, SecretSpec
+from skep.errors import CallError
+from skep.manager.authorization.core import permissions
+from skep.manager.control.core.cluster import update_cluster
+from skep.manager.control.core.services import (
+    rollback_service,
+    update_service,
+)
+from skep.manager.control.core.stacks import deploy_stack
+from skep.manager.resources.core.files import (
+    create_secret,
+)
+from skep.manager.resources.core.volumes import create_volume
+from skep.manager.store.core.transaction import Transaction
+from tests.unit.manager.build import task
+from tests.unit.manager.control.deployers import (
+    ANNA,
+    EVERYWHERE,
+    World,
+    deployment,
+    spec,
+    updated,
+)
+
+
+def by_name(driver: str, name: str) -> DeviceRequest:
+    return DeviceRequest(driver=driver, device_ids=(name,), capabilities=("gpu",))
+
+
+BREACHES: list[tuple[dict[str, Any], str]] = [
+    ({"mounts": (Mount(kind=MountKind.BIND, source="/", target="/host"),)}, "the node's /"),
+    (
+        {"mounts": (Mount(kind=MountKind.BIND, source="/var/run/docker.sock", target="/s"),)},
+        "the node's /var/run/docker.sock",
+    ),
+    (
+        {
+            "mounts": (
+                Mount(
+                    kind=MountKind.VOLUME,
+                    source="v",
+                    target="/v",
+                    driver_options=(("device", "/etc"), ("o", "bind"), ("type", "none")),
+                ),
+            )
+        },
+        "a folder or a disk of the node",
+    ),
+    (
+        {
+            "mounts": (
+                Mount(
+                    kind=MountKind.VOLUME,
+                    source="v",
+                    target="/v",
+                    driver_options=(
+                        ("device", "/etc"),
+                        ("o", "addr=10.0.0.1,bind"),
+                        ("type", "nfs"),
+                    ),
+                ),
+            )
+        },
+        "a folder or a disk of the node",
+    ),
+    (
+        {
+            "mounts": (
+                Mount(
+                    kind=MountKind.VOLUME,
+                    source="v",
+                    target="/v",
+                    driver_options=(
+                        ("device", ":/x"),
+                        ("o", "{{.Service.Labels.options}}"),
+                        ("type", "nfs"),
+                    ),
+                ),
+            )
+        },
+        "a volume whose options depend on templates",
+    ),
+    (
+        {"mounts": (Mount(kind=MountKind.VOLUME, source="v", target="/v", driver="plugin"),)},
+        "the volume driver 'plugin'",
+    ),
+    (
+        {"mounts": (Mount(kind=MountKind.TMPFS, target="/t", driver_options=(("dev", ""),)),)},
+        "the mount options dev",
+    ),
+    ({"stop_grace_ns": 25 * 3600 * SECOND_NS}, "more than a day to stop"),
+    ({"drain_timeout_ns": 25 * 3600 * SECOND_NS}, "more than a day to stop"),
+    *(
+        ({"container": ContainerSpec(**values)}, expected)
+        for values, expected in (
+            ({"runtime": "other", "network_mode": "none"}, "the option 'runtime'"),
+            ({"is_privileged": True}, "the option 'privileged'"),
+            ({"pid": "host"}, "the option 'pid'"),
+            ({"uts": "host"}, "the option 'uts'"),
+            ({"userns_mode": "host"}, "the option 'userns_mode'"),
+            ({"ipc": "host"}, "container.ipc: "),
+            ({"cgroupns_mode": "host"}, "container.cgroupns_mode: "),
+            ({"network_mode": "host"}, "container.network_mode: "),
+            ({"cgroup_parent": "/system.slice"}, "the option 'cgroup_parent'"),
+            ({"annotations": (("run.oci.keep_original_groups", "1"),)}, "annotations"),
+            ({"cap_add": ("SYS_ADMIN",)}, "the capability SYS_ADMIN"),
+            ({"cap_add": ("SYS_NICE",)}, "the capability SYS_NICE"),
+            ({"cap_add": ("ALL",)}, "the capability ALL"),
+            ({"security_opt": ("apparmor=unconfined",)}, "apparmor"),
+            ({"devices": (Device(source="/dev/sda"),)}, "the option 'devices'"),
+            ({"device_cgroup_rules": ("a *:* rwm",)}, "the option 'device_cgroup_rules'"),
+            ({"device_requests": (by_name("cdi", "a/b=c"),)}, "devices of the node"),
+            ({"device_requests": (by_name("", "a/b=c"),)}, "devices of the node"),
+            ({"ulimits": (Ulimit(name="rtprio", soft=99, hard=99),)}, "the limit 'rtprio'"),
+            ({"oom_score_adj": -1}, "memory at others' expense"),
+            ({"is_oom_kill_disabled": True}, "the option 'oom_kill_disable'"),
+            ({"cpu_realtime_period": 1000}, "the option 'cpu_rt_period'"),
+            ({"cpu_realtime_runtime": 900}, "the option 'cpu_rt_runtime'"),
+            ({"cpu_shares": 1025}, "more than 1024 shares"),
+            ({"block_weight": 501}, "a weight of more than 500"),
+            (
+                {"block_limits": (BlockLimit(kind="weight_device", path="/dev/a", rate=501),)},
+                "a weight of more than 500",
+            ),
+            ({"storage_options": (("size", "1T"),)}, "the option 'storage_opt'"),
+            (
+                {"log_driver": "gelf", "log_options": (("gelf-address", "udp://127.0.0.1:1"),)},
+                "the log driver 'gelf'",
+            ),
+            (
+                {"log_driver": "json-file", "log_options": (("path", "x"),)},
+                "the log option 'path'",
+            ),
+        )
+    ),
+]
+
+
+LABELS = {
+    "http.middlewares.a.forwardauth.address": "http://auth",
+    "http.middlewares.a.plugin.x.y": "1",
+    "http.middlewares.a.retry.attempts": "9",
+    "http.middlewares.a.basicauth.users": "a:$apr1$x,b:$2y$13$x",
+    "http.middlewares.a.errors.service": "a",
+    "HTTP.Middlewares.a.BasicAuth.UsersFile": "/x",
+    "http.middlewares.a.ratelimit.redis.endpoints": "x:1",
+    "http.middlewares.a.unheard-of": "1",
+    "http.middlewares.a.chain.middlewares": "a,b@file",
+    "http.routers.a.middlewares": "a@internal",
+    "http.routers.a.service": "a@file",
+    "http.routers.a.unheard-of": "1",
+    "http.services.a.loadbalancer.server.url": "http://x",
+    "http.services.a.loadbalancer.server.scheme": "other",
+    "http.services.a.loadbalancer.serverstransport": "x",
+}
+
+
+@pytest.mark.parametrize("label", LABELS)
+def test_labels_that_lead_the_ingress_router_elsewhere_are_for_admins(label: str) -> None:
+    world = World()
+    wanted = replace(spec("shop_web"), labels=((f"traefik.{label}", LABELS[label]),))
+    assert f"the label 'traefik.{label}'" in world.refused(deploy_stack, deployment("shop", wanted))
+
+
+def test_hosts_of_other_stacks_are_theirs() -> None:
+    world = World()
+
+    def asking(name: str, host: str, **labels: str) -> ServiceSpec:
+        named = {f"traefik.http.routers.a.{field}": text for field, text in labels.items()}
+        return replace(spec(name), routes=(HttpRoute(host=host),), labels=pairs(named))
+
+    world.update(asking("bank_web", "bank.org"))
+    world.as_user(deploy_stack, deployment("shop", asking("shop_web", "shop.org")))
+    for other in (
+        asking("shop_web", "bank.org"),
+        asking("shop_web", "shop.org", rule="Host(`shop.org`) || Host(`Bank.org`) && Path(`/a`)"),
+        # It asks for a certificate only.
+        asking(
+            "shop_web",
+            "shop.org",
+            **{"rule": "Host(`shop.org`)", "tls.domains[0].main": "bank.org"},
+        ),
+    ):
+        message = world.refused(deploy_stack, deployment("shop", other))
+        assert "the host bank.org, which service 'bank_web' of stack 'bank' has" in message
+        world.as_user(deploy_stack, deployment("shop", other), EVERYWHERE)
+        # What somebody with more rights has shared with the service may stay.
+        world.as_user(deploy_stack, deployment("shop", replace(other, replicas=2)))
+        world.as_user(deploy_stack, deployment("shop", asking("shop_web", "shop.org")))
+    for rule in (
+        "PathPrefix(`/`)",
+        'Host("bank\\.org")',
+        "HostRegexp(`.+`)",
+        "!Host(`shop.org`)",
+        "nonsense",
+    ):
+        wanted = deployment("shop", asking("shop_web", "shop.org", rule=rule, priority="9"))
+        assert "requests of all hosts" in world.refused(deploy_stack, wanted)
+
+
+def test_certificates_of_the_ingress_router_are_for_all_hosts() -> None:
+    world = World()
+    wanted = SecretSpec(name="shop_tls", data=b"x", labels=(("skep.ingress.host", "bank.org"),))
+    request = CreateSecretRequest(request_id="r", spec=wanted, stack="shop")
+    assert "has the label 'skep.ingress.host'" in world.refused(create_secret, request)
+    world.as_user(create_secret, request, EVERYWHERE)
+
+
+def test_all_fields_of_other_specs_are_known_to_be_harmless() -> None:
+    """Deployers write these, too. Think of a new one before it is added here."""
+    known = {
+        NetworkSpec: "name driver subnet gateway is_internal is_attachable is_encrypted "
+        "labels options",
+        # An allowance for previews never exceeds the permissions of the user who deploys one.
+        StackSpec: "name services networks replicas_kept dependencies preview_allow omitted",
+        ConfigSpec: "name data labels is_template",
+        # Only labels may do harm: see `test_certificates_of_the_ingress_router_are_for_all_hosts`.
+        SecretSpec: "name data labels is_template",
+        # Driver and options are checked like those of a mount.
+        CreateVolumeRequest: "request_id name driver driver_options labels",
+    }
+    assert {kind: " ".join(kind.__struct_fields__) for kind in known} == known
+
+
+def test_each_option_that_may_do_harm_has_been_tried() -> None:
+    """So that nothing is allowed by an oversight: a new option is for admins, or known here."""
+    harmless = Option("", TEXT).for_all()
+    doubtful = {each.field for each in SERVICE if each.reserved != harmless.reserved}
+    specs = [spec("web", **run) for run, _ in BREACHES]
+    specs += [replace(spec("web"), labels=((f"traefik.{key}", LABELS[key]),)) for key in LABELS]
+    tried = [path for each in specs for path, _ in for_admins(each)]
+    assert [name for name in doubtful if not any(path.startswith(name) for path in tried)] == []
+
+
+@pytest.mark.parametrize(("run", "expected"), BREACHES, ids=[expected for _, expected in BREACHES])
+def test_what_gives_a_task_its_node_is_for_admins(run: dict[str, Any], expected: str) -> None:
+    world = World()
+    wanted = deployment("shop", spec("shop_web", **run))
+    message = world.refused(deploy_stack, wanted, EVERYWHERE)
+    assert expected in message
+    assert "spec.task.run." in message
+    world.do(lambda tx: deploy_stack(tx, wanted, world.new_id))
+    # It may be scaled and restarted as it is, and nothing else.
+    of = world.service("shop_web").spec
+    again = replace(of, replicas=3, task=replace(of.task, force_update=1))
+    world.as_user(update_service, updated(again))
+    other = replace(again, task=replace(again.task, run=replace(again.task.run, args=("sh",))))
+    world.refused(update_service, updated(other))
+    world.refused(update_service, updated(replace(again, labels=(("folder", "etc"),))))
+    row = replace(task(), service_id=world.service("shop_web").id, revision=1)
+    row = replace(row, revision=world.service("shop_web").task_revision)
+    with pytest.raises(CallError, match="only admins may run programs in it"):
+        permissions.check_program(world.tables, EVERYWHERE, row)
+
+
+def test_a_harmless_container_is_no_matter_for_admins() -> None:
+    world = World()
+    mounts = (
+        Mount(kind=MountKind.VOLUME, source="shop_v", target="/v"),
+        Mount(kind=MountKind.TMPFS, target="/t"),
+        Mount(
+            kind=MountKind.VOLUME,
+            source="shop_n",
+            target="/n",
+            driver_options=(("device", ":/x"), ("o", "addr=10.0.0.1,rw"), ("type", "nfs")),
+        ),
+    )
+    container = ContainerSpec(
+        cap_add=("NET_BIND_SERVICE", "CAP_IPC_LOCK"), security_opt=("no-new-privileges:true",)
+    )
+    run = {"mounts": mounts, "container": container}
+    labels = {
+        "traefik.enable": "true",
+        "traefik.http.routers.a.middlewares": "auth@docker, https-redirect",
+        "traefik.http.routers.a.tls.certresolver": "le",
+        "traefik.http.routers.dashboard.service": "api@internal",
+        "traefik.http.services.a.loadBalancer.sticky.cookie.httpOnly": "true",
+        "traefik.http.services.a.loadbalancer.server.port": "80",
+        "traefik.http.middlewares.auth.basicauth.users": "x:y",
+        "traefik.http.middlewares.https-redirect.redirectscheme.permanent": "true",
+        "traefik.docker.network": "traefik-public",
+        "com.example.team": "shop",
+    }
+    wanted = replace(spec("shop_web", **run), labels=pairs(labels))
+    world.as_user(deploy_stack, deployment("shop", wanted))
+
+
+@pytest.mark.parametrize(
+    "option", ["bind=", "RBind", "remount", "X-mount.mkdir", "loop=/dev/loop0"]
+)
+def test_options_that_mount_understands_itself_are_for_admins(option: str) -> None:
+    """`mount -t nfs -o bind= /etc` mounts the node's folder."""
+    options = (("device", "/etc"), ("o", f"rw, {option}"), ("type", "nfs"))
+    mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", driver_options=options)
+    wanted = deployment("shop", spec("shop_web", mounts=(mount,)))
+    assert "a folder or a disk of the node" in World().refused(deploy_stack, wanted)
+
+
+def test_a_process_without_a_container_is_nobody() -> None:
+    world = World()
+
+    def process(user: str, network: str = "") -> DeployStackRequest:
+        container = ContainerSpec(network_mode=network)
+        run = RunSpec(command=("serve",), user=user, container=container)
+        return deployment("shop", ServiceSpec(name="shop_job", task=TaskSpec(run=run)))
+
+    for user in ("", "root", "0", "skep", "nobody:root"):
+        assert "a process without a container" in world.refused(deploy_stack, process(user))
+    assert "a namespace of the node" in world.refused(deploy_stack, process("nobody", "host"))
+    world.as_user(deploy_stack, process("nobody"))
+
+
+@pytest.mark.parametrize("target", ["/var/lib/extrausers", "/tmp/x", "/srv/../opt", "/srvx"])
+def test_only_admins_give_a_process_a_volume_where_root_may_read(target: str) -> None:
+    def process(at: str) -> ServiceSpec:
+        mount = Mount(kind=MountKind.VOLUME, source="shop_data", target=at)
+        run = RunSpec(command=("x",), user="nobody", mounts=(mount,))
+        return ServiceSpec(name="shop_job", task=TaskSpec(run=run))
+
+    world = World()
+    wanted = deployment("shop", process(target))
+    assert "outside /srv, /mnt and /data" in world.refused(deploy_stack, wanted)
+    world.deploy(process(target))
+    world.as_user(update_service, updated(replace(world.service("shop_job").spec, replicas=2)))
+    world.as_user(deploy_stack, deployment("shop", process("/srv/data")))
+    assert "outside /srv" in world.refused(deploy_stack, deployment("shop", process("/var/new")))
+    back = RollbackServiceRequest(request_id="r", ref="shop_job", revision=1)
+    world.as_user(rollback_service, back)
+    assert world.service("shop_job").spec.task.run.mounts[0].target == target
+
+
+def test_an_administrator_decides_who_may_run_processes() -> None:
+    world = World()
+    job = ServiceSpec(name="shop_job", task=TaskSpec(run=RunSpec(command=("x",), user="nobody")))
+    world.do(lambda tx: tx.create(Cluster(id="c")))
+    world.as_user(deploy_stack, deployment("shop", job))
+
+    def allow(use: ProcessUse) -> None:
+        request = UpdateClusterRequest(request_id="r", processes=use)
+        assert world.do(lambda tx: update_cluster(tx, request)).processes is use
+
+    allow(ProcessUse.ADMINS)
+    other = replace(job, task=replace(job.task, run=replace(job.task.run, args=("y",))))
+    assert "a process without a container" in world.refused(update_service, updated(other))
+    world.as_user(update_service, updated(replace(job, replicas=2)))
+    row = replace(task(), service_id=world.service("shop_job").id, revision=1)
+    with pytest.raises(CallError, match="only admins may run programs in it"):
+        permissions.check_program(world.tables, ANNA, row)
+
+    allow(ProcessUse.OFF)
+
+    def by_admin(tx: Transaction, spec: ServiceSpec) -> None:
+        update_service(tx, updated(spec), world.new_id)
+        permissions.check_processes(tx)
+
+    world.do(lambda tx: by_admin(tx, replace(job, replicas=3)))
+    with pytest.raises(CallError, match="this cluster runs no other processes"):
+        world.do(lambda tx: by_admin(tx, other))
+
+
+def test_a_volume_that_is_a_folder_of_the_node_is_for_admins() -> None:
+    """Who may save a volume's files could read the node's keys by it."""
+    world = World()
+
+    def create(device: str, kind: str) -> CreateVolumeRequest:
+        options = pairs({"type": kind, "o": "bind" if kind == "none" else "rw", "device": device})
+        return CreateVolumeRequest(request_id="r", name="shop_x", driver_options=options)
+
+    refused = world.refused(create_volume, create("/", "none"), EVERYWHERE)
+    assert "only admins may have a volume that is a folder or a disk of the node" in refused
+    # Nor may they save the files of one that an admin has created.
+    options = pairs({"type": "none", "o": "bind", "device": "/"})
+    volume = Volume(id=VolumeId("v"), name="all", driver_options=options)
+    with pytest.raises(CallError, match="only admins"):
+        permissions.check_volume(world.tables, EVERYWHERE, volume)
+    world.as_user(create_volume, create(":/export", "nfs"), EVERYWHERE)
+
+
+def test_a_spec_from_before_is_no_way_round() -> None:
+    world = World()
+    privileged = spec("shop_web", container=ContainerSpec(is_privileged=True))
+    world.update(privileged)
+    world.settle_update("shop_web")
+    world.update(spec("shop_web"))
+    world.settle_update("shop_web")
+    request = RollbackServiceRequest(request_id="r", ref="shop_web", revision=2)
+    assert "privileged" in world.refused(rollback_service, request)

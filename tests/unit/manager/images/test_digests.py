@@ -1,0 +1,378 @@
+"""Which images' digests are asked for, by whom, and what is written of the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import pytest
+
+from skep.api import codec
+from skep.domain.base import NodeId, RegistryId, replace
+from skep.domain.messages.control import (
+    CreateServiceRequest,
+    DeployStackRequest,
+    DeployStackResponse,
+    ResolveImage,
+    RollbackServiceRequest,
+    UpdateServiceRequest,
+)
+from skep.domain.messages.session import ImageRequest, ImageResponse, RegistryLogin
+from skep.domain.rows.nodes import Node, NodeState
+from skep.domain.rows.objects import Object, Registry, Request, Service
+from skep.domain.spec.container import ContainerSpec, PullPolicy
+from skep.domain.spec.service import DOCKER, PROCESS, RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.errors import CallError, Retryable
+from skep.manager.control.images import ANSWER_DEADLINE_S
+from skep.manager.control.service import Control
+from skep.manager.images.core.digests import image_of
+from skep.manager.leader.client import LeaderClient
+from skep.manager.raft.core.model import ProposalUnknown
+from skep.manager.store.core.transaction import Transaction
+from skep.manager.store.store import Store
+from skep.runtime.env import Env
+from tests.support.simulated import in_simulation
+from tests.unit.manager.build import node
+from tests.unit.manager.fake_raft import FakeRaft
+
+ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage.NEVER
+GONE = 'image "web:1": registry docker.io has no such image'
+
+
+def web(image: str = "web:1", name: str = "web", engine: str = DOCKER, **run: Any) -> ServiceSpec:
+    return ServiceSpec(name=name, task=TaskSpec(run=RunSpec(image=image, **run), engine=engine))
+
+
+@dataclass
+class Nodes:
+    """The leader's sessions: who is connected, what registries know, and who asked."""
+
+    env: Env
+    connected: set[str] = field(default_factory=lambda: {"n1", "n2"})
+    digests: dict[str, str] = field(default_factory=lambda: {"web:1": "sha256:a"})
+    silent: set[str] = field(default_factory=set)
+    asked: list[tuple[str, str, RegistryLogin | None]] = field(default_factory=list)
+    takes_s: float = 0.0
+
+    async def ask_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
+        self.asked.append((node_id, question.image, question.login))
+        if node_id not in self.connected:
+            raise Retryable("not connected")
+        if node_id in self.silent:
+            await asyncio.Event().wait()
+        await self.env.clock.sleep(self.takes_s)
+        digest = self.digests.get(question.image, "")
+        why = "" if digest else GONE
+        return ImageResponse(request_id=question.request_id, digest=digest, error=why)
+
+
+class Setup:
+    """A leader's API, and two nodes with a Docker engine beside one without."""
+
+    def __init__(self, env: Env) -> None:
+        self.env = env
+        self.nodes = Nodes(env)
+        self.store = Store(env)
+        self.raft = FakeRaft(self.store)
+        leader = LeaderClient(env, is_here=True, dispatcher=cast(Any, self.nodes))
+        self.handlers = Control(env, self.store, leader).handlers()
+        self._ids = 0
+
+    async def begin(self) -> None:
+        able = replace(node().description, engines=(PROCESS, DOCKER))
+        for row in (node("n1", description=able), node("n2", description=able), node("n3")):
+            await self.put(row)
+
+    async def put(self, row: Object) -> None:
+        def write(tx: Transaction) -> None:
+            (tx.update if tx.get(type(row), row.id) else tx.create)(row)
+
+        await self.store.update(write)
+
+    async def ask(self, name: str, kind: Any, answer: Any, **fields: Any) -> Any:
+        self._ids += 1
+        request = kind(**{"request_id": f"r{self._ids}", **fields})
+        return codec.decode(
+            answer, await self.handlers[f"skep.v1.Control/{name}"](codec.encode(request))
+        )
+
+    async def create(self, spec: ServiceSpec, **fields: Any) -> Service:
+        found: Service = await self.ask(
+            "CreateService", CreateServiceRequest, Service, spec=spec, **fields
+        )
+        return found
+
+    async def update(self, spec: ServiceSpec, **fields: Any) -> Service:
+        found: Service = await self.ask(
+            "UpdateService", UpdateServiceRequest, Service, ref=spec.name, spec=spec, **fields
+        )
+        return found
+
+    async def deploy(self, *specs: ServiceSpec, **fields: Any) -> DeployStackResponse:
+        stack = StackSpec(name="shop", services=specs)
+        found: DeployStackResponse = await self.ask(
+            "DeployStack", DeployStackRequest, DeployStackResponse, spec=stack, **fields
+        )
+        return found
+
+    def images(self) -> list[str]:
+        """Those that were asked for since the last look."""
+        found = [image for _, image, _ in self.nodes.asked]
+        self.nodes.asked.clear()
+        return found
+
+
+def with_setup(body: Callable[[Setup], Awaitable[None]]) -> None:
+    async def run(env: Env) -> None:
+        setup = Setup(env)
+        await setup.begin()
+        await body(setup)
+
+    in_simulation(run)
+
+
+def digest(service: Service) -> str:
+    return service.spec.task.run.image_digest
+
+
+@pytest.mark.parametrize(
+    ("spec", "image"),
+    [
+        (web(), "web:1"),
+        (web("reg.example.com:5000/web"), "reg.example.com:5000/web"),
+        (web(f"web@sha256:{'1' * 64}"), ""),
+        (web(engine=PROCESS), ""),
+        (web("No Image"), ""),
+        (web(container=ContainerSpec(pull_policy=PullPolicy.NEVER)), ""),
+    ],
+)
+def test_what_a_registry_is_asked_about(spec: ServiceSpec, image: str) -> None:
+    assert image_of(spec) == image
+
+
+def test_a_new_service_gets_what_its_images_name_stands_for() -> None:
+    async def body(setup: Setup) -> None:
+        # What a client says of it is of no matter.
+        service = await setup.create(web(image_digest="sha256:old"))
+        assert (digest(service), service.image_problem) == ("sha256:a", "")
+        [revision] = setup.store.tables.revisions_of(service.id)
+        assert revision.spec == service.spec
+        assert setup.images() == ["web:1"]
+        assert digest(await setup.create(web(name="b"), resolve_image=NEVER)) == ""
+        await setup.create(web(name="c", engine=PROCESS, command=("serve",)))
+        assert setup.images() == []
+
+    with_setup(body)
+
+
+def test_an_update_resolves_another_image_or_on_request() -> None:
+    async def body(setup: Setup) -> None:
+        first = await setup.create(web())
+        setup.nodes.digests = {"web:1": "sha256:b", "web:2": "sha256:c"}
+        setup.images()
+        scaled = await setup.update(replace(first.spec, replicas=3))
+        assert (digest(scaled), scaled.task_revision, setup.images()) == ("sha256:a", 1, [])
+        again = await setup.update(scaled.spec, resolve_image=ALWAYS)
+        assert (digest(again), again.task_revision, setup.images()) == ("sha256:b", 3, ["web:1"])
+        # The digest that was read belongs to the old image.
+        run = replace(again.spec.task.run, image="web:2")
+        other = replace(again.spec, task=replace(again.spec.task, run=run))
+        unasked = await setup.update(other, resolve_image=NEVER)
+        assert (digest(unasked), setup.images()) == ("", [])
+        assert digest(await setup.update(other, resolve_image=ALWAYS)) == "sha256:c"
+
+    with_setup(body)
+
+
+def test_a_rollback_brings_the_old_digest_back() -> None:
+    async def body(setup: Setup) -> None:
+        await setup.create(web())
+        setup.nodes.digests = {"web:1": "sha256:b"}
+        failed = await setup.update(web("web:2"))
+        assert (digest(failed), failed.image_problem) == ("", GONE)
+        setup.images()
+        back = await setup.ask("RollbackService", RollbackServiceRequest, Service, ref="web")
+        assert (digest(back), back.image_problem, setup.images()) == ("sha256:a", "", [])
+
+    with_setup(body)
+
+
+def test_a_stack_asks_for_each_image_once_and_all_at_once() -> None:
+    async def body(setup: Setup) -> None:
+        setup.nodes.takes_s = 1.0
+        setup.nodes.digests["db:1"] = "sha256:d"
+        specs = (web(name="a"), web(name="b"), web("db:1", name="c"), web("no:1", name="d"))
+        began = setup.env.now()
+        answer = await setup.deploy(*specs)
+        assert setup.env.now() - began < 1.5
+        assert sorted(setup.images()) == ["db:1", "no:1", "web:1"]
+        assert answer.image_problems == (("d", GONE),)
+        digests = [spec.task.run.image_digest for spec in answer.stack.spec.services]
+        assert digests == ["sha256:a", "sha256:a", "sha256:d", ""]
+        rows = setup.store.tables.all(Service)
+        assert sorted((row.name, digest(row), row.image_problem) for row in rows) == [
+            ("a", "sha256:a", ""),
+            ("b", "sha256:a", ""),
+            ("c", "sha256:d", ""),
+            ("d", "", GONE),
+        ]
+
+    with_setup(body)
+
+
+def test_a_redeploy_follows_a_tag_that_has_moved_by_default() -> None:
+    async def body(setup: Setup) -> None:
+        await setup.deploy(web())
+        assert (await setup.deploy(web())).unchanged == ("web",)
+        setup.nodes.digests = {"web:1": "sha256:b"}
+        for how in (CHANGED, NEVER):
+            setup.images()
+            assert (await setup.deploy(web(), resolve_image=how)).unchanged == ("web",)
+            assert setup.images() == []
+        assert (await setup.deploy(web())).updated == ("web",)
+        [service] = setup.store.tables.all(Service)
+        assert (digest(service), service.task_revision) == ("sha256:b", 2)
+
+    with_setup(body)
+
+
+def test_an_image_keeps_its_digest_when_no_registry_answers() -> None:
+    async def body(setup: Setup) -> None:
+        await setup.deploy(web())
+        setup.nodes.digests.clear()
+        answer = await setup.deploy(web())
+        assert (answer.unchanged, answer.image_problems) == (("web",), (("web", GONE),))
+        [service] = setup.store.tables.all(Service)
+        assert (digest(service), service.image_problem) == ("sha256:a", GONE)
+        setup.nodes.digests["web:1"] = "sha256:a"
+        assert (await setup.deploy(web())).image_problems == ()
+        [service] = setup.store.tables.all(Service)
+        assert service.image_problem == ""
+
+    with_setup(body)
+
+
+def test_a_retry_gets_the_same_answer_without_asking_a_node() -> None:
+    async def body(setup: Setup) -> None:
+        first = await setup.deploy(web(), request_id="r")
+        setup.nodes.digests = {"web:1": "sha256:b"}
+        setup.images()
+        assert await setup.deploy(web(), request_id="r") == first
+        assert setup.images() == []
+
+    with_setup(body)
+
+
+def test_a_request_never_runs_with_unchecked_images() -> None:
+    """The record of its id is evicted between the lookup of images and the transaction."""
+
+    async def body(setup: Setup) -> None:
+        await setup.deploy(web(), request_id="r")
+        update = setup.store.update
+
+        async def evict_first(function: Any) -> Any:
+            await update(lambda tx: tx.remove(Request, "r"))
+            return await update(function)
+
+        cast(Any, setup.store).update = evict_first
+        with pytest.raises(CallError, match="try again"):
+            await setup.deploy(web(image_digest="sha256:chosen"), request_id="r")
+
+    with_setup(body)
+
+
+def test_a_new_leader_catches_up_before_it_compares_images() -> None:
+    async def body(setup: Setup) -> None:
+        late: list[bytes] = []
+
+        def lost_sight_of(command: bytes) -> None:
+            late.append(command)
+            raise ProposalUnknown("no word in time")
+
+        async def read_index(*, deadline_s: float) -> int:
+            return setup.raft.commit(late.pop()) if late else await read(deadline_s=deadline_s)
+
+        setup.raft.fates = [lost_sight_of]
+        with pytest.raises(CallError):
+            await setup.create(web())
+        read = setup.raft.read_index
+        setattr(setup.raft, "read_index", read_index)  # noqa: B010 - this one's alone
+        setup.nodes.digests = {"web:1": "sha256:b"}
+        assert digest(await setup.update(replace(web(), replicas=3))) == "sha256:a"
+
+    with_setup(body)
+
+
+def test_the_question_brings_the_registrys_login() -> None:
+    async def body(setup: Setup) -> None:
+        row = Registry(id=RegistryId("g"), name="reg:5000", username="keeper", password="honey")
+        await setup.put(row)
+        await setup.deploy(web(), web("reg:5000/web:1", name="b"))
+        login = RegistryLogin(server="reg:5000", username="keeper", password="honey")
+        assert {image: given for _, image, given in setup.nodes.asked} == {
+            "web:1": None,
+            "reg:5000/web:1": login,
+        }
+
+    with_setup(body)
+
+
+def test_a_node_that_says_nothing_is_waited_for_once() -> None:
+    async def body(setup: Setup) -> None:
+        setup.nodes.silent = {"n1"}
+        found = []
+        for name in "abcd":
+            began = setup.env.now()
+            service = await setup.create(web(name=name))
+            took = setup.env.now() - began
+            found.append((digest(service), took < 0.5, took < ANSWER_DEADLINE_S + 0.5))
+        # They are asked in turn: one that hangs doesn't spoil every deploy.
+        assert sorted(found) == [("", False, True)] * 2 + [("sha256:a", True, True)] * 2
+        assert "no node answered within 2.5 s" in "".join(
+            row.image_problem for row in setup.store.tables.all(Service)
+        )
+
+    with_setup(body)
+
+
+def test_without_a_docker_engine_the_answer_is_at_hand() -> None:
+    async def body(setup: Setup) -> None:
+        for name in ("n1", "n2"):
+            row = setup.store.tables.get(Node, name)
+            assert row is not None
+            await setup.put(replace(row, state=NodeState.DOWN))
+        began = setup.env.now()
+        service = await setup.create(web())
+        assert setup.env.now() - began < 0.5
+        assert "no node with a Docker engine" in service.image_problem
+        assert setup.nodes.asked == []
+
+    with_setup(body)
+
+
+def test_a_node_that_has_yet_to_come_to_a_new_leader_is_waited_for() -> None:
+    async def body(setup: Setup) -> None:
+        setup.nodes.connected.clear()
+        creating = asyncio.ensure_future(setup.create(web()))
+        await setup.env.clock.sleep(1.0)
+        assert not creating.done()
+        setup.nodes.connected.add("n2")
+        assert digest(await creating) == "sha256:a"
+
+    with_setup(body)
+
+
+def test_managers_machines_are_asked_where_there_are_such() -> None:
+    async def test(env: Env) -> None:
+        setup = Setup(env)
+        await setup.begin()
+        row = setup.store.tables.get(Node, "n2")
+        assert row is not None
+        await setup.put(replace(row, control_address="10.0.0.2:7410"))
+        for number in range(4):
+            await setup.create(web(name=f"web{number}"))
+        assert {node_id for node_id, _, _ in setup.nodes.asked} == {"n2"}
+
+    in_simulation(test)

@@ -1,0 +1,418 @@
+"""Configs and secrets by the control API: created, used, shown, collected, and what is refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from skep.domain.base import pairs
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    DeployStackResponse,
+    RollbackServiceRequest,
+)
+from skep.domain.messages.files import (
+    ConfigView,
+    CreateConfigRequest,
+    CreateSecretRequest,
+    SecretView,
+)
+from skep.domain.rows.objects import Config, Revision, Secret, Service
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
+from skep.errors import CallError, Code, Rejected
+from skep.manager.control.core.services import remove_service, rollback_service
+from skep.manager.control.core.stacks import deploy_stack, remove_stack
+from skep.manager.resources.core.files import (
+    config_view,
+    create_config,
+    create_secret,
+    of_stack,
+    remove_config,
+    remove_secret,
+    secret_view,
+)
+from skep.manager.services.revisions import missing_file, roll_back
+from tests.unit.manager.control.memorystore import MemoryStore
+
+# One whose tasks may have files and volumes.
+SHOP: dict[str, Any] = {"stack": "shop", "is_versioned": True}
+
+
+def config(
+    store: MemoryStore, name: str = "conf", data: bytes = b"1", labels: Any = (), **of: Any
+) -> ConfigView:
+    spec = ConfigSpec(name=name, data=data, labels=labels)
+    request = CreateConfigRequest(request_id="r", spec=spec, **of)
+    return store.do(lambda tx: create_config(tx, request, store.new_id))
+
+
+def secret(store: MemoryStore, name: str = "key", data: bytes = b"1", **of: Any) -> SecretView:
+    request = CreateSecretRequest(request_id="r", spec=SecretSpec(name=name, data=data), **of)
+    return store.do(lambda tx: create_secret(tx, request, store.new_id))
+
+
+def using(
+    name: str = "web", configs: tuple[str, ...] = (), secrets: tuple[str, ...] = (), **changes: Any
+) -> ServiceSpec:
+    run = RunSpec(
+        image="app",
+        command=("serve",),
+        configs=tuple(FileReference(name=each, target=f"/etc/{each}") for each in configs),
+        secrets=tuple(FileReference(name=each, target=each) for each in secrets),
+    )
+    return ServiceSpec(name=name, task=TaskSpec(run=run, engine=DOCKER), **changes)
+
+
+def deploy(store: MemoryStore, *services: ServiceSpec) -> DeployStackResponse:
+    request = DeployStackRequest(request_id="r", spec=StackSpec(name="shop", services=services))
+    return store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+
+
+def forget_revisions(store: MemoryStore, name: str = "web") -> None:
+    """Those before the present one are no longer kept."""
+    of = store.service(name)
+    for row in tuple(store.tables.revisions_of(of.id)):
+        if row.number < of.revision:
+            store.do(lambda tx, row=row: tx.remove(Revision, row.id))
+    for old in tuple(store.tables.all(StackRevision))[:-1]:
+        store.do(lambda tx, old=old: tx.remove(StackRevision, old.id))
+
+
+def config_names(store: MemoryStore) -> list[str]:
+    return sorted(row.name for row in store.tables.all(Config))
+
+
+def ids(of: Service) -> list[str]:
+    return [use.id for use in of.spec.task.run.configs]
+
+
+# ---------------------------------------------------------------------------------- creating
+
+
+def test_a_config_is_created_once() -> None:
+    store = MemoryStore()
+    made = config(store, data=b"some", labels=pairs({"tier": "web"})).config
+    assert (made.id, made.name, made.spec.labels) == ("id1", "conf", (("tier", "web"),))
+    [row] = store.tables.all(Config)
+    assert (row.spec.data, row.stack, row.family) == (b"some", "", "")
+    with pytest.raises(CallError, match="a config called 'conf' already exists, and can't be"):
+        config(store)
+    secret(store, "conf")
+
+
+def test_data_are_returned_only_with_a_single_config() -> None:
+    store = MemoryStore()
+    assert config(store, data=b"some").config.spec.data == b""
+    [row] = store.tables.all(Config)
+    assert config_view(store.tables, row).config.spec.data == b""
+    assert config_view(store.tables, row, has_data=True).config.spec.data == b"some"
+
+
+NAMES = ["a" * 64, "a", "A1", "my-app_conf.v2", "0"]
+NO_NAMES = {
+    "": "a name is required",
+    "a" * 65: "has more than 64 characters",
+    "-a": "can't be a config's name; use letters",
+    "a.": "can't be",
+    "a/b": "can't be",
+    "a b": "can't be",
+    "a\n": "can't be",
+    "ä": "can't be",
+}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_names_are_swarms(name: str) -> None:
+    store = MemoryStore()
+    assert config(store, name).config.name == name
+    assert secret(store, name).name == name
+
+
+@pytest.mark.parametrize("name", NO_NAMES)
+def test_other_names_are_refused(name: str) -> None:
+    with pytest.raises(Rejected, match=NO_NAMES[name]) as caught:
+        config(MemoryStore(), name)
+    assert caught.value.field == "spec.name"
+
+
+def test_content_has_limits_which_messages_name() -> None:
+    store = MemoryStore()
+    config(store, "big", b"x" * 1000 * 1024)
+    secret(store, "big", b"x" * 500 * 1024)
+    with pytest.raises(Rejected, match=r"spec\.data: config 'c' has 1024001 bytes, the limit is "):
+        config(store, "c", b"x" * (1000 * 1024 + 1))
+    with pytest.raises(Rejected, match=r"the limit is 512000 \(500 KiB\)"):
+        secret(store, "c", b"x" * (500 * 1024 + 1))
+    with pytest.raises(Rejected, match="config 'c' is empty"):
+        config(store, "c", b"")
+
+
+# ----------------------------------------------------------------------------- of stack files
+
+
+def test_the_same_content_is_the_same_config() -> None:
+    store = MemoryStore()
+    first = config(store, "shop_conf", b"1", **SHOP).config
+    assert (first.name, first.stack, first.family) == ("shop_conf", "shop", "shop_conf")
+    assert config(store, "shop_conf", b"1", **SHOP).config.id == first.id
+    second = config(store, "shop_conf", b"2", **SHOP).config
+    third = config(store, "shop_conf", b"3", **SHOP).config
+    assert (second.name, third.name) == ("shop_conf-2", "shop_conf-3")
+    assert second.spec.name == "shop_conf-2"
+    assert config(store, "shop_conf", b"2", **SHOP).config.id == second.id
+    assert config(store, "shop_conf", b"1", **SHOP).config.id == first.id
+    assert len(config_names(store)) == 3
+
+
+def test_labels_of_the_same_content_are_changed_in_place() -> None:
+    store = MemoryStore()
+    first = config(store, "shop_conf", **SHOP).config
+    version = store.database.version
+    relabelled = config(store, "shop_conf", labels=pairs({"a": "b"}), **SHOP).config
+    assert (relabelled.id, relabelled.spec.labels) == (first.id, (("a", "b"),))
+    assert store.database.version == version + 1
+    [row] = store.tables.all(Config)
+    assert row.spec.data == b"1"
+
+
+def test_a_family_has_nothing_of_others() -> None:
+    store = MemoryStore()
+    config(store, "shop_conf", b"1")
+    config(store, "shop_conf-2", b"1", stack="else", is_versioned=True)
+    assert config(store, "shop_conf", b"1", **SHOP).config.name == "shop_conf-3"
+    long = "n" * 64
+    assert secret(store, long, b"1", **SHOP).name == long
+    assert secret(store, long, b"2", **SHOP).name == f"{'n' * 62}-2"
+    assert secret(store, long, b"1", **SHOP).name == long
+
+
+def test_what_is_versioned_is_of_a_stack() -> None:
+    with pytest.raises(Rejected, match="stack: '' is not a valid stack name"):
+        config(MemoryStore(), is_versioned=True)
+    with pytest.raises(Rejected, match="stack: 'no stack' is not a valid"):
+        secret(MemoryStore(), stack="no stack")
+
+
+def test_a_stacks_configs_are_listed_also_before_there_is_a_stack() -> None:
+    store = MemoryStore()
+    config(store, "b", **SHOP)
+    config(store, "a", **SHOP)
+    config(store, "other")
+    rows = of_stack(store.tables, Config, "shop")
+    assert [row.name for row in rows] == ["a", "b"]
+    assert len(of_stack(store.tables, Config, None)) == 3
+    with pytest.raises(CallError, match="there is no stack 'nosuch'"):
+        of_stack(store.tables, Config, "nosuch")
+    deploy(store, using("shop_web", ("a", "b")))
+    assert of_stack(store.tables, Secret, "shop") == []
+
+
+# ------------------------------------------------------------------------------------- using
+
+
+def test_specs_get_the_ids_of_what_they_name() -> None:
+    store = MemoryStore()
+    conf, key = config(store).config, secret(store)
+    run = store.create(using(configs=("conf",), secrets=("key",))).spec.task.run
+    assert run.configs == (FileReference(name="conf", id=conf.id, target="/etc/conf"),)
+    assert run.secrets == (FileReference(name="key", id=key.id, target="key"),)
+
+
+def test_what_is_not_there_is_refused_with_its_place() -> None:
+    store = MemoryStore()
+    config(store, "a")
+    with pytest.raises(Rejected) as caught:
+        deploy(store, using("shop_web", configs=("a", "x")))
+    assert caught.value.field == "spec.services[0].task.run.configs[1].name"
+    assert str(caught.value) == (
+        "spec.services[0].task.run.configs[1].name: there is no config 'x'; create it with "
+        "`skep config create x FILE`"
+    )
+    with pytest.raises(Rejected, match=r"^spec\.task\.run\.secrets\[0\]\.name: there is no secret"):
+        store.create(using(secrets=("a",)))
+    store.create(using())
+    with pytest.raises(Rejected, match="there is no secret 'a'"):
+        store.update(using(secrets=("a",)))
+
+
+def test_the_same_spec_changes_nothing() -> None:
+    store = MemoryStore()
+    config(store)
+    before = store.create(using(configs=("conf",)))
+    assert store.update(using(configs=("conf",))) == store.service()
+    assert store.update(before.spec).revision == 1
+    config(store, "other")
+    store.update(using(configs=("conf", "other")))
+    turned = store.update(using(configs=("other", "conf")))
+    assert (turned.revision, turned.task_revision) == (3, 2)
+
+
+def test_another_object_of_the_same_name_is_a_change() -> None:
+    store = MemoryStore()
+    first = config(store).config
+    spec = store.create(using(configs=("conf",))).spec
+    store.update(using())
+    store.settle_update()
+    store.remove(remove_config, "conf")
+    second = config(store).config
+    with pytest.raises(Rejected, match=r"configs\[0\]\.id: there is no config 'conf' with the id "):
+        store.update(spec)
+    again = store.update(using(configs=("conf",)))
+    assert ids(again) == [second.id] != [first.id]
+    assert again.task_revision == again.revision == 3
+
+
+# ---------------------------------------------------------------------------------- removing
+
+
+def test_what_is_used_stays() -> None:
+    store = MemoryStore()
+    config(store)
+    secret(store)
+    store.create(using("web", ("conf",), ("key",)))
+    store.create(using("api", ("conf",)))
+    with pytest.raises(
+        CallError, match="config 'conf' is used by services api, web; remove those"
+    ) as e:
+        store.remove(remove_config, "conf")
+    assert e.value.code is Code.FAILED_PRECONDITION
+    with pytest.raises(CallError, match="secret 'key' is used by service web;"):
+        store.remove(remove_secret, "key")
+    [row] = store.tables.all(Config)
+    assert config_view(store.tables, row).services == ("api", "web")
+    store.remove(remove_service, "web")
+    store.remove(remove_service, "api")
+    assert store.remove(remove_config, "conf").name == "conf"
+    assert store.remove(remove_secret, "key").name == "key"
+    assert not config_names(store)
+
+
+def test_what_an_update_may_go_back_to_stays() -> None:
+    store = MemoryStore()
+    config(store)
+    store.create(using(configs=("conf",)))
+    store.update(using())
+    with pytest.raises(
+        CallError, match="config 'conf' is still needed by an earlier spec of service web"
+    ):
+        store.remove(remove_config, "conf")
+    store.settle_update()
+    store.remove(remove_config, "conf")
+    config(store)
+    request = RollbackServiceRequest(request_id="r", ref="web")
+    with pytest.raises(
+        CallError, match=r"^revision: config 'conf' of that revision was removed; "
+    ) as e:
+        store.do(lambda tx: rollback_service(tx, request))
+    assert e.value.code is Code.FAILED_PRECONDITION
+    [base] = [row for row in store.tables.all(Revision) if row.number == 1]
+    assert missing_file(store.tables, base.spec) == "config 'conf' of that revision was removed"
+
+
+@pytest.mark.parametrize("kind", ["config", "secret"])
+def test_what_tasks_of_a_release_that_was_given_up_have_stays(kind: str) -> None:
+    """One of them that is lost before its turn has come is replaced by its like."""
+    store = MemoryStore()
+    (config if kind == "config" else secret)(store, "it")
+    remove = remove_config if kind == "config" else remove_secret
+    store.create(using())
+    uses: dict[str, Any] = {f"{kind}s": ("it",)}
+    store.give_up_release(using(**uses))
+    with pytest.raises(CallError, match=rf"{kind} 'it' is still needed by an earlier spec"):
+        store.remove(remove, "it")
+    store.stop_tasks()
+    store.remove(remove, "it")
+
+
+def test_a_rollback_has_the_very_objects_of_that_time() -> None:
+    store = MemoryStore()
+    first = config(store, "conf").config
+    config(store, "new")
+    store.create(using(configs=("conf",)))
+    store.update(using(configs=("new",)))
+    [base] = [row for row in store.tables.all(Revision) if row.number == 1]
+    back = store.do(lambda tx: roll_back(tx, store.service(), base, "it failed", is_automatic=True))
+    assert (ids(back), back.task_revision) == ([first.id], 1)
+
+
+def test_what_does_not_exist_can_not_be_removed() -> None:
+    store = MemoryStore()
+    secret(store)
+    with pytest.raises(CallError, match="there is no config 'key'"):
+        store.remove(remove_config, "key")
+    assert store.remove(remove_secret, "id1").name == "key"
+
+
+# ---------------------------------------------------------------------------- with their stack
+
+
+def test_files_uploaded_for_the_next_deploy_survive_the_previous_update() -> None:
+    store = MemoryStore()
+    config(store, "shop_conf", b"1", **SHOP)
+    deploy(store, using("web", ("shop_conf",)))
+    config(store, "shop_conf", b"2", **SHOP)
+    secret(store, "shop_key", b"1", **SHOP)
+    store.complete()
+    assert config_names(store) == ["shop_conf", "shop_conf-2"]
+    # The next deploy uses only the config, so its completion collects the secret.
+    deploy(store, using("web", ("shop_conf-2",)))
+    assert [row.name for row in store.tables.all(Secret)] == ["shop_key"]
+    store.complete()
+    assert not list(store.tables.all(Secret))
+
+
+def test_a_deploy_collects_what_nothing_can_use_any_more() -> None:
+    store = MemoryStore()
+    config(store, "by_hand")
+    config(store, "shop_hand", stack="shop")
+    config(store, "shop_conf", b"1", **SHOP)
+    secret(store, "shop_key", b"1", **SHOP)
+    config(store, "else", b"1", stack="else", is_versioned=True)
+    deploy(store, using("web", ("shop_conf",), ("shop_key",)))
+    config(store, "shop_conf", b"2", **SHOP)
+    deploy(store, using("web", ("shop_conf-2",), ("shop_key",)))
+    assert "shop_conf" in config_names(store), "a kept revision has it"
+    store.settle_update()
+    forget_revisions(store)
+    deploy(store, using("web", ("shop_conf-2",)))
+    store.complete()
+    assert config_names(store) == ["by_hand", "else", "shop_conf-2", "shop_hand"]
+    assert [row.name for row in store.tables.all(Secret)] == ["shop_key"]
+    store.settle_update()
+    forget_revisions(store)
+    deploy(store, using("web", ("shop_conf-2",)))
+    store.complete()
+    assert not list(store.tables.all(Secret))
+
+
+def test_a_stack_goes_with_its_configs_and_secrets() -> None:
+    store = MemoryStore()
+    config(store, "by_hand")
+    config(store, "shop_conf", **SHOP)
+    secret(store, "shop_key", **SHOP)
+    deploy(store, using("shop_web", ("shop_conf", "by_hand"), ("shop_key",)))
+    store.create(using("other", ("shop_conf",)))
+    with pytest.raises(CallError, match="stack 'shop': config 'shop_conf' is used by service oth"):
+        store.remove(remove_stack, "shop")
+    assert not store.service("shop_web").is_removing
+    store.remove(remove_service, "other")
+    store.remove(remove_stack, "shop")
+    assert config_names(store) == ["by_hand"]
+    assert not list(store.tables.all(Secret))
+
+
+# ----------------------------------------------------------------------------------- secrecy
+
+
+def test_no_form_of_a_secret_shows_its_data() -> None:
+    store = MemoryStore()
+    view = secret(store, data=b"swordfish")
+    [row] = store.tables.all(Secret)
+    request = CreateSecretRequest(request_id="r", spec=row.spec)
+    for shown in (view, row, row.spec, request, secret_view(store.tables, row)):
+        assert "swordfish" not in repr(shown)
+        assert "swordfish" not in str(shown)
+    assert repr(row.spec) == "SecretSpec(name='key', data=..., labels=(), is_template=False)"

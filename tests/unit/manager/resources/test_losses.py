@@ -1,0 +1,76 @@
+"""After a cluster restore, tasks wait for a decision about their data."""
+
+from __future__ import annotations
+
+import pytest
+
+from skep.domain.base import ClusterId, NodeId, VolumeId, replace
+from skep.domain.rows.objects import Cluster, Object, Volume
+from skep.domain.rows.states import TaskState
+from skep.domain.spec.service import ServiceMode
+from skep.domain.spec.storage import SHARED, Mount, MountKind
+from skep.manager.resources.core.losses import resolve_loss, restore_database
+from skep.manager.resources.core.volumes import why_in_use
+from skep.manager.store.core.command import Database
+from skep.manager.store.core.tables import Tables
+from skep.manager.store.core.transaction import Transaction
+from tests.unit.manager.scheduler.test_volumes import (
+    NODES,
+    Pass,
+    mounting,
+    placed_at,
+    storing,
+    waiting,
+    web,
+)
+
+BIND = Mount(kind=MountKind.BIND, source="/srv/pg", target="/data")
+NFS = mounting(driver_options=(("type", "nfs"),))
+SHARED_ROW = Volume(id=VolumeId("data"), name="data", driver=SHARED)
+
+
+def restored(*rows: Object) -> list[Volume]:
+    old = Database()
+    for row in (Cluster(id="old"), *NODES, *rows):
+        old.tables.put(row)
+    return list(restore_database(old, ClusterId("new"), 0, 1).tables.all(Volume))
+
+
+def running_on(node: str) -> Object:
+    task = waiting("old")
+    return replace(task, node_id=NodeId(node), status=replace(task.status, state=TaskState.RUNNING))
+
+
+@pytest.mark.parametrize(
+    ("rows", "reason"),
+    [
+        ((web(mounting()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
+        ((web(BIND), running_on("n2")), "bind mount /srv/pg was on node n2"),
+        ((web(mounting(driver=SHARED)), SHARED_ROW), "from before the cluster was restored"),
+        ((web(NFS, stop_after_disconnect_ns=10**10),), "from before the cluster was restored"),
+    ],
+)
+def test_a_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason: str) -> None:
+    [volume], node = restored(*rows), storing("n1", "ready")
+    blocked = Pass(node, rows[0], volume, waiting("a"))
+    assert reason in blocked.decided["a"]
+    assert why_in_use(blocked.tables, volume) == ""
+    resolved = resolve_loss(Transaction(blocked.tables, 1), volume, node)
+    assert Pass(node, rows[0], resolved, waiting("a")).decided == {"a": "n1"}
+
+
+@pytest.mark.parametrize(
+    "service", [web(mounting(is_movable=True)), web(mounting(), mode=ServiceMode.GLOBAL)]
+)
+def test_volumes_that_may_start_empty_need_no_decision(service: Object) -> None:
+    [volume] = restored(service, placed_at("data", ("web", 1, "n2")))
+    assert volume.lost == ()
+
+
+def test_slots_with_separate_copies_are_restored_separately() -> None:
+    [volume] = restored(web(mounting()), placed_at("data", ("web", 1, "n1"), ("web", 2, "n2")))
+    tables = Tables()
+    tables.put(volume)
+    volume = resolve_loss(Transaction(tables, 1), volume, NODES[1])
+    assert [(place.slot, place.node_id) for place in volume.places] == [(2, "n2")]
+    assert [place.slot for place in volume.lost] == [1]

@@ -1,0 +1,63 @@
+"""The specs that are kept of a stack, to which all its services can return together."""
+
+from __future__ import annotations
+
+from skep.domain.base import ConfigId, replace
+from skep.domain.messages.control import DeployStackRequest
+from skep.domain.rows.objects import Config, Service
+from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.service import DOCKER, ServiceSpec
+from skep.domain.spec.storage import ConfigSpec, FileReference
+from skep.manager.control.core.stacks import (
+    deploy_stack,
+    remove_stack,
+)
+from skep.manager.resources.core.stack_revisions import REVISIONS_KEPT, revisions_of
+from tests.unit.manager.build import service_spec
+from tests.unit.manager.control.memorystore import MemoryStore
+
+
+def kept(store: MemoryStore) -> list[StackRevision]:
+    [stack] = store.tables.all(Stack)
+    return revisions_of(store.tables, stack)
+
+
+def with_command(name: str, command: str) -> ServiceSpec:
+    spec = service_spec(name)
+    return replace(spec, task=replace(spec.task, run=replace(spec.task.run, command=(command,))))
+
+
+def test_each_change_of_a_stack_is_a_revision_and_the_newest_are_kept() -> None:
+    store = MemoryStore()
+    for number in range(REVISIONS_KEPT + 3):
+        for _ in range(2):
+            store.deploy(with_command("a", f"run-{number}"))
+    numbers = [row.number for row in kept(store)]
+    assert numbers == [*range(REVISIONS_KEPT + 3, 3, -1)]
+    assert store.tables.count(StackRevision) == REVISIONS_KEPT
+    store.remove(remove_stack, "shop")
+    assert store.tables.count(StackRevision) == 0
+
+
+def test_an_earlier_revision_can_be_deployed_again_with_its_services_and_files() -> None:
+    store = MemoryStore()
+
+    spec = ConfigSpec(name="conf", data=b"x")
+    conf = Config(id=ConfigId("conf"), name="conf", spec=spec, stack="shop", family="conf")
+    store.do(lambda tx: tx.create(conf))
+    web = service_spec("web")
+    run = replace(web.task.run, image="web:1", configs=(FileReference(name="conf"),))
+    task = replace(web.task, run=run, engine=DOCKER)
+    store.deploy(replace(web, task=task), service_spec("old"))
+    store.deploy(with_command("web", "next"), service_spec("new"), is_prune=True)
+    # No service uses it at present, but the first revision does.
+    assert store.tables.get(Config, "conf") is not None
+    first = kept(store)[-1]
+    request = DeployStackRequest(request_id="back", spec=first.spec, is_prune=True)
+    assert first.spec.services[0].task.run.configs == (FileReference(name="conf", id="conf"),)
+    # Its last task has ended.
+    store.do(lambda tx: tx.remove(Service, store.service("old").id))
+    done = store.do(lambda tx: deploy_stack(tx, request, store.new_id))
+    assert (done.created, done.updated, done.removed) == (("old",), ("web",), ("new",))
+    assert done.stack.revision == 3
+    assert store.service("web").spec == first.spec.services[0]

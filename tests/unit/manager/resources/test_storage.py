@@ -1,0 +1,437 @@
+"""Configs, secrets, registries and volumes in the control API, which returns no secret."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Any, TypeVar
+
+import pytest
+
+from skep.api import codec
+from skep.domain.base import NodeId, RegistryId, Struct, VolumeId, pairs, replace
+from skep.domain.checks.files import registry_name
+from skep.domain.messages.control import (
+    GetRequest,
+    RemoveRequest,
+    RemoveResponse,
+    WatchAction,
+    WatchEvent,
+    WatchRequest,
+)
+from skep.domain.messages.files import (
+    ConfigView,
+    CreateConfigRequest,
+    CreateSecretRequest,
+    CreateVolumeRequest,
+    ListConfigsRequest,
+    ListConfigsResponse,
+    ListRegistriesRequest,
+    ListRegistriesResponse,
+    ListSecretsRequest,
+    ListSecretsResponse,
+    ListVolumesRequest,
+    ListVolumesResponse,
+    RegistryView,
+    SecretView,
+    SetRegistryRequest,
+    VolumeView,
+)
+from skep.domain.messages.session import FileDependency, FileKind, RegistryLogin, VolumeDeleted
+from skep.domain.rows.nodes import BOOT_NOTE, ENGINE_NOTE, Node, RemovedVolume
+from skep.domain.rows.objects import Config, Registry, Secret, Volume, VolumePlace
+from skep.domain.spec.service import DOCKER, PROCESS, ServiceSpec
+from skep.domain.spec.storage import (
+    CONFIG_LIMIT_BYTES,
+    SECRET_LIMIT_BYTES,
+    ConfigSpec,
+    Mount,
+    MountKind,
+    SecretSpec,
+)
+from skep.errors import CallError, Code, Rejected
+from skep.manager.control.watch import Watches
+from skep.manager.dispatcher.core.nodes import volume_deleted
+from skep.manager.resources.core.files import remove_registry, set_registry
+from skep.manager.resources.core.volumes import (
+    REMOVED_LIMIT,
+    create_volume,
+    remove_volume,
+    uses,
+    volume_views,
+)
+from skep.runtime.env import Env
+from tests.support.simulated import in_simulation
+from tests.unit.manager.build import node, service_spec
+from tests.unit.manager.control.memorystore import MemoryStore
+from tests.unit.manager.control.test_control import Setup, with_setup
+from tests.unit.manager.streams import FakeStream
+
+A = TypeVar("A", bound=Struct)
+HIDDEN = "xyzzy-swordfish"
+
+
+# ------------------------------------------------------------------------------ by the handlers
+
+
+def test_the_answer_shows_a_created_config_as_committed() -> None:
+    async def body(setup: Setup) -> None:
+        spec = ConfigSpec(name="conf", data=b"x" * CONFIG_LIMIT_BYTES, labels=pairs({"a": "b"}))
+        request = CreateConfigRequest(request_id="r1", spec=spec)
+        made = [await setup.ask("CreateConfig", request, ConfigView) for _ in range(2)]
+        assert made[0] == made[1]
+        assert made[0].config.version == 1
+        assert made[0].config.spec == replace(spec, data=b"")
+        [row] = setup.store.tables.all(Config)
+        whole = await setup.ask("GetConfig", GetRequest(ref="conf"), ConfigView)
+        assert (whole.config, whole.config.spec) == (row, spec)
+        listed = await setup.ask("ListConfigs", ListConfigsRequest(), ListConfigsResponse)
+        assert listed.configs == (made[0],)
+        request_to_remove = RemoveRequest(request_id="r2", ref="conf")
+        gone = await setup.ask("RemoveConfig", request_to_remove, RemoveResponse)
+        assert (gone.id, gone.name) == (row.id, "conf")
+        again = await setup.ask("CreateConfig", request, ConfigView)
+        assert again.config.id == row.id
+        assert not list(setup.store.tables.all(Config))
+
+    with_setup(body)
+
+
+def test_the_largest_secret_is_taken() -> None:
+    async def body(setup: Setup) -> None:
+        spec = SecretSpec(name="key", data=b"x" * SECRET_LIMIT_BYTES)
+        made = await setup.ask(
+            "CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView
+        )
+        assert (made.name, made.version) == ("key", 1)
+
+    with_setup(body)
+
+
+def test_a_secret_and_a_password_never_come_out(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+
+    async def body(setup: Setup) -> None:
+        out: list[Any] = []
+        secret = SecretSpec(name="key", data=HIDDEN.encode())
+        login = {"name": "docker.io", "username": "me", "password": HIDDEN}
+        calls: list[tuple[str, Struct, type[Struct]]] = [
+            ("CreateSecret", CreateSecretRequest(request_id="r1", spec=secret), SecretView),
+            ("SetRegistry", SetRegistryRequest(request_id="r2", **login), RegistryView),
+            ("GetSecret", GetRequest(ref="key"), SecretView),
+            ("ListSecrets", ListSecretsRequest(), ListSecretsResponse),
+            ("ListRegistries", ListRegistriesRequest(), ListRegistriesResponse),
+            # What is refused.
+            ("CreateSecret", CreateSecretRequest(request_id="r3", spec=secret), SecretView),
+            ("CreateSecret", CreateSecretRequest(request_id="r2", spec=secret), SecretView),
+            ("SetRegistry", SetRegistryRequest(request_id="r1", **login), RegistryView),
+            ("SetRegistry", SetRegistryRequest(request_id="", **login), RegistryView),
+            (
+                "SetRegistry",
+                SetRegistryRequest(request_id="r4", **{**login, "name": "a b"}),
+                RegistryView,
+            ),
+            (
+                "CreateSecret",
+                CreateSecretRequest(
+                    request_id="r5", spec=replace(secret, data=secret.data * 100_000)
+                ),
+                SecretView,
+            ),
+            (
+                "CreateSecret",
+                CreateSecretRequest(request_id="r6", spec=replace(secret, name="no name")),
+                SecretView,
+            ),
+            ("RemoveSecret", RemoveRequest(request_id="r7", ref="key"), RemoveResponse),
+            ("RemoveRegistry", RemoveRequest(request_id="r8", ref="docker.io"), RemoveResponse),
+        ]
+        refused = 0
+        for name, request, kind in calls:
+            logging.getLogger("skep").debug("%s %r", name, request)
+            try:
+                out.append(repr(await setup.ask(name, request, kind)))
+                handler = setup.handlers[f"skep.v1.Control/{name}"]
+                out.append(await handler(codec.encode(request)))
+            except (Rejected, CallError) as error:
+                refused += 1
+                out += [repr(error), str(error), repr(getattr(error, "details", ""))]
+        assert refused == 7, out
+        out += setup.store.window.since(0) or ()
+        assert len(out) > 25
+        for each in out:
+            assert HIDDEN.encode() not in (each if isinstance(each, bytes) else b"")
+            assert HIDDEN not in repr(each)
+
+    with_setup(body)
+    assert "SetRegistry" in caplog.text
+    assert HIDDEN not in caplog.text
+
+
+def test_what_nodes_are_given_is_not_shown_in_words() -> None:
+    file = FileDependency(id="i", name="key", kind=FileKind.SECRET, data=HIDDEN.encode())
+    login = RegistryLogin(server="docker.io", username="me", password=HIDDEN)
+    registry = Registry(id=RegistryId("r"), name="docker.io", username="me", password=HIDDEN)
+    for each in (file, login, registry):
+        assert HIDDEN not in repr(each)
+        assert "..." in repr(each)
+
+
+def test_watchers_get_configs_and_secrets_without_their_data() -> None:
+    async def body(env: Env) -> None:
+        setup, stream = Setup(env), FakeStream()
+        watcher = asyncio.ensure_future(Watches(env, setup.store).serve(stream))
+        stream.deliver(WatchRequest(from_version=0, kinds=("config", "secret")))
+        conf = ConfigSpec(name="conf", data=HIDDEN.encode())
+        key = SecretSpec(name="key", data=HIDDEN.encode())
+        await setup.ask("CreateConfig", CreateConfigRequest(request_id="1", spec=conf), ConfigView)
+        await setup.ask("CreateSecret", CreateSecretRequest(request_id="2", spec=key), SecretView)
+        await setup.ask("RemoveSecret", RemoveRequest(request_id="3", ref="key"), RemoveResponse)
+        await asyncio.sleep(1.0)
+        watcher.cancel()
+        events = [each for each in stream.messages(WatchEvent) if each.action is not None]
+        assert [each.action for each in events] == [
+            WatchAction.CREATE,
+            WatchAction.CREATE,
+            WatchAction.REMOVE,
+        ]
+        [config_row] = setup.store.tables.all(Config)
+        assert events[0].config == replace(config_row, spec=ConfigSpec(name="conf"))
+        assert events[1].secret is not None
+        assert (events[1].secret.name, events[1].secret.version) == ("key", 2)
+        assert HIDDEN.encode() not in b"".join(stream.sent)
+
+    in_simulation(body)
+
+
+def test_a_stores_window_keeps_no_content() -> None:
+    async def body(setup: Setup) -> None:
+        spec = SecretSpec(name="key", data=b"x")
+        await setup.ask("CreateSecret", CreateSecretRequest(request_id="r", spec=spec), SecretView)
+        [row] = setup.store.tables.all(Secret)
+        assert row.spec.data == b"x"
+        kept = [each.row for each in setup.store.window.since(0) or ()]
+        assert [each.spec.data for each in kept if isinstance(each, Secret)] == [b""]
+
+    with_setup(body)
+
+
+# ----------------------------------------------------------------------------------- registries
+
+
+HUB = ["", "docker.io", "index.docker.io", "https://index.docker.io/v1/", "registry-1.docker.io"]
+OTHERS = {
+    "Registry.Example.COM:5000": "registry.example.com:5000",
+    "https://reg.example.com/": "reg.example.com",
+    "http://localhost:5000/v2/": "localhost:5000",
+    "[::1]:5000": "[::1]:5000",
+}
+
+
+@pytest.mark.parametrize("text", HUB)
+def test_docker_hub_has_many_names(text: str) -> None:
+    assert registry_name(text) == "docker.io"
+
+
+@pytest.mark.parametrize("text", OTHERS)
+def test_a_registry_has_one_name(text: str) -> None:
+    assert registry_name(text) == OTHERS[text]
+
+
+def login(
+    store: MemoryStore, name: str, username: str = "me", password: str = "pw"
+) -> RegistryView:
+    request = SetRegistryRequest(request_id="r", name=name, username=username, password=password)
+    return store.do(lambda tx: set_registry(tx, request, store.new_id))
+
+
+def test_a_login_takes_the_place_of_the_one_before() -> None:
+    store = MemoryStore()
+    first = login(store, "https://index.docker.io/v1/")
+    assert (first.name, first.username) == ("docker.io", "me")
+    version = store.database.version
+    login(store, "docker.io")
+    assert store.database.version == version, "nothing is new"
+    second = login(store, "docker.io", "you", "other")
+    assert (second.id, second.username) == (first.id, "you")
+    [row] = store.tables.all(Registry)
+    assert (row.username, row.password) == ("you", "other")
+    login(store, "reg.example.com")
+    assert store.remove(remove_registry, "index.docker.io").name == "docker.io"
+    assert store.remove(remove_registry, "reg.example.com").name == "reg.example.com"
+    with pytest.raises(CallError, match=r"there is no registry 'reg\.example\.com'"):
+        store.remove(remove_registry, "reg.example.com")
+
+
+BAD_LOGINS = {
+    "name": {"name": "no registry"},
+    "username": {"username": ""},
+    "password": {"password": ""},
+}
+
+
+@pytest.mark.parametrize("field", BAD_LOGINS)
+def test_a_login_that_can_not_be_is_refused(field: str) -> None:
+    with pytest.raises(Rejected) as caught:
+        login(MemoryStore(), **{"name": "reg.example.com", **BAD_LOGINS[field]})
+    assert caught.value.field == field
+    with pytest.raises(Rejected, match="longer than 16384 characters"):
+        login(MemoryStore(), "reg.example.com", password="x" * 16385)
+
+
+# -------------------------------------------------------------------------------------- volumes
+
+
+def mounting(*sources: str, kind: MountKind = MountKind.VOLUME) -> ServiceSpec:
+    of = service_spec()
+    mounts = tuple(Mount(kind=kind, source=each, target=f"/{n}") for n, each in enumerate(sources))
+    run = replace(of.task.run, image="app", mounts=mounts)
+    return replace(of, task=replace(of.task, run=run, engine=DOCKER))
+
+
+def test_a_volume_is_used_by_its_name_or_by_a_template() -> None:
+    assert uses(mounting("data"), "data")
+    assert uses(mounting("other", "data-{{.Task.Slot}}"), "data-3")
+    assert uses(mounting("{{.Service.Name}}-data"), "web-data")
+    assert not uses(mounting("data"), "data-3")
+    assert not uses(mounting("data-{{.Task.Slot}}"), "data-")
+    assert not uses(mounting("a.ta{{.Task.Slot}}"), "data3")
+    assert not uses(mounting("data", kind=MountKind.BIND), "data")
+    assert not uses(mounting(""), "")
+
+
+def test_a_volume_is_forgotten_once_it_is_unused() -> None:
+    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="data", places=(place,)))
+    store.create(mounting("data"))
+    [view] = volume_views(store.tables, store.tables.all(Volume))
+    assert (view.volume.places, view.services) == ((place,), ("web",))
+    with pytest.raises(CallError, match="volume 'data' is used by service web; remove that s") as e:
+        store.remove(remove_volume, "data")
+    assert e.value.code is Code.FAILED_PRECONDITION
+    store.update(mounting())
+    # Tasks that come back would look for what they had.
+    with pytest.raises(
+        CallError, match="volume 'data' is still needed by an earlier spec of service web"
+    ):
+        store.remove(remove_volume, "data")
+    store.settle_update()
+    assert store.remove(remove_volume, "data").id == "v1"
+    assert not list(store.tables.all(Volume))
+
+
+def test_every_node_with_files_of_a_removed_volume_deletes_them() -> None:
+    def at(name: str, engine: str = DOCKER) -> VolumePlace:
+        return VolumePlace(service_name="web", slot=1, node_id=NodeId(name), engine=engine)
+
+    def running(name: str, engine_id: str) -> Node:
+        notes = pairs({ENGINE_NOTE: engine_id, BOOT_NOTE: "b"})
+        return replace(node(name), description=replace(node(name).description, notes=notes))
+
+    places = (at("n1"), at("n1", PROCESS), at("gone"))
+    volume = Volume(id=VolumeId("v1"), name="data", places=places, former_places=(at("n2"),))
+    store = MemoryStore(
+        volume, running("n1", "e1"), running("n2", "e2"), running("n3", "e2"), running("n4", "e3")
+    )
+
+    def left() -> dict[str, list[str]]:
+        nodes = store.tables.all(Node)
+        return {row.id: [each.engine for each in row.removed_volumes] for row in nodes}
+
+    assert set(store.remove(remove_volume, "data").nodes) == {"n1", "n2", "n3"}
+    # The last two have one engine, whichever of them returns first.
+    assert left() == {"n1": [DOCKER, PROCESS], "n2": [DOCKER], "n3": [DOCKER], "n4": []}
+    done = VolumeDeleted(id=VolumeId("v1"), engine=DOCKER)
+    store.do(lambda tx: volume_deleted(tx, NodeId("n1"), replace(done, problem="in use")))
+    row = store.tables.get(Node, "n1")
+    assert row is not None
+    assert [each.problem for each in row.removed_volumes] == ["in use", ""]
+    store.do(lambda tx: volume_deleted(tx, NodeId("n1"), done))
+    store.do(lambda tx: volume_deleted(tx, NodeId("n3"), done))
+    assert left() == {"n1": [PROCESS], "n2": [], "n3": [], "n4": []}
+
+
+def test_one_deployer_can_not_leave_nodes_with_ever_more_files_to_delete() -> None:
+    """Removed volumes count to no quota, and a task that doesn't end can keep their files."""
+    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
+    left = tuple(
+        RemovedVolume(id=VolumeId(f"r{number}"), name=f"shop_{number}", owner="dora")
+        for number in range(REMOVED_LIMIT - 1)
+    )
+    store = MemoryStore(
+        replace(node(), removed_volumes=left),
+        *(
+            Volume(id=VolumeId(name), name=name, places=(place,), owner=owner)
+            for name, owner in (("a", "dora"), ("b", "dora"), ("c", "emil"), ("d", ""))
+        ),
+    )
+    store.remove(remove_volume, "a")
+    with pytest.raises(CallError, match="has yet to delete the files of 1000 removed volumes of d"):
+        store.remove(remove_volume, "b")
+    for other in ("c", "d"):
+        store.remove(remove_volume, other)
+    assert [row.name for row in store.tables.all(Volume)] == ["b"]
+
+
+def test_tasks_of_a_release_that_was_given_up_keep_their_volume_known() -> None:
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="data"))
+    store.create(mounting())
+    store.give_up_release(mounting("data"))
+    with pytest.raises(CallError, match=r"volume 'data' is still needed by an earlier spec"):
+        store.remove(remove_volume, "data")
+    store.stop_tasks()
+    store.remove(remove_volume, "data")
+
+
+def test_a_spec_that_names_a_volume_gets_its_driver() -> None:
+    store = MemoryStore()
+    options = pairs({"type": "nfs", "device": ":/a", "o": "addr=10.0.0.9"})
+    for name, driver, given in (("media", "shared", ()), ("old", "local", options)):
+        request = CreateVolumeRequest(
+            request_id="r", name=name, driver=driver, driver_options=given
+        )
+        for _ in range(2):
+            made = store.do(lambda tx, r=request: create_volume(tx, r, store.new_id))
+            assert (made.volume.name, made.services) == (name, ())
+    created = store.create(mounting("media", "old", "new"))
+    drivers = [(at.driver, at.driver_options) for at in created.spec.task.run.mounts]
+    assert drivers == [("shared", ()), ("", options), ("", ())]
+    # The same spec changes nothing.
+    assert store.update(mounting("media", "old", "new")).revision == 1
+    with pytest.raises(CallError, match="already exists, with the driver 'shared'; choose"):
+        store.do(
+            lambda tx: create_volume(
+                tx, CreateVolumeRequest(request_id="r", name="media"), store.new_id
+            )
+        )
+
+
+def test_a_shared_volume_is_known_from_its_first_use() -> None:
+    place = VolumePlace(service_name="web", slot=1, node_id=node().id)
+    store = MemoryStore(Volume(id=VolumeId("v1"), name="local", places=(place,)))
+
+    def sharing(source: str) -> ServiceSpec:
+        spec = mounting(source)
+        mounts = tuple(replace(at, driver="shared") for at in spec.task.run.mounts)
+        return replace(spec, task=replace(spec.task, run=replace(spec.task.run, mounts=mounts)))
+
+    store.deploy(sharing("data"))
+    row = store.tables.named(Volume, "data")
+    assert row is not None
+    assert (row.driver, row.stack) == ("shared", "shop")
+    with pytest.raises(CallError, match="'local' exists with the driver 'local', and its files"):
+        store.update(sharing("local"))
+
+
+def test_volumes_are_listed_by_name() -> None:
+    async def body(setup: Setup) -> None:
+        for number, name in enumerate(("b", "a")):
+            row = Volume(id=VolumeId(f"v{number}"), name=name)
+            await setup.store.update(lambda tx, row=row: tx.create(row))  # type: ignore[misc]
+        listed = await setup.ask("ListVolumes", ListVolumesRequest(), ListVolumesResponse)
+        assert [each.volume.name for each in listed.volumes] == ["a", "b"]
+        assert (await setup.ask("GetVolume", GetRequest(ref="v1"), VolumeView)).volume.name == "a"
+        gone = RemoveRequest(request_id="r", ref="a")
+        assert (await setup.ask("RemoveVolume", gone, RemoveResponse)).id == "v1"
+
+    with_setup(body)
