@@ -27,6 +27,8 @@ from skep.manager.raft.core.model import Leadership
 from skep.manager.reconciler.loop import Reconciler, key_queue
 from skep.manager.scheduler.actor import Scheduler
 from skep.manager.services.restores import unlock_all
+from skep.manager.stacks.preview_reaper import DeleteFiles, Expiry
+from skep.manager.stacks.updater import StackUpdater
 from skep.manager.storage.actor import StorageKeeper
 from skep.manager.store.core.transaction import Transaction
 from skep.manager.store.store import OutcomeUnknown, Store
@@ -42,6 +44,7 @@ RECONCILERS: Mapping[str, type[Reconciler]] = {
     "reaper": Reaper,
     "allocator": Allocator,
     "images": ImageKeeper,
+    "stacks": StackUpdater,
 }
 
 
@@ -68,8 +71,8 @@ class LeaderComponents(Actor[Leadership]):
         self.takes_datagrams = False
         # Only real nodes can store.
         self.keeps_storage = False
-        # What upper layers add to RECONCILERS, by name.
-        self.upper_reconcilers: dict[str, Callable[..., Reconciler]] = {}
+        # Deletes the files of a shared volume. Required for reaping expired previews.
+        self.delete_volume_files: DeleteFiles | None = None
         self._config = config
         self._store = store
         self._endpoints = endpoints
@@ -160,11 +163,14 @@ class LeaderComponents(Actor[Leadership]):
         self._term = term
         ticks: Mailbox[Any] = Mailbox("dispatcher")
         children = [Child("dispatcher", ticks, lambda: self._new_dispatcher(ticks, term))]
-        kinds: dict[str, Callable[..., Reconciler]] = {**RECONCILERS, **self.upper_reconcilers}
-        for name, kind in kinds.items():
+        for name, kind in RECONCILERS.items():
             keys = key_queue(name)
             make = partial(kind, self.env, keys, self._store, term)
             children.append(Child(name, keys, make))
+        if self.delete_volume_files is not None:
+            keys = key_queue("previews")
+            reap = partial(Expiry, self.env, keys, self._store, term, self.delete_volume_files)
+            children.append(Child("previews", keys, reap))
         keys = key_queue("scheduler")
         schedule = partial(Scheduler, self.env, keys, self._store, term, self._suspicious_nodes)
         children.append(Child("scheduler", keys, schedule))

@@ -46,8 +46,6 @@ from skep.manager.rpc.calls import CallStream
 from skep.manager.rpc.shared import WithStreams
 from skep.manager.server.autolock import Autolock, no_identity
 from skep.manager.server.tables import Shows
-from skep.manager.stacks.preview_reaper import Expiry
-from skep.manager.stacks.updater import StackUpdater
 from skep.manager.store.store import Store
 from skep.manager.timeseries.core.retention import HistoryDisk
 from skep.manager.timeseries.service import History
@@ -88,7 +86,6 @@ class ManagerNode:
         self._autolock = Autolock(env, self.store, keys, protect_identity)
         self.store.on_restored = self.endpoints.restored
         self.components = LeaderComponents(env, self.store, config, self.endpoints, on_fatal)
-        self.components.upper_reconcilers["stacks"] = StackUpdater
         self.leader = self.components.client
         self.leader.links = links
         self.raft = RaftNode(
@@ -115,9 +112,7 @@ class ManagerNode:
         self._authorizer.on_refused = self._audit.refused
         self._execs = Execs(env, self.store, self.leader, config.cluster_id, self._audit.note)
         self._volumes = VolumeJobs(env, self.store, self._execs, self._audit.note)
-        self.components.upper_reconcilers["previews"] = partial(
-            Expiry, delete_files=self._volumes.delete
-        )
+        self.components.delete_volume_files = self._volumes.delete
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = History(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes
