@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from skep.api import codec
+from skep.domain import wire_text
 from skep.domain.base import ClusterId, NodeId
 from skep.domain.identity import current_caller
 from skep.domain.messages.execution import (
@@ -146,7 +147,7 @@ class Execs:
         either ends. Raises CallError."""
         if sessions.session_of(node_id) is None:
             name = node_name(self.store.tables, node_id)
-            raise failed_precondition(f"node {name} is not connected")
+            raise failed_precondition(wire_text.node_not_connected(name))
         is_observing = message.job is not None and message.job.action in OBSERVING
         with (self._observers if is_observing else self._places).place():
             opened = self._opened[message.stream_id] = _Opened(node_id)

@@ -8,7 +8,8 @@ from typing import Protocol
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import ALL_PORTS, Diagnosis, NetworkQuestion, RouterFiles
+from skep.domain.messages.endpoints import Diagnosis, NetworkQuestion, RouterFiles
+from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import Addressing
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 

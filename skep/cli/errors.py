@@ -92,7 +92,7 @@ def _advised(text: str, error: BaseException) -> str:
         errors.Conflict: "look at it again, and repeat the command",
     }
     hint = advice.get(type(error))
-    if isinstance(error, errors.Unavailable) and error.answered and "can't be reached" not in text:
+    if isinstance(error, errors.Unavailable) and error.answered and not error.unreachable:
         # All managers run, for instance with full disks.
         hint = "see the state of its managers: skep cluster status"
     return f"{text}; {hint}" if hint else text

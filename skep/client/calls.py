@@ -24,6 +24,7 @@ from skep.client.errors import (
     Unavailable,
     from_call,
 )
+from skep.domain import wire_text
 from skep.domain.base import Struct
 from skep.domain.messages.control import (
     GetClusterRequest,
@@ -229,7 +230,8 @@ class _Attempts:
             return OutcomeUnknown(f"{problem} ({why})" if why else problem)
         details = dict(self._last.details) if self._last else {}
         if answered:
-            return Unavailable(reason, details | {"answered": answered})
+            unreachable = ",".join(_unreachable(managers, self._by_address))
+            return Unavailable(reason, details | {"answered": answered, "unreachable": unreachable})
         problem = f"no manager at {where} took the call within {self._budget_s:g} s"
         return Unavailable(f"{problem} ({why})" if why else problem, details)
 
@@ -246,17 +248,19 @@ def reason_of(managers: Sequence[str], failures: Mapping[str, CallError]) -> tup
     """A manager that answers, and the reason why it can't take the call; ("", "") if none answers.
     `failures` are the last ones by address. A manager's own error says more than a refused
     connection, whichever of the two came last."""
-    answered = {at: e for at, e in failures.items() if not _is_of_transport(at, e)}
+    answered = {
+        at: e for at, e in failures.items() if not wire_text.is_transport_error(e.message, at)
+    }
     if not answered:
         return "", ""
     at, error = next(reversed(answered.items()))
-    message = error.message.removesuffix("; try again")
+    message = error.message.removesuffix(wire_text.TRY_AGAIN)
     for other in managers:
-        if _is_of_transport(other, error):
+        if wire_text.is_transport_error(error.message, other):
             # The manager forwarded the call. The network's error doesn't help the reader.
             message = f"can't reach {other}, which led"
     reason = f"{at} answers, but {message}"
-    silent = [other for other in managers if other in failures and other not in answered]
+    silent = _unreachable(managers, failures)
     if silent:
         reason += (
             f"; {len(silent)} of {len(managers)} managers can't be reached ({', '.join(silent)})"
@@ -266,6 +270,10 @@ def reason_of(managers: Sequence[str], failures: Mapping[str, CallError]) -> tup
     return at, reason
 
 
-def _is_of_transport(address: str, error: CallError) -> bool:
-    """Whether an error is the transport's, whose messages begin with the address."""
-    return error.message.startswith((f"{address}:", f"{address} "))
+def _unreachable(managers: Sequence[str], failures: Mapping[str, CallError]) -> list[str]:
+    """Return the managers for which the last failure was a transport error."""
+    return [
+        address
+        for address in managers
+        if address in failures and wire_text.is_transport_error(failures[address].message, address)
+    ]

@@ -54,6 +54,11 @@ class Unavailable(ClientError):
         """The address of a manager that answers, though it can't take the call; empty if none."""
         return self.details.get("answered", "")
 
+    @property
+    def unreachable(self) -> tuple[str, ...]:
+        """Addresses of the managers that could not be reached. Only set along with `answered`."""
+        return tuple(filter(None, self.details.get("unreachable", "").split(",")))
+
 
 class OutcomeUnknown(ClientError):
     """The call may or may not have been done: an answer was lost, and no manager could be asked

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from skep.domain import wire_text
 from skep.domain.base import Pairs, lookup, replace
 from skep.domain.options.items import VOLUME_NAME
 from skep.domain.options.templates import TemplateValues, expand_name
@@ -70,13 +71,13 @@ def can_use(notes: Pairs, driver: str) -> bool:
     if driver in _NODE_DRIVERS:
         return True
     said = lookup(notes, STORAGE_NOTE + driver)
-    return driver != SHARED if said is None else said.partition(":")[0] != NOT_READY
+    return driver != SHARED if said is None else wire_text.split_note(said)[0] != NOT_READY
 
 
 def why_not_usable(notes: Pairs) -> str:
     """Why a node, by its notes, can't use shared volumes; "" if it can, or says nothing."""
-    state, _, why = (lookup(notes, STORAGE_NOTE + SHARED) or "").partition(":")
-    return why.strip() if state == NOT_READY else ""
+    state, why = wire_text.split_note(lookup(notes, STORAGE_NOTE + SHARED) or "")
+    return why if state == NOT_READY else ""
 
 
 def is_named_late(mount: Mount) -> bool:

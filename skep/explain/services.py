@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from skep.domain import wire_text
 from skep.domain.base import NodeId, lookup
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -399,7 +400,7 @@ def _nodes(scene: Scene) -> list[Finding]:
             what = f"{how} since {ago}{reason}; {tasks}"
             advice = "start it, or remove it: skep node rm " + node.name
         elif node.description.disk_problem:
-            what = f"{node.description.disk_problem.partition(';')[0]}; {tasks}"
+            what = f"{wire_text.without_advice(node.description.disk_problem)}; {tasks}"
             advice = "free some space there: until then its tasks neither start nor stop"
         elif node.availability is Availability.DRAIN and (held or is_short):
             what = f"drained; {tasks}"

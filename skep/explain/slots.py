@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from skep.domain import wire_text
 from skep.domain.base import NodeId
 from skep.domain.options.constraints import is_met, parse_constraint
 from skep.domain.rows.nodes import Availability, Node, NodeState
@@ -296,7 +297,7 @@ def _and_failures(what: str, history: Sequence[Task], service: Service, now_ns: 
     if service.previous_revision is not None and not _ever_ran(history, revision):
         back = f"back to revision {service.previous_revision}"
         steps.append(f"{back}: skep service rollback {service.name}")
-    if end.partition(" (tried ")[0] not in what:
+    if wire_text.without_attempts(end) not in what:
         often += f", last: {end}"
     return f"{what}; {often}", "; ".join(steps)
 
@@ -390,5 +391,7 @@ def _end(task: Task) -> str:
     code = "" if status.exit_code is None else f"exit code {status.exit_code}"
     if not status.error:
         return code or status.message or status.state.value
-    is_told = not code or "exit code" in status.error or str(status.exit_code) in status.error
+    is_told = status.exit_code is None or wire_text.mentions_exit_code(
+        status.error, status.exit_code
+    )
     return status.error if is_told else f"{status.error} ({code})"

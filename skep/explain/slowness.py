@@ -9,6 +9,7 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from skep.domain import wire_text
 from skep.domain.messages.history import Curve, GetHistoryResponse, Mark
 from skep.domain.rows.nodes import Node
 from skep.explain.curves import amount, by_name, present
@@ -72,7 +73,7 @@ def _since(
     if now < TIMES * was or now - was < LEAST[curve.measure]:
         return None
     shown, past = amount(curve.measure, now), amount(curve.measure, was)
-    revision = last.text.partition(":")[0]
+    revision = wire_text.annotated_revision(last.text)
     if curve.measure == "cpu":
         what = f"uses {shown} processors since {revision}, and {past} before"
         about = "processors"

@@ -13,8 +13,9 @@ import enum
 import re
 from dataclasses import dataclass
 
+from skep.domain import wire_text
 from skep.domain.rows.problems import Cause
-from skep.domain.rows.states import NEVER_STARTED_MESSAGE, TaskState, order
+from skep.domain.rows.states import TaskState, order
 from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.protocol import Exit
@@ -58,7 +59,7 @@ class Ending:
 
 # Explains to users why an update took so long.
 FORCED = "killed: it had not ended by its stop signal within its stop grace period"
-NEVER_STARTED = Ending(TaskState.SHUTDOWN, "wanted stopped", NEVER_STARTED_MESSAGE)
+NEVER_STARTED = Ending(TaskState.SHUTDOWN, "wanted stopped", wire_text.NEVER_STARTED_MESSAGE)
 
 
 def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = "") -> Ending:
@@ -70,7 +71,7 @@ def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = 
     if stop is not None and stop.cause is StopCause.WANTED:
         if order(state) < order(TaskState.STARTING):
             return NEVER_STARTED
-        message = FORCED if code == EXIT_KILLED else "stopped"
+        message = FORCED if code == EXIT_KILLED else wire_text.STOPPED_MESSAGE
         return Ending(TaskState.SHUTDOWN, "stopped", message, lost, code)
     if stop is not None and stop.cause is StopCause.UNPREPARED:
         cause = causes.of_failure(stop.error, is_started=False)
@@ -84,7 +85,7 @@ def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = 
         cause = causes.of_failure(exit_.reason, is_started=True)
         return Ending(TaskState.FAILED, why, "", f"{why}: {describe(exit_)}", code, cause)
     if code == 0 and not exit_.is_interrupted:
-        return Ending(TaskState.COMPLETE, "process ended", "finished", exit_code=0)
+        return Ending(TaskState.COMPLETE, "process ended", wire_text.FINISHED_MESSAGE, exit_code=0)
     cause = causes.of_failure(exit_.reason, is_started=True)
     return Ending(TaskState.FAILED, "process ended", "", describe(exit_), code, cause)
 
@@ -113,6 +114,6 @@ def gist(complaint: str) -> str:
 def describe(exit_: Exit) -> str:
     """An exit in Docker Swarm's words, followed by what else is known of it."""
     code = exit_.exit_code
-    text = f"task: non-zero exit ({code})" if code else "exit code 0"
-    more = exit_.reason.removeprefix(f"exit code {code}").removeprefix(": ")
+    text = f"task: non-zero exit ({code})" if code else f"{wire_text.EXIT_CODE} 0"
+    more = exit_.reason.removeprefix(f"{wire_text.EXIT_CODE} {code}").removeprefix(": ")
     return f"{text}: {more}"[:ERROR_LIMIT] if more else text

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace as replaced
 from functools import partial
 
+from skep.domain import wire_text
 from skep.domain.base import SECOND_NS, replace
 from skep.domain.messages.session import Assignment
 from skep.domain.rows.objects import TaskStatus
@@ -301,7 +302,7 @@ class TaskMachine:
             return
         match call:
             case Call.PREPARE if self.status.state is TaskState.PREPARING:
-                self._move(at, TaskState.READY, "prepared", message="prepared")
+                self._move(at, TaskState.READY, "prepared", message=wire_text.PREPARED_MESSAGE)
             case Call.PRE_START if self._stop is None:
                 self._update_status(message=TaskState.STARTING.value)
                 self._call(Call.START)
@@ -338,7 +339,7 @@ class TaskMachine:
                 self._set_status(replace(self.status, message=why, cause=known))
             self._schedule(at, call, delay_s)
             return
-        error = f"{why} (tried {self._calls.tries(call)} times)" if is_retryable else why
+        error = wire_text.with_attempts(why, self._calls.tries(call)) if is_retryable else why
         if call is Call.WAIT:
             self._ended(at, None, lost=error)
         else:
@@ -366,7 +367,7 @@ class TaskMachine:
         process = {"pid": started.pid, "container_id": started.container_id}
         check = check_of(started, self.assignment)
         if check is None:
-            self._become_running(at, "started", **process)
+            self._become_running(at, wire_text.STARTED_MESSAGE, **process)
             return
         own = self.assignment.spec.task.run.health
         is_images = own is None or not own.has_test
@@ -399,7 +400,7 @@ class TaskMachine:
             self._end_program(at)
             return
         if verdict is Verdict.HEALTHY:
-            self._become_running(at, "healthy")
+            self._become_running(at, wire_text.HEALTHY_MESSAGE)
         elif self._health.is_slow(at.now) and self.status.message == TaskState.STARTING.value:
             # Users see why it isn't healthy, perhaps long before the failures count.
             message = f"its health check fails: {gist(complaint or '')}"
@@ -458,7 +459,7 @@ class TaskMachine:
                 self._give_up(at, existing.problem)
             return
         if check_of(started, self.assignment) is None and self.status.state is TaskState.STARTING:
-            self._move(at, TaskState.RUNNING, "adopted", message="started")
+            self._move(at, TaskState.RUNNING, "adopted", message=wire_text.STARTED_MESSAGE)
         self._ended(at, existing.exit)
 
     def _resume(self, at: Moment, *, is_prepared: bool) -> None:

@@ -27,9 +27,10 @@ from skep.domain.rows.objects import Object, Revision, Service, Task
 from skep.domain.rows.people import User
 from skep.domain.rows.problems import Problem
 from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.states import NEVER_STARTED_MESSAGE, TaskState
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import PartialRollback
 from skep.domain.spec.service import NAMESPACE
+from skep.domain.wire_text import FIXED_TASK_MESSAGES
 from skep.manager.authorization.core.ownership import Owners
 from skep.manager.store.core.tables import View
 
@@ -39,12 +40,7 @@ R = TypeVar("R", bound=Object)
 HIDDEN = "details are visible only to users of this stack"
 _MAY_HOLD_TEXT = (str, tuple, Struct)
 # Status messages that quote nothing.
-_PLAIN_MESSAGES = frozenset(
-    (
-        *(state.value for state in TaskState),
-        *("", "prepared", "started", "healthy", "stopped", "finished", NEVER_STARTED_MESSAGE),
-    )
-)
+_PLAIN_MESSAGES = FIXED_TASK_MESSAGES | {"", *(state.value for state in TaskState)}
 
 
 class Redactor:

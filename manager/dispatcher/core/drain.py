@@ -13,11 +13,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from skep.domain.base import NodeId, replace
-from skep.domain.messages.endpoints import ALL_PORTS, port_cause
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Problem
 from skep.domain.spec.service import PortMode
+from skep.domain.wire_text import ALL_PORTS, port_cause, split_subject
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.store.core.tables import View
 
@@ -40,8 +40,8 @@ class _Report:
         if self._by_subject is None:
             self._by_subject = {}
             for node_id, errors in self.errors.items():
-                for about, colon, text in (error.partition(": ") for error in errors):
-                    if colon:
+                for about, text in map(split_subject, errors):
+                    if text:
                         self._by_subject.setdefault(about, {}).setdefault(node_id, []).append(text)
         return self._by_subject.get(subject, {})
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from skep.domain.messages.endpoints import ALL_PORTS
+from skep.domain.wire_text import ALL_PORTS, split_subject
 
 # In characters.
 LENGTH_LIMIT = 1000
@@ -26,7 +26,7 @@ def limit_errors(errors: Iterable[str]) -> tuple[str, ...]:
     kept: list[str] = []
     counts, total_length = Counter[str](), 0
     for error in errors:
-        subject = error.partition(": ")[0]
+        subject, _ = split_subject(error)
         limit = ALL_PORTS_ERRORS_LIMIT if subject == ALL_PORTS else SERVICE_ERRORS_LIMIT
         if counts[subject] >= limit:
             continue

@@ -190,7 +190,7 @@ class LogSubscription:
             wanted.is_reported = True
             what = "the rest of the output" if wanted.position else "the output"
             problem = f"{why}: {what} of {wanted.title} can't be had"
-            self._notices.append(self._event(wanted, problem=problem))
+            self._notices.append(self._event(wanted, problem=problem, reason=why))
 
     def _event(
         self,
@@ -198,6 +198,7 @@ class LogSubscription:
         *,
         lines: tuple[LogLine, ...] = (),
         position: str = "",
+        reason: str = "",
         problem: str = "",
     ) -> LogEvent:
         return LogEvent(
@@ -207,6 +208,7 @@ class LogSubscription:
             lines=lines,
             position=position,
             problem=problem,
+            reason=reason,
         )
 
     def _is_silent(self, now: float, request: NodeRequest) -> bool:

@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from skep.domain.base import replace
 from skep.domain.releases import identity, with_kept
 from skep.domain.rows.objects import Revision, Service, Task, revision_id
-from skep.domain.rows.states import NEVER_STARTED_MESSAGE, DesiredState, TaskState
+from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import FailureAction, ServiceSpec
 from skep.domain.storage import has_writable_storage
+from skep.domain.wire_text import NEVER_STARTED_MESSAGE
 from skep.manager.orchestrator.core.plan import Decision
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Mapping
 
+from skep.domain import wire_text
 from skep.domain.base import NetworkId, Pairs, StackId, lookup, replace
 from skep.domain.checks.service import check_network, check_subnet
 from skep.domain.messages.control import (
@@ -221,8 +222,8 @@ def _check_encryption(view: View, field: str) -> None:
             continue
         if can_encrypt(node.description.notes):
             return
-        reason = note.partition(":")[2]
-        reasons[f"{node.name}: {reason.strip() or 'for an unknown reason'}"] = None
+        _, reason = wire_text.split_note(note)
+        reasons[f"{node.name}: {reason or 'for an unknown reason'}"] = None
     why = "no node has joined yet"
     if reasons:
         why = f"no node can encrypt ({'; '.join(list(reasons)[:NAMES_LIMIT])})"

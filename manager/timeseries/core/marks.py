@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from skep.domain import wire_text
 from skep.domain.messages.history import Mark
 from skep.domain.rows.nodes import Availability, Node, NodeState
 from skep.domain.rows.objects import Object, Service, Task
@@ -37,12 +38,13 @@ def _of_service(old: Service | None, new: Service, at_s: int) -> Mark | None:
         return Mark(at_s=at_s, what=what, text=text[:TEXT_LIMIT], service=new.name)
 
     if old is None:
-        return mark(RELEASE, "revision 1")
+        return mark(RELEASE, wire_text.revision_annotation(1))
     if new.task_revision != old.task_revision:
         update = new.update
         if update is not None and update.state.is_rollback:
-            return mark(ROLLBACK, f"revision {new.revision}: {update.reason or update.message}")
-        return mark(RELEASE, f"revision {new.revision}")
+            reason = update.reason or update.message
+            return mark(ROLLBACK, wire_text.revision_annotation(new.revision, reason))
+        return mark(RELEASE, wire_text.revision_annotation(new.revision))
     before, after = old.spec.replicas, new.spec.replicas
     return mark(SCALED, f"{before} to {after} replicas") if before != after else None
 

@@ -22,7 +22,8 @@ from typing import TypeVar
 
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import ALL_PORTS, NetworkEntry
+from skep.domain.messages.endpoints import NetworkEntry
+from skep.domain.wire_text import ALL_PORTS
 from skep.errors import Rejected, Retryable
 from skep.netproxy.core.addressing import KernelAddressing
 from skep.netproxy.core.dataplane import AttachResult

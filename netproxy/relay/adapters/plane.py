@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from skep.domain.address import relay_dns
 from skep.domain.base import NodeId, TaskId
 from skep.domain.messages.attach import AttachRequest
-from skep.domain.messages.endpoints import ALL_PORTS
+from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.addressing import RelayAddressing
 from skep.netproxy.core.dataplane import AttachResult, of_all_ports
 from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode, check_encryption

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable
 
 from skep.domain.base import NodeId, Struct, decoder, encode
-from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT
+from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.linux.portholders import port_holders
 from skep.netproxy.relay.core.protocol import Key

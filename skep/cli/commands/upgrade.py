@@ -19,6 +19,7 @@ from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
 from skep.cli.terminal import output
 from skep.client import Cluster
+from skep.domain import wire_text
 from skep.domain.base import lookup
 from skep.domain.messages.managers import ManagerRole, ManagerView
 from skep.domain.rows.nodes import RELEASE_NOTE, Node, NodeState
@@ -184,8 +185,7 @@ async def _send_package(
         try:
             await cluster.nodes.upgrade(target.node.id, package.release, package.data)
         except client.Refused as error:
-            # Managers of earlier releases identify this case only by the message.
-            if error.message.endswith("is not connected") and time.monotonic() < deadline:
+            if wire_text.is_node_not_connected(error.message) and time.monotonic() < deadline:
                 current = await _present(cluster, target)
                 if current is None or not current.problem:
                     await asyncio.sleep(session.LOOK_PERIOD_S)

@@ -10,6 +10,7 @@ from typing import Any
 from skep.cli.errors import Exit, Failure
 from skep.cli.spec import lists
 from skep.cli.spec.lists import named_values, read
+from skep.domain import wire_text
 from skep.domain.base import pairs, replace
 from skep.domain.options import values
 from skep.domain.options.containertypes import NETWORK_MODES
@@ -99,7 +100,7 @@ def missing(options: argparse.Namespace, spec: ServiceSpec) -> list[str]:
 def by_option(message: str, *, is_new: bool) -> str:
     """Replace the field in a manager's message about a spec with the option that sets it: of
     `service create` if `is_new`, else of `service update`."""
-    path, colon, problem = message.partition(": ")
+    path, problem = wire_text.split_subject(message)
     path = re.sub(r"\[[0-9]+\]", "", path.removeprefix("spec."))
     flags = {
         option.field: f"--{flag.name}{'-add' if flag.removal and not is_new else ''}"
@@ -108,7 +109,7 @@ def by_option(message: str, *, is_new: bool) -> str:
     }
     flags["task.run.container.network_mode"] = flags["task.networks"]
     known = [field for field in flags if f"{path}.".startswith(f"{field}.")]
-    if not colon or not known:
+    if not problem or not known:
         return message
     field = max(known, key=len)
     rest = path[len(field) + 1 :]

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import heapq
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
+from skep.domain import wire_text
 from skep.domain.base import SECOND_NS, TaskId
 from skep.domain.messages.logs import LogEvent, LogLine
 from skep.explain.text import ID_SHOWN
@@ -84,13 +84,8 @@ class Missing:
         ]
 
 
-# Managers' messages about one task, which begin with the reason.
-_OF_ONE_TASK = re.compile(r"(.+?): the (?:rest of the )?output of \S+ can't be had")
-
-
 def _shared_reason(event: LogEvent) -> str | None:
-    found = _OF_ONE_TASK.fullmatch(event.problem)
-    return found[1] if found else None
+    return event.reason or wire_text.legacy_log_problem_reason(event.problem) or None
 
 
 @dataclass

@@ -6,7 +6,6 @@ Managers compute it, netproxies follow it as one versioned stream. An update car
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 
 from skep.domain.base import (
@@ -22,31 +21,14 @@ from skep.domain.base import (
 )
 from skep.domain.rows.nodes import WIREGUARD_KEY_NOTE, Node
 from skep.domain.rows.objects import Attachment, Network, Service, Task, Vip
-from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import Claim
 from skep.domain.spec.service import EndpointMode, ExposedPort, Port
 
 ENDPOINT_FORMAT = 2
-# What a netproxy calls all published ports of its node. No service has a space in its name.
-ALL_PORTS = "published ports"
-# What it says of a port that another program of the node has; and of one that it had before, since
-# the program may come back.
-PORT_IN_USE = "Address already in use"
-PORT_KEPT = "kept free for a program of this node that had it before"
-_PORT = re.compile(rf"\bport (\d{{1,5}})\b(?:: ({PORT_IN_USE}|{PORT_KEPT}))?")
 # A node's label with the ports that services get there as soon as they are free, such as "80,443".
 SERVICE_PORTS = "skep.service-ports"
-
-
-def port_cause(problem: str) -> Cause:
-    """The cause of a netproxy's message about ports."""
-    found = _PORT.findall(problem)
-    held = [number for number, why in found if why]
-    ports = ",".join(sorted(held or [number for number, _ in found], key=int))
-    code = ProblemCode.PORT_HELD if held else ProblemCode.PORT
-    return Cause(code=code, facts=(("ports", ports),) if ports else ())
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):

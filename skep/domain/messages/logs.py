@@ -53,3 +53,5 @@ class LogEvent(Struct, frozen=True, kw_only=True):
     lines: tuple[LogLine, ...] = ()
     problem: str = ""
     position: str = ""
+    reason: str = ""
+    """The cause of a `problem` with one task, which other tasks may share: "node n1 is down"."""

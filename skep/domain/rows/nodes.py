@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 
+from skep.domain import wire_text
 from skep.domain.address import is_plain_ip
 from skep.domain.base import SECOND_NS, NodeId, Pairs, Struct, VolumeId, lookup
 from skep.domain.rows.objects import Object
@@ -40,7 +41,7 @@ BOOT_NOTE = "boot"
 def can_encrypt(notes: Pairs) -> bool:
     """Whether the node says that it can. One that says nothing can't."""
     said = lookup(notes, ENCRYPTION_NOTE)
-    return said is not None and said.partition(":")[0].strip() != NO_ENCRYPTION
+    return said is not None and wire_text.split_note(said)[0] != NO_ENCRYPTION
 
 
 class NodeRole(enum.Enum):

@@ -74,9 +74,6 @@ STARTING = frozenset(list(TaskState)[: _ORDER[TaskState.RUNNING]])
 
 WANTED = frozenset({DesiredState.READY, DesiredState.RUNNING})
 
-NEVER_STARTED_MESSAGE = "never started"
-"""The status message of a SHUTDOWN task that its worker stopped before starting it."""
-
 _WORKER_CHAIN = (
     TaskState.ASSIGNED,
     TaskState.ACCEPTED,

@@ -9,7 +9,6 @@ import pytest
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
 from skep.domain.messages.control import ListRevisionsRequest, ListRevisionsResponse, ServiceView
-from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -31,6 +30,7 @@ from skep.domain.spec.service import (
     UpdateOrder,
     UpdatePolicy,
 )
+from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.explain.services import Scene, explain, lines
 from skep.explain.slots import verdict
 from skep.manager.resources.core.status import with_phase

@@ -22,7 +22,6 @@ from skep.client import (
 from skep.client.convergence import LeftoverWait, Outcome, outcome_of, patience_s
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import ServiceView
-from skep.domain.messages.endpoints import PORT_KEPT
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import DesiredState, TaskState
@@ -37,6 +36,7 @@ from skep.domain.spec.service import (
     TaskSpec,
     UpdatePolicy,
 )
+from skep.domain.wire_text import PORT_KEPT
 from tests.unit.client.fake import ADDRESSES, FakeControl, FakeEnv, env
 
 S = 1_000_000_000

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT
+from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.adapters import workercalls
 from skep.netproxy.adapters.workercalls import RouterPorts
 from skep.runtime.env import Env

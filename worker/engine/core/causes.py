@@ -1,30 +1,46 @@
-"""Finds the cause of a failed task in the words of its engine, which mostly gives nothing else.
+"""Derives the cause of a task failure from the engine's error message.
 
-No other code reads them."""
+Engines build these messages from the phrases below, so rewording a phrase keeps it recognized.
+"""
 
 from __future__ import annotations
 
 import re
 
 from skep.domain.base import pairs
-from skep.domain.messages.endpoints import port_cause
 from skep.domain.rows.problems import Cause, ProblemCode
+from skep.domain.wire_text import port_cause
 
-# The first match counts. Named groups are the facts.
+# Follows the quoted name of the executable.
+NOT_ON_NODE = "is no program on this node"
+IN_IMAGE = "in its image"
+NO_DEFAULT_COMMAND = "has no default command"
+# Follows 'image "NAME": registry HOST'.
+NO_SUCH_IMAGE = "has no such image"
+# Follows 'image "NAME"'.
+BUILT_FOR = "is made for"
+NOT_BUILT_FOR_NODE = "is not made for this node"
+OTHER_ARCHITECTURE = "for another architecture"
+# May be followed by the limit, as "N bytes".
+OUT_OF_MEMORY = "out of memory"
+OVER_MEMORY_LIMIT = "more memory than its limit"
+# Followed by "N processes".
+PROCESS_LIMIT = "its limit is"
+
+# The first match wins. Named groups become the cause's facts. "failed to execute" is from setpriv.
 _FAILURES = (
-    (r'"(?P<program>[^"]*)" is no program on this node|failed to execute', ProblemCode.NO_PROGRAM),
-    (r'"(?P<program>[^"]*)" in its image|has no default command', ProblemCode.NO_IMAGE_PROGRAM),
-    (r'image "(?P<image>[^"]*)": registry \S+ has no such image', ProblemCode.NO_IMAGE),
+    (rf'"(?P<program>[^"]*)" {NOT_ON_NODE}|failed to execute', ProblemCode.NO_PROGRAM),
+    (rf'"(?P<program>[^"]*)" {IN_IMAGE}|{NO_DEFAULT_COMMAND}', ProblemCode.NO_IMAGE_PROGRAM),
+    (rf'image "(?P<image>[^"]*)": registry \S+ {NO_SUCH_IMAGE}', ProblemCode.NO_IMAGE),
     (
-        r'image "(?P<image>[^"]*)" is (?:made for .*; this node is|not made for this node)'
-        "|for another architecture",
+        rf'image "(?P<image>[^"]*)" (?:{BUILT_FOR} |{NOT_BUILT_FOR_NODE})|{OTHER_ARCHITECTURE}',
         ProblemCode.WRONG_PLATFORM,
     ),
     (
-        r"(?:out of memory|more memory than its limit)(?:[^;\d]* (?P<limit>\d+) bytes)?",
+        rf"(?:{OUT_OF_MEMORY}|{OVER_MEMORY_LIMIT})(?:[^;\d]* (?P<limit>\d+) bytes)?",
         ProblemCode.OUT_OF_MEMORY,
     ),
-    (r"its limit is (?P<limit>\d+) processes", ProblemCode.OUT_OF_PROCESSES),
+    (rf"{PROCESS_LIMIT} (?P<limit>\d+) processes", ProblemCode.OUT_OF_PROCESSES),
 )
 # As runtimes say it, and as shells do. Small images often lack curl.
 _NO_HEALTH_PROGRAM = re.compile(r"executable file not found|\w: (?:command )?not found")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from skep.domain import wire_text
 from skep.domain.signals import signal_name
 
 EXIT_SIGNAL_BASE = 128
@@ -19,4 +20,4 @@ def describe_exit(exit_code: int) -> str:
     number = exit_code - EXIT_SIGNAL_BASE
     if 0 < number <= 64:
         return f"killed by signal {number} ({signal_name(number)})"
-    return f"exit code {exit_code}"
+    return f"{wire_text.EXIT_CODE} {exit_code}"

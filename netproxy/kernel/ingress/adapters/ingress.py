@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from skep.domain.messages.endpoints import ALL_PORTS
+from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, routes
 from skep.netproxy.kernel.ingress.adapters.notrack import Untracked

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from skep.domain.messages.endpoints import ALL_PORTS
+from skep.domain.wire_text import ALL_PORTS
 from skep.netproxy.core.stats import PortStats
 from skep.netproxy.kernel.ingress.core.fastpath import Traffic
 from skep.netproxy.kernel.ingress.core.table import (

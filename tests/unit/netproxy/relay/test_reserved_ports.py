@@ -10,8 +10,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from skep.domain.base import replace
-from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT, ServiceEndpoints
+from skep.domain.messages.endpoints import ServiceEndpoints
 from skep.domain.spec.service import PortMode, Protocol
+from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import HELD_LIMIT, HeldPort, HeldPorts

@@ -6,8 +6,8 @@ from skep.api import codec
 from skep.cli.spec.ingress import Router, router_spec
 from skep.domain.base import replace
 from skep.domain.messages.attach import RouterPortsRequest, RouterPortsResponse
-from skep.domain.messages.endpoints import PORT_KEPT
 from skep.domain.spec.service import PROCESS
+from skep.domain.wire_text import PORT_KEPT
 from skep.runtime.env import Env, Service
 from skep.worker.agent.engine_calls import EngineCalls
 from skep.worker.core.events import Call, CallFailed, CallSucceeded, StartCall, TaskEvent

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.messages.endpoints import PORT_IN_USE, PORT_KEPT
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.domain.spec.imagename import parse_image
+from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
 from skep.errors import Rejected
 from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core import errors

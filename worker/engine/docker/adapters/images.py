@@ -39,6 +39,7 @@ from skep.domain.spec.imagename import (
 )
 from skep.errors import Rejected, Retryable
 from skep.runtime.env import Env
+from skep.worker.engine.core import causes
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.cleanup import Cleaner
 from skep.worker.engine.docker.core.cleanup import DIGEST_TAG
@@ -132,7 +133,8 @@ class Images:
         node = (await self._api.traits()).architecture
         if not runs_on(facts.architecture, node, _handlers()):
             raise Rejected(
-                f'image "{facts.reference}" is made for {facts.architecture}; this node is {node}'
+                f'image "{facts.reference}" {causes.BUILT_FOR} {facts.architecture}; '
+                f"this node is {node}"
             )
         return facts
 

@@ -25,6 +25,7 @@ from skep.domain.spec.service import RunSpec
 from skep.domain.spec.storage import Mount, MountKind
 from skep.errors import Rejected, Retryable
 from skep.worker.engine.adapters.work import Work
+from skep.worker.engine.core import causes
 from skep.worker.engine.core.facts import values_of
 from skep.worker.engine.docker.adapters.api import Api
 from skep.worker.engine.docker.adapters.files import Files
@@ -299,8 +300,8 @@ async def check_start(api: Api, container_id: str) -> None:
         is_there |= mode is not None
     program = found["Path"]
     if is_there:
-        raise Rejected(f'"{program}" in its image may not be executed (exit code 126)')
-    raise Rejected(f'no program "{program}" in its image (exit code 127)')
+        raise Rejected(f'"{program}" {causes.IN_IMAGE} may not be executed (exit code 126)')
+    raise Rejected(f'no program "{program}" {causes.IN_IMAGE} (exit code 127)')
 
 
 def _places(found: dict[str, Any]) -> list[str]:

@@ -19,6 +19,7 @@ from skep.domain.spec.hooks import per_replica
 from skep.domain.spec.service import LogPolicy, RunSpec
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.errors import Rejected
+from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.image import ImageFacts, merged_health
 from skep.worker.engine.docker.core.mounts import FileMount, mounts_of
@@ -118,7 +119,7 @@ def create_body(of: Creation, record: ContainerRecord) -> dict[str, Any]:
     run, container = of.run, of.run.container
     if not (run.command or run.args or of.image.entrypoint or of.image.command):
         raise Rejected(
-            f"image {run.image} has no default command, and the service sets none",
+            f"image {run.image} {causes.NO_DEFAULT_COMMAND}, and the service sets none",
             field="spec.task.run.command",
         )
     body: dict[str, Any] = {

@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.core import causes
 from skep.worker.engine.docker.core.records import ContainerRecord
 
 # The client's status for an engine that it can't reach.
@@ -68,7 +69,7 @@ _TEMPORARY = {
 _PERMANENT = {
     r"No such image: (\S+)": r"No such image: \1",
     "No command specified": (
-        "its image has no default command, and the service sets none: set `command`"
+        f"its image {causes.NO_DEFAULT_COMMAND}, and the service sets none: set `command`"
     ),
     # runc's message for a missing program in the image is similar.
     'exec: "docker-init": executable file not found|to rootfs at "/sbin/docker-init"': (
@@ -76,12 +77,14 @@ _PERMANENT = {
         " or remove `init`"
     ),
     r'exec: "([^"]*)": (?:stat \S+: no such file|executable file not found)': (
-        r'no program "\1" in its image (exit code 127)'
+        rf'no program "\1" {causes.IN_IMAGE} (exit code 127)'
     ),
-    'exec: "([^"]*)": permission denied': r'"\1" in its image may not be executed (exit code 126)',
-    'exec: "([^"]*)": is a directory': r'"\1" in its image is a folder (exit code 126)',
+    'exec: "([^"]*)": permission denied': (
+        rf'"\1" {causes.IN_IMAGE} may not be executed (exit code 126)'
+    ),
+    'exec: "([^"]*)": is a directory': rf'"\1" {causes.IN_IMAGE} is a folder (exit code 126)',
     "exec format error": (
-        "its image is for another architecture than this node's: exec format error"
+        f"its image is {causes.OTHER_ARCHITECTURE} than this node's: exec format error"
     ),
     r"namespace path: lstat \S+: no such file|network namespace path: faccessat": (
         "the network of its container is gone"
@@ -205,11 +208,11 @@ def explain_output(lines: Sequence[str], record: ContainerRecord) -> str:
 def _meaning(line: str, record: ContainerRecord) -> str:
     if _NOT_EXECUTABLE.search(line):
         return (
-            "it is for another architecture than this node's, or a script without a first line "
+            f"it is {causes.OTHER_ARCHITECTURE} than this node's, or a script without a first line "
             "such as #!/bin/sh"
         )
     if _NO_SPACE.search(line):
         return "the node's disk, or a volume, is full"
     if record.pids is not None and _NO_PROCESS.search(line):
-        return f"its limit is {record.pids} processes"
+        return f"{causes.PROCESS_LIMIT} {record.pids} processes"
     return ""

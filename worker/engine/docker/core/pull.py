@@ -18,6 +18,7 @@ from skep.domain.messages.session import RegistryLogin
 from skep.domain.spec.container import PullPolicy
 from skep.domain.spec.imagename import DOCKER_HUB, ImageName
 from skep.errors import Rejected, Retryable
+from skep.worker.engine.core import causes
 
 _MEGABYTE = 1_000_000
 # An engine's message is cut to the length of a table's line.
@@ -203,7 +204,7 @@ def failure(said: str, image: ImageName, login: RegistryLogin | None) -> Rejecte
     if _has(low, _NO_SPACE):
         return DiskFull(f"{what}: no space left on this node's disk: {_short(said)}")
     if _has(low, _WRONG_PLATFORM):
-        return Rejected(f"{what} is not made for this node's architecture: {_short(said)}")
+        return Rejected(f"{what} {causes.NOT_BUILT_FOR_NODE}'s architecture: {_short(said)}")
     if _has(low, _BUSY):
         return Retryable(f"{what}: too many requests to registry {server}: {_short(said)}")
     if _has(low, _DENIED):
@@ -211,7 +212,7 @@ def failure(said: str, image: ImageName, login: RegistryLogin | None) -> Rejecte
     if _has(low, _NO_TLS):
         return Retryable(f"{what}: registry {server} can't be trusted: {_short(said)}")
     if _has(low, _MISSING):
-        return Rejected(f"{what}: registry {server} has no such image")
+        return Rejected(f"{what}: registry {server} {causes.NO_SUCH_IMAGE}")
     if _has(low, _UNREACHED):
         return Retryable(f"{what}: registry {server} can't be reached: {_short(said)}")
     return Retryable(f"{what}: {_short(said)}")

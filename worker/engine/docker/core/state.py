@@ -10,6 +10,7 @@ from typing import Any
 from skep.domain.base import SECOND_NS
 from skep.domain.signals import signal_name
 from skep.domain.spec.service import HealthCheck
+from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.protocol import Exit, Started
@@ -62,8 +63,8 @@ def out_of_memory(code: int, memory_bytes: int | None) -> str:
     """The reason for a task with a process that was killed for its memory. `code` is the task's."""
     limit = f": its limit is {memory_bytes} bytes" if memory_bytes is not None else ""
     if code == EXIT_KILLED:
-        return f"out of memory{limit} (OOM)"
-    return f"out of memory{limit}; a process of it was killed (OOM)"
+        return f"{causes.OUT_OF_MEMORY}{limit} (OOM)"
+    return f"{causes.OUT_OF_MEMORY}{limit}; a process of it was killed (OOM)"
 
 
 def taken_away(now_ns: int) -> Exit:

@@ -19,6 +19,7 @@ from skep.domain.base import Pairs, pairs, replace
 from skep.domain.options.confinement import find_unsafe_process_target
 from skep.domain.volumes import NETWORK_FILESYSTEMS
 from skep.errors import Fatal, Rejected
+from skep.worker.engine.core import causes
 from skep.worker.engine.process.adapters import impersonate
 from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
@@ -143,7 +144,7 @@ def check_program(program: str, path: str, working_dir: str, user: UserIds | Non
     if not found:
         where = "" if "/" in program else f" in PATH ({path})"
         raise Rejected(
-            f'"{program}" is no program on this node{where}{_for(user)}',
+            f'"{program}" {causes.NOT_ON_NODE}{where}{_for(user)}',
             field="spec.task.run.command",
         )
 

@@ -20,6 +20,7 @@ from __future__ import annotations
 from skep.domain.base import Pairs, Struct, TaskId
 from skep.domain.options.templates import TemplateValues
 from skep.domain.spec.service import LogPolicy, Resources
+from skep.worker.engine.core import causes
 from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 
 RECORD_FORMAT = 1
@@ -202,7 +203,7 @@ def explain_exit(record: ExitRecord, words: str, *, is_oom: bool, memory_bytes: 
     if record.reason:
         return record.reason
     if is_oom and record.exit_code == EXIT_KILLED:
-        return f"killed for using more memory than its limit of {memory_bytes} bytes (OOM)"
+        return f"killed for using {causes.OVER_MEMORY_LIMIT} of {memory_bytes} bytes (OOM)"
     not_started = (EXIT_NOT_SET_UP, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND)
     if record.exit_code in not_started and words:
         return f"exit code {record.exit_code}: {words}"
