@@ -13,7 +13,7 @@ from skep.manager.webui.accounts import ManagerAccount
 from skep.manager.webui.client import connect
 from skep.manager.webui.context import PageContext
 from skep.manager.webui.login import FROM
-from skep.ui.follower import Follower, Scrape
+from skep.ui.follower import Follower
 from skep.ui.users import User
 
 
@@ -24,9 +24,8 @@ class Followers:
     shared among users with equal stacks, so it never outlives the certificate that it reads with.
     """
 
-    def __init__(self, context: PageContext, own: Caller, scrape: Scrape | None) -> None:
+    def __init__(self, context: PageContext, own: Caller) -> None:
         self._context = context
-        self._scrape = scrape
         self._shared = self._create(own)
         self._limited: dict[Caller, Follower] = {}
         self._page_counts: Counter[Caller] = Counter()
@@ -59,4 +58,4 @@ class Followers:
     def _create(self, caller: Caller) -> Follower:
         context = self._context
         cluster = connect(context.env, context.service, caller)
-        return Follower(cluster, context.env, "", self._scrape, ManagerAccount(context, caller))
+        return Follower(cluster, context.env, "", ManagerAccount(context, caller))

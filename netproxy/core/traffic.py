@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from skep.domain.messages.attach import TrafficCount
-from skep.domain.messages.history import Subject
+from skep.domain.messages.history import VIRTUAL_IP_SERIES, Subject
 from skep.netproxy.core.stats import Stats, TrafficStats
 
-VIRTUAL = "virtual address"
-_WAYS = {"ingress": "published", "ingress_udp": "published UDP", "vip": VIRTUAL}
+_WAYS = {"ingress": "published", "ingress_udp": "published UDP", "vip": VIRTUAL_IP_SERIES}
 
 
 def in_kernel(stats: Stats) -> Iterator[TrafficCount]:
@@ -19,7 +18,7 @@ def in_kernel(stats: Stats) -> Iterator[TrafficCount]:
     for service, vip in stats.vips.items():
         traffic = stats.traffic.get(service, TrafficStats())
         moved = traffic.from_client_bytes + traffic.from_task_bytes
-        yield _count(service, VIRTUAL, vip.connections, vip.refused, moved)
+        yield _count(service, VIRTUAL_IP_SERIES, vip.connections, vip.refused, moved)
 
 
 def in_relay(counts: Mapping[tuple[str, str], tuple[int, int, int]]) -> Iterator[TrafficCount]:

@@ -19,9 +19,9 @@ from skep import client
 from skep.client import Cluster
 from skep.client.env import ClientEnv
 from skep.client.reading import read_all
-from skep.domain.rows.nodes import Node
+from skep.domain.messages.history import STEP_S, Curve, HistoryOf
 from skep.ui.accounts import Account
-from skep.ui.core import metrics
+from skep.ui.core.metrics import Usage
 from skep.ui.core.view_state import Picture
 
 log = logging.getLogger(__name__)
@@ -40,15 +40,11 @@ SINGLE_READS = 8
 PAST_CHANGES = 2000
 # A page that is loaded again, or a short break of the network, must not cost a new reading.
 LINGER_S = 30.0
-# Each node's figures are renewed in this time; those of many nodes take longer, since each reading
-# costs both sides some milliseconds.
-FIGURES_PERIOD_S = 5.0
-FIGURES_PAUSE_S = 0.1
+USAGE_PERIOD_S = 5.0
+# A node or service without a sample in this window shows no usage.
+USAGE_WINDOW_S = 3 * STEP_S
 # Some seconds of a busy cluster. A viewer that is slower gets the whole state once more.
 BATCHES_WAITING = 50
-
-Scrape = Callable[[Node], Awaitable[tuple[str, ...]]]
-"""Reads the metrics of a node's processes. Raises OSError where that isn't possible."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -96,12 +92,10 @@ class Follower:
         cluster: Cluster,
         env: ClientEnv,
         title: str,
-        scrape: Scrape | None = None,
         account: Account | None = None,
     ) -> None:
         self._account = account or Account()
         self._cluster = cluster
-        self._scrape = scrape
         self._env = env
         self._title = title
         self._viewers: dict[Viewer, None] = {}
@@ -111,6 +105,7 @@ class Follower:
         self._troubles: dict[str, str] = {}
         self._all_read_at = float("-inf")
         self._is_ready = False
+        self._has_objects = asyncio.Event()
         self._has_no_past = False
         self.picture = Picture()
 
@@ -152,13 +147,14 @@ class Follower:
         await self._env.clock.sleep(LINGER_S)
         await self.close()
         self.picture, self._is_ready = Picture(), False
+        self._has_objects.clear()
 
     def _start(self) -> None:
         parts: tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...] = (
             ("changes", self._follow),
             ("progress", self._read_progress),
             ("managers", self._read_managers),
-            ("figures", self._read_figures),
+            ("usage", self._read_usage),
             ("send", self._send),
         )
         spawn = self._env.tasks.spawn
@@ -197,6 +193,7 @@ class Follower:
         self.picture.about(name=self._title or info.cluster.name, release=info.release)
         version, rows = await read_all(self._cluster)
         self.picture.read(version, rows)
+        self._has_objects.set()
         if not self._is_ready:
             # They get the whole state, and don't need it once more as changes.
             self.picture.changes(self._env.clock.wall())
@@ -239,22 +236,27 @@ class Follower:
             raise client.Unavailable("no manager leads at the moment; tasks go on running")
         await self._env.clock.sleep(MANAGERS_PERIOD_S)
 
-    async def _read_figures(self) -> None:
-        """Read the metrics of one node after the other."""
-        clock, scrape = self._env.clock, self._scrape
-        nodes = self.picture.workers()
-        if scrape is None or not nodes:
-            await clock.sleep(FIGURES_PERIOD_S)
-            return
-        pause_s = max(FIGURES_PAUSE_S, FIGURES_PERIOD_S / len(nodes))
-        for node in nodes:
-            try:
-                texts = await scrape(node)
-                self.picture.figures(node, metrics.read(texts, clock.now()))
-            except OSError:
-                self.picture.figures(node, None)
+    async def _read_usage(self) -> None:
+        """Refresh the resource usage of nodes and services from the manager's time series."""
+        await self._has_objects.wait()
+        try:
+            usage = Usage(
+                nodes=await self._read_series(HistoryOf.NODES),
+                services=await self._read_series(HistoryOf.SERVICES),
+                ports=await self._read_series(HistoryOf.PORTS),
+            )
+        except client.ClientError as error:
+            # The UI works without usage, and the other readers report connection problems.
+            log.debug("failed to read resource usage: %s", error)
+            usage = Usage()
+        self.picture.set_usage(usage)
+        if self.picture.is_changed:
             self._changed.set()
-            await clock.sleep(pause_s)
+        await self._env.clock.sleep(USAGE_PERIOD_S)
+
+    async def _read_series(self, kind: HistoryOf) -> tuple[Curve, ...]:
+        response = await self._cluster.history.get(kind, since_s=USAGE_WINDOW_S, step_s=STEP_S)
+        return response.curves
 
     async def _send(self) -> None:
         """Send what has changed to all viewers, encoded once."""

@@ -60,7 +60,7 @@ class PageListener:
     async def _serve(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         loop, name = asyncio.get_running_loop(), "skep.manager.webui.adapters.server"
         module = await loop.run_in_executor(None, importlib.import_module, name)
-        self._served = module.ServedPage(self._context, self._credentials)
+        self._served = module.ServedPage(self._context)
         await self._served.start(sock, tls)
 
     async def close(self) -> None:

@@ -5,20 +5,18 @@ from __future__ import annotations
 import socket
 import ssl
 
-from skep.identity.adapters.credentials import Credentials
 from skep.manager.webui.context import PageContext
 from skep.manager.webui.followers import Followers
 from skep.manager.webui.login import PageDoor
-from skep.ui.adapters.scrape import Scraper
 from skep.ui.adapters.server import Server
 
 
 class ServedPage:
     """The page's server, and the followers that feed it."""
 
-    def __init__(self, context: PageContext, credentials: Credentials) -> None:
+    def __init__(self, context: PageContext) -> None:
         door = PageDoor(context)
-        self._followers = Followers(context, door.own, Scraper(credentials).read)
+        self._followers = Followers(context, door.own)
         self._server = Server(context.env, self._followers.use, door)
 
     async def start(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:

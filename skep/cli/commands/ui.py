@@ -6,7 +6,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import functools
 import hashlib
 import hmac
 import importlib
@@ -20,7 +19,7 @@ import threading
 import webbrowser
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from skep import client
 from skep.cli.cluster import session
@@ -32,13 +31,9 @@ from skep.domain.address import PAGE_PORT, is_loopback, page_url, parse_address
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.people import FIRST_ADMIN, UserRole
 from skep.explain.text import counted
-from skep.identity.adapters.credentials import Credentials, read_note
+from skep.identity.adapters.credentials import read_note
 from skep.ui.accounts import Account
 from skep.ui.users import User
-
-if TYPE_CHECKING:
-    from skep.ui.adapters.scrape import Scraper
-
 
 # With the same port after a restart, bookmarks go on.
 HOST = "127.0.0.1"
@@ -170,13 +165,6 @@ def _user(identity: str) -> User:
     return User(name=of.name, role=UserRole(of.role.value))
 
 
-@functools.cache
-def _scraper(identity: str) -> Scraper:
-    from skep.ui.adapters.scrape import Scraper
-
-    return Scraper(Credentials(Path(identity)) if identity else None)
-
-
 async def _serve(
     where: tuple[str, ...], identity: str, about: _About, sock: socket.socket, links: _Links
 ) -> None:
@@ -189,7 +177,7 @@ async def _serve(
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     async with client.connect(where, env=env, deadline_s=session.CALL_DEADLINE_S) as cluster:
-        follower = Follower(cluster, env, about.title, lambda node: _scraper(identity).read(node))
+        follower = Follower(cluster, env, about.title)
         # The cluster is read while the server is loaded.
         follower.leave(follower.join())
         module = await asyncio.to_thread(importlib.import_module, "skep.ui.adapters.server")

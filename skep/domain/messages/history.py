@@ -13,6 +13,8 @@ REPORT_READINGS_LIMIT = 10_000
 """The most readings in all moments of one report. Managers drop the rest."""
 LATENCY_BOUNDS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """Answers are counted by these times. Those that take longer have a count of their own."""
+VIRTUAL_IP_SERIES = "virtual address"
+"""The port name under which traffic to a service's virtual IP is recorded."""
 
 
 class Subject(enum.Enum):

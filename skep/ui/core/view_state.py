@@ -23,7 +23,7 @@ from skep.domain.rows.stacks import Stack
 from skep.explain.changes import AnyRow, Sight
 from skep.explain.stacks import WholeStack
 from skep.ui.core import viewmodels
-from skep.ui.core.metrics import Figures, Reading
+from skep.ui.core.metrics import Usage
 from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent
 
 # Colours of services: numbers that viewers turn into hues.
@@ -97,8 +97,6 @@ class Picture:
         self._gone: dict[str, None] = {}
         self._failed: dict[str, int] = {}
         self._last_failed: dict[tuple[str, int, int], str] = {}
-        self._figures = Figures()
-        self._names: dict[str, str] = {}
 
     # ------------------------------------------------------------------------------ what comes in
 
@@ -158,20 +156,14 @@ class Picture:
         leader = next((each.name for each in found.managers if each.node_id == found.leader_id), "")
         self._show(msgspec.structs.replace(self._cluster, leader=leader))
 
-    def workers(self) -> list[Node]:
-        """The nodes whose figures can be read."""
-        rows = self._rows.values()
-        nodes = [row for row in rows if isinstance(row, Node) and row.runs_tasks]
-        return [node for node in nodes if node.state is NodeState.READY]
-
-    def figures(self, node: Node, reading: Reading | None) -> None:
-        """Take in the metrics of a node; None if it doesn't answer."""
-        names = self._figures.take(node.id, reading)
-        self._show_or_hide(f"{node.id}/figures", self._figures.of_node(node.id))
-        for name in names & self._names.keys():
-            service_id = self._names[name]
-            found = self._figures.of_service(service_id, name)
-            self._show_or_hide(f"{service_id}/figures", found)
+    def set_usage(self, usage: Usage) -> None:
+        """Replace the resource usage shown for all nodes and services."""
+        for row in self._rows.values():
+            if isinstance(row, Node):
+                is_ready = row.state is NodeState.READY
+                self._show_or_hide(f"{row.id}/figures", usage.for_node(row) if is_ready else None)
+            elif isinstance(row, Service):
+                self._show_or_hide(f"{row.id}/figures", usage.for_service(row.id, row.name))
 
     def about(self, *, name: str | None = None, release: str | None = None) -> None:
         """Take in what never changes."""
@@ -226,7 +218,6 @@ class Picture:
             self._unread.add(row.service_id)
         elif isinstance(row, Service):
             self._unread.add(row.id)
-            self._names[row.name] = row.id
             self._colours.take(row.id, row.name)
             if row.stack_id is not None:
                 self._members.setdefault(row.stack_id, {})[row.id] = None
@@ -245,7 +236,6 @@ class Picture:
             self._unread.add(row.service_id)
         elif isinstance(row, Service):
             self._views.pop(row.id, None)
-            self._names.pop(row.name, None)
             self._colours.give_back(row.id)
             if row.stack_id is not None:
                 self._due.add(row.stack_id)

@@ -124,25 +124,27 @@ class ShownService(Shown, frozen=True, kw_only=True, tag="service"):
 
 
 class ShownNodeFigures(Shown, frozen=True, kw_only=True, tag="node-figures"):
-    """How busy and how full a node is, in bytes; its id is the node's with "/figures" after it.
-    `load` is the number of processes that run or wait."""
+    """A node's resource usage. The ID is the node's ID followed by "/figures"."""
 
-    load: float = 0
+    cpu: float = 0
+    """CPU cores in use."""
     memory_free: int = 0
-    disk: int = 0
-    disk_free: int = 0
+    """Available memory in bytes."""
+    disk_used: int = 0
+    """Bytes in use on the disk that holds task data."""
 
 
 class ShownServiceFigures(Shown, frozen=True, kw_only=True, tag="service-figures"):
-    """Figures of a service; its id is the service's with "/figures" after it. `connections` and
-    `errors` are those of its published ports per second, `latency_ms` is how long clients wait for
-    a task. Its tasks keep `cpu` processors busy, and have `memory` bytes."""
+    """A service's resource usage. The ID is the service's ID followed by "/figures"."""
 
     connections: float = 0
+    """Connections per second to published ports."""
     errors: float = 0
-    latency_ms: float = 0
+    """Failed connections per second to published ports."""
     cpu: float = 0
+    """CPU cores in use."""
     memory: int = 0
+    """Memory in use, in bytes."""
 
 
 class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):

@@ -254,10 +254,9 @@ function serviceRow(live, id, focus) {
   return row;
 }
 
-/** Connections of published ports: how many, how many failed, and how long clients wait for a task. */
-function trafficOf({ connections = 0, errors = 0, latency_ms: latency = 0 }) {
+/** Formats the rates of total and failed connections to a service's published ports. */
+function trafficOf({ connections = 0, errors = 0 }) {
   const parts = [`${connections}/s`];
-  if (latency) parts.push(`${latency} ms`);
   if (errors) parts.push(`${errors}/s fail`);
   return parts.join(", ");
 }

@@ -187,7 +187,7 @@ function nodeBox(live, id, options) {
       element.classList.toggle("manager", is?.runs_tasks === false);
       canvas.setAttribute("aria-label", census(tasks));
       const has = live.all("node-figures").get(`${id}/figures`);
-      fill(figures, has ? [figure("load", (has.load ?? 0).toFixed(1)), figure("free memory", size(has.memory_free ?? 0)), figure("free disk", size(has.disk_free ?? 0))] : []);
+      fill(figures, has ? [figure("CPU", (has.cpu ?? 0).toFixed(1)), figure("free memory", size(has.memory_free ?? 0)), figure("used disk", size(has.disk_used ?? 0))] : []);
       link.title = `${is?.name ?? ""} ${state.text}`.trim();
     },
     draw: (width) => {

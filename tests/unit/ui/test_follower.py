@@ -88,3 +88,11 @@ def test_a_slow_viewer_gets_the_whole_state_again() -> None:
         assert await viewer.next() == b"whole"
 
     asyncio.run(go())
+
+
+def test_usage_is_read_from_the_time_series() -> None:
+    async def script(control: fake.FakeControl, follower: Follower, viewer: Viewer) -> None:
+        (service,) = control.services.values()
+        assert (await batch_with(viewer, f"{service.id}/figures"))["cpu"] == 1.5
+
+    run(script)
