@@ -2,6 +2,7 @@
 // changes. skep/ui/core/viewmodels.py describes the documents.
 
 import { ask } from "./ask.js";
+import { Backoff } from "./backoff.js";
 import { call, connect } from "./login.js";
 import { State } from "./state.js";
 
@@ -29,7 +30,7 @@ export class Live {
     this.shownAt = 0;
     this.isConnected = false;
     this.listeners = new Set();
-    this.retryMs = RETRY_FIRST_MS;
+    this.backoff = new Backoff(RETRY_FIRST_MS, RETRY_LIMIT_MS);
     this.untold = [];
     this.toldAt = -TELL_PERIOD_MS;
     this.timer = 0;
@@ -131,13 +132,12 @@ export class Live {
         onLogout();
         return;
       }
-      setTimeout(() => this.connect(onLogout), this.retryMs);
-      this.retryMs = Math.min(this.retryMs * 2, RETRY_LIMIT_MS);
+      setTimeout(() => this.connect(onLogout), this.backoff.next());
     };
   }
 
   receive(batch) {
-    this.retryMs = RETRY_FIRST_MS;
+    this.backoff.reset();
     if (batch.user !== undefined) {
       this.me = batch;
       return;

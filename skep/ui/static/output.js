@@ -2,6 +2,7 @@
 // a link to it.
 
 import { ask } from "./ask.js";
+import { Backoff } from "./backoff.js";
 import { clock, el, fill, say } from "./dom.js";
 import { connect } from "./login.js";
 
@@ -24,7 +25,7 @@ export function output(live, query) {
   const element = el("section", { class: "output", id: "output" }, head, problem, lines);
   let socket;
   let timer = 0;
-  let retryMs = RETRY_FIRST_MS;
+  const backoff = new Backoff(RETRY_FIRST_MS, RETRY_LIMIT_MS);
 
   const isWanted = (line) => line.textContent.toLowerCase().includes(filter.value.toLowerCase()) && (!names.value || line.task === names.value);
   const choose = () => {
@@ -138,13 +139,12 @@ export function output(live, query) {
         // After a break, everything comes once more.
         if (isRepeated) fill(lines);
         isRepeated = false;
-        retryMs = RETRY_FIRST_MS;
+        backoff.reset();
       }
       take(some);
     };
     socket.onclose = () => {
-      timer = setTimeout(open, retryMs);
-      retryMs = Math.min(retryMs * 2, RETRY_LIMIT_MS);
+      timer = setTimeout(open, backoff.next());
     };
   }
 
