@@ -20,8 +20,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     _write_anything()
     try:
-        options = command_line.parse(sys.argv[1:] if arguments is None else arguments)
-        options.run(options)
+        handler, options = command_line.parse(sys.argv[1:] if arguments is None else arguments)
+        handler(options)
         sys.stdout.flush()
     except KeyboardInterrupt:
         words = "interrupted; the cluster continues with the request"

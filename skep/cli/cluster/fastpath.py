@@ -7,13 +7,13 @@ make the call again.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import struct
 import time
 
 from skep.cli.context import connection_cache
+from skep.cli.parser.options import ClusterOptions, InspectOptions, StaleOptions
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,9 +30,11 @@ CALL_LIMIT_MS = 2_000
 _FRAME = struct.Struct(">BI")
 
 
-def answered(command: str, options: argparse.Namespace) -> bool:
+def answered(command: str, options: ClusterOptions) -> bool:
     """Whether a command was carried out."""
-    if getattr(options, "pretty", False) or getattr(options, "stale", False):
+    if isinstance(options, InspectOptions) and options.pretty:
+        return False
+    if isinstance(options, StaleOptions) and options.stale:
         return False
     from skep.cli.views import shown
     from skep.listing.rows import Listing
@@ -45,7 +47,7 @@ def answered(command: str, options: argparse.Namespace) -> bool:
     return True
 
 
-def ask(request: dict[str, Any], options: argparse.Namespace, limit_ms: int = CALL_LIMIT_MS) -> Any:
+def ask(request: dict[str, Any], options: ClusterOptions, limit_ms: int = CALL_LIMIT_MS) -> Any:
     """A manager's answer to a `ShowRequest`; None if there is no plain one."""
     way = connection_cache.read(FILE).get(connection_cache.which(options))
     if way is None or way["until_ns"] < time.time_ns():
@@ -103,7 +105,7 @@ def _call(address: str, way: dict[str, Any], body: bytes, limit_ms: int) -> byte
     return frame[_FRAME.size :]
 
 
-def remember(options: argparse.Namespace, access: Access) -> None:
+def remember(options: ClusterOptions, access: Access) -> None:
     """Keep how a cluster was reached. That isn't possible if its identity has an encrypted key, or
     ends soon, of which the client warns."""
     from pathlib import Path

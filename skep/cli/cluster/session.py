@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import functools
 import os
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from skep import client
 from skep.cli.cluster import fastpath
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.options import ClusterOptions, StaleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
+from skep.discovery.contexts import Target
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerView
 
@@ -23,6 +24,7 @@ CALL_DEADLINE_S = 10.0
 LOOK_PERIOD_S = 0.2
 
 Script = Callable[[Cluster], Coroutine[Any, Any, None]]
+OptionsT = TypeVar("OptionsT", bound=ClusterOptions)
 
 
 class Access(NamedTuple):
@@ -33,10 +35,12 @@ class Access(NamedTuple):
     identity: str
 
 
-def access(options: argparse.Namespace) -> Access:
+def access(options: ClusterOptions) -> Access:
     """How to reach the cluster that the options mean. Raises Failure."""
-    target = contextfile.target(options)
-    options.origin = f"context '{target.context}'" if target.context else ""
+    return _resolve_access(contextfile.target(options))
+
+
+def _resolve_access(target: Target) -> Access:
     if target.managers is not None and target.identity:
         return Access(target.managers, target.identity)
     from skep.discovery.local import processes
@@ -49,9 +53,11 @@ def access(options: argparse.Namespace) -> Access:
     return Access(plan.control_addresses(), str(of.identity))
 
 
-def run(options: argparse.Namespace, script: Script) -> None:
+def run(options: ClusterOptions, script: Script) -> None:
     """Run a script against the cluster."""
-    where, identity = access(options)
+    target = contextfile.target(options)
+    where, identity = _resolve_access(target)
+    stale = isinstance(options, StaleOptions) and options.stale
     user = expiry.read(identity)
     if user is not None:
         expiry.check(user, identity)
@@ -67,27 +73,28 @@ def run(options: argparse.Namespace, script: Script) -> None:
         failure.steps = tuple((command + at, what) for command, what in failure.steps)
         raise
     except client.Unavailable as error:
-        if not error.answered or getattr(options, "stale", True):
-            if not options.origin:
+        if not error.answered or stale or not isinstance(options, StaleOptions):
+            if not target.context:
                 raise
             hint = "'skep context show' prints its addresses"
-            raise Failure(f"{options.origin}: {error}; {hint}", Exit.UNREACHABLE) from None
+            message = f"context '{target.context}': {error}; {hint}"
+            raise Failure(message, Exit.UNREACHABLE) from None
         hint = "--stale shows what it has"
         raise Failure(f"{error}; {hint}", Exit.UNREACHABLE) from None
     fastpath.remember(options, Access(where, identity))
     if user is not None:
         expiry.warn(user)
-    if getattr(options, "stale", False):
+    if stale:
         note("skep: note: this is what one manager has; it may be outdated")
 
 
 def on_cluster(
-    script: Callable[[Cluster, argparse.Namespace], Coroutine[Any, Any, None]],
-) -> Callable[[argparse.Namespace], None]:
+    script: Callable[[Cluster, OptionsT], Coroutine[Any, Any, None]],
+) -> Callable[[OptionsT], None]:
     """A command that consists of calls to the cluster."""
 
     @functools.wraps(script)
-    def command(options: argparse.Namespace) -> None:
+    def command(options: OptionsT) -> None:
         run(options, lambda cluster: script(cluster, options))
 
     return command

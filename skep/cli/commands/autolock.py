@@ -3,7 +3,6 @@ restart."""
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import AutolockOptions, UnlockKeyOptions, UnlockOptions
 from skep.cli.terminal import passphrase
 from skep.client import Cluster
 from skep.discovery.local import core
@@ -20,7 +20,7 @@ from skep.manager.adapters import unlocking
 
 
 @session.on_cluster
-async def switch(cluster: Cluster, options: argparse.Namespace) -> None:
+async def switch(cluster: Cluster, options: AutolockOptions) -> None:
     """Turn autolock on, and show the unlock key; or off."""
     if options.state == "off":
         await cluster.autolock.turn_off()
@@ -30,7 +30,7 @@ async def switch(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def show(cluster: Cluster, options: argparse.Namespace) -> None:
+async def show(cluster: Cluster, options: UnlockKeyOptions) -> None:
     """Show the unlock key, or a new one."""
     key = await cluster.autolock.unlock_key()
     if not key:
@@ -54,7 +54,7 @@ def explained(key: str) -> str:
 INSTALLED = Path("/etc/skep/manager.json")
 
 
-def unlock(options: argparse.Namespace) -> None:
+def unlock(options: UnlockOptions) -> None:
     """Give the key to all managers that wait for it."""
     locked = _waiting(_managers(options))
     if not locked:
@@ -72,7 +72,7 @@ def unlock(options: argparse.Namespace) -> None:
         raise Failure(failures[0], Exit.REFUSED, others=tuple(failures[1:]))
 
 
-def _managers(options: argparse.Namespace) -> list[tuple[str, Path]]:
+def _managers(options: UnlockOptions) -> list[tuple[str, Path]]:
     """Names and data folders. Raises Failure, OSError."""
     if options.config is not None:
         return [_installed(Path(options.config))]

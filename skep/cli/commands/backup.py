@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import sys
@@ -14,6 +13,7 @@ from typing import BinaryIO
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import ClusterBackupOptions, ClusterVerifyOptions
 from skep.cli.terminal import output, passphrase
 from skep.client import Cluster
 from skep.client.backupfile import read_backup
@@ -32,7 +32,7 @@ ATTEMPTS = 3
 INTERNAL = ("cluster", "unlock_key", "request", "storage_pool")
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: ClusterBackupOptions) -> None:
     """Save the cluster's database to a file."""
     if options.unencrypted and options.passphrase_file is not None:
         raise Failure("give --passphrase-file or --unencrypted, not both", Exit.USAGE)
@@ -94,7 +94,7 @@ def written(path: str) -> Iterator[BinaryIO]:
         os.close(folder)
 
 
-def verify(options: argparse.Namespace) -> None:
+def verify(options: ClusterVerifyOptions) -> None:
     """Verify a backup, and print what it contains."""
     head, database = load(options.file, options.passphrase_file)
     taken = datetime.fromtimestamp(head.wall_ns / SECOND_NS).astimezone()

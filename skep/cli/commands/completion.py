@@ -12,6 +12,9 @@ from collections.abc import Callable
 from skep.cli.cluster import fastpath
 from skep.cli.context import connection_cache
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.command_line import CompleteOptions
+from skep.cli.parser.options import NameQueryOptions
+from skep.cli.parser.people import CompletionOptions
 
 # Names that were found before are offered after this time, and others are waited for.
 PATIENCE_S = 0.7
@@ -25,14 +28,14 @@ FILE = "names.json"
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*=?")
 
 
-def script(options: argparse.Namespace) -> None:
+def script(options: CompletionOptions) -> None:
     """Print a completion script."""
     from skep.cli.completion.scripts import SCRIPTS
 
     print(SCRIPTS[options.shell], end="")
 
 
-def complete(options: argparse.Namespace) -> None:
+def complete(options: CompleteOptions) -> None:
     """Print what may follow the words of a command line, or, for scripts of earlier releases, names
     of a kind. Prints nothing where that fails."""
     # Messages of libraries would appear in the line that is being typed.
@@ -52,29 +55,29 @@ def complete(options: argparse.Namespace) -> None:
             for flag in ("--cluster", "--context", "--managers-address"):
                 parser.add_argument(flag)
             parser.add_argument("of", nargs="?")
-            found = names(first, parser.parse_args(words))
+            found = names(first, NameQueryOptions(**vars(parser.parse_args(words))))
         print("".join(f"{each}\n" for each in found), end="")
 
 
-def names(kind: str, options: argparse.Namespace) -> list[str]:
+def names(kind: str, options: NameQueryOptions) -> list[str]:
     """The names of a kind, but for those that a shell would read as something else."""
     return [name for name in _KINDS[kind](options)[:NAMES_LIMIT] if _PLAIN.fullmatch(name)]
 
 
-def _contexts(options: argparse.Namespace) -> list[str]:
+def _contexts(options: NameQueryOptions) -> list[str]:
     from skep.cli.context import contextfile
     from skep.discovery import contexts
 
     return [contexts.LOCAL, *sorted(contextfile.load().contexts)]
 
 
-def _clusters(options: argparse.Namespace) -> list[str]:
+def _clusters(options: NameQueryOptions) -> list[str]:
     from skep.discovery.local import home
 
     return home.names()
 
 
-def _processes(options: argparse.Namespace) -> list[str]:
+def _processes(options: NameQueryOptions) -> list[str]:
     from skep.discovery.local import core, processes
 
     _, plan = processes.find(options.cluster or "default")
@@ -84,10 +87,10 @@ def _processes(options: argparse.Namespace) -> list[str]:
     return list(found)
 
 
-def _objects(kind: str) -> Callable[[argparse.Namespace], list[str]]:
-    def found(options: argparse.Namespace) -> list[str]:
+def _objects(kind: str) -> Callable[[NameQueryOptions], list[str]]:
+    def found(options: NameQueryOptions) -> list[str]:
         """The names in the cluster. Where no manager answers in time, those that it had before."""
-        of = getattr(options, "of", None) or ""
+        of = options.of or ""
         entry = f"{kind} {of} {connection_cache.which(options)}"
         at_s, kept = connection_cache.read(FILE).get(entry, (0.0, None))
         patience_s = FIRST_PATIENCE_S if kept is None else PATIENCE_S
@@ -124,7 +127,7 @@ def _in_time(find: Callable[[], list[str]], patience_s: float) -> list[str] | No
     return found[0] if found else None
 
 
-def _ask(options: argparse.Namespace, kind: str, of: str) -> list[str]:
+def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
     import asyncio
 
     from skep import client
@@ -148,7 +151,7 @@ def _ask(options: argparse.Namespace, kind: str, of: str) -> list[str]:
     return found
 
 
-_KINDS: dict[str, Callable[[argparse.Namespace], list[str]]] = {
+_KINDS: dict[str, Callable[[NameQueryOptions], list[str]]] = {
     "contexts": _contexts,
     "clusters": _clusters,
     "processes": _processes,

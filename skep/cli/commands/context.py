@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import shlex
 import shutil
@@ -14,6 +13,16 @@ import msgspec
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry, userfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.people import (
+    ContextCreateOptions,
+    ContextDockerHostOptions,
+    ContextExportOptions,
+    ContextImportOptions,
+    ContextListOptions,
+    ContextRemoveOptions,
+    ContextShowOptions,
+    ContextUseOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.table import show as show_list
 from skep.discovery import contexts
@@ -39,7 +48,7 @@ CONNECT_S = 2.0
 _Named = tuple[str, tuple[str, ...]]
 
 
-def ls(options: argparse.Namespace) -> None:
+def ls(options: ContextListOptions) -> None:
     """List contexts, the local cluster's first."""
     config = contextfile.load()
     current = config.current or contexts.LOCAL
@@ -57,14 +66,14 @@ def _managers_text(managers: list[str]) -> str:
     return ", ".join(managers) or "(the local cluster)"
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: ContextCreateOptions) -> None:
     """Add a context."""
     managers = contexts.addresses(options.managers_address)
     contextfile.change(lambda config: contexts.create(config, options.name, managers))
     print(options.name)
 
 
-def bring(options: argparse.Namespace) -> None:
+def bring(options: ContextImportOptions) -> None:
     """Create a context from a user's file."""
     source = Path(options.file)
     of = userfile.read(source)
@@ -87,7 +96,7 @@ def bring(options: argparse.Namespace) -> None:
         output.note(f"skep: note: as {of.who}; to use it: skep context use {name}")
 
 
-def give(options: argparse.Namespace) -> None:
+def give(options: ContextExportOptions) -> None:
     """Write a file with which another machine gets the same context."""
     config = contextfile.load()
     of = contexts.find(config, options.name)
@@ -110,7 +119,7 @@ def _identity_in(folder: Path) -> Identity | None:
         return None
 
 
-def use(options: argparse.Namespace) -> None:
+def use(options: ContextUseOptions) -> None:
     """Set the current context."""
     contextfile.change(lambda config: contexts.use(config, options.name))
     print(options.name)
@@ -119,7 +128,7 @@ def use(options: argparse.Namespace) -> None:
             output.note(f"skep: note: ${name} is set, and takes precedence")
 
 
-def show(options: argparse.Namespace) -> None:
+def show(options: ContextShowOptions) -> None:
     """Show which cluster commands use."""
     target = contextfile.target(options)
     if options.format != "table":
@@ -133,7 +142,7 @@ def show(options: argparse.Namespace) -> None:
         print("\n".join(f"  {address}" for address in target.managers))
 
 
-def docker_host(options: argparse.Namespace) -> None:
+def docker_host(options: ContextDockerHostOptions) -> None:
     """Print the address at which a manager answers Docker's clients."""
     target = contextfile.target(options)
     if sockets := _docker_sockets(target):
@@ -184,7 +193,7 @@ def _answers(address: Path | Address) -> bool:
     return True
 
 
-def rm(options: argparse.Namespace) -> None:
+def rm(options: ContextRemoveOptions) -> None:
     """Remove contexts, all or none."""
 
     contextfile.change(lambda config: contexts.remove(config, options.names))

@@ -5,7 +5,6 @@ Users end it by Ctrl-C, which is no failure.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import sys
@@ -15,6 +14,7 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.events import EventsOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.client.events import follow as in_words
@@ -25,7 +25,7 @@ from skep.explain.changes import KINDS, Change, fits
 from skep.listing.objects import plain
 
 
-def events(options: argparse.Namespace) -> None:
+def events(options: EventsOptions) -> None:
     """Print a line for each change."""
     if options.format == "objects":
         _objects(options)
@@ -46,7 +46,7 @@ def events(options: argparse.Namespace) -> None:
         output.note(f"skep: note: the last version is {seen.version}; continue with --since")
 
 
-def _objects(options: argparse.Namespace) -> None:
+def _objects(options: EventsOptions) -> None:
     """Print each changed object as a line of JSON.
 
     A line with only a version means that all changes up to it have been printed. A line with
@@ -94,7 +94,7 @@ class Seen:
 
 
 async def follow(
-    cluster: Cluster, seen: Seen, kinds: tuple[str, ...], options: argparse.Namespace
+    cluster: Cluster, seen: Seen, kinds: tuple[str, ...], options: EventsOptions
 ) -> AsyncGenerator[WatchEvent, None]:
     """Yields changes after `seen`, which is updated, until the end that the options set."""
     until: int | None = options.until
@@ -114,7 +114,7 @@ async def follow(
                     return
 
 
-def _run(options: argparse.Namespace, script: session.Script) -> None:
+def _run(options: EventsOptions, script: session.Script) -> None:
     try:
         session.run(options, script)
     except KeyboardInterrupt:

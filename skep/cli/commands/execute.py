@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.service import ExecOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.client.execution import Execution
@@ -27,7 +27,7 @@ from skep.domain.rows.states import TaskState
 INPUT_BYTES = 32768
 
 
-def execute(options: argparse.Namespace) -> None:
+def execute(options: ExecOptions) -> None:
     """Run the program, and exit with its code."""
     spec = _spec(options)
     code: int | None = None
@@ -47,7 +47,7 @@ def execute(options: argparse.Namespace) -> None:
     raise SystemExit(code)
 
 
-def _spec(options: argparse.Namespace) -> ExecSpec:
+def _spec(options: ExecOptions) -> ExecSpec:
     if options.tty and not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise Failure("-t needs a terminal; leave it out", Exit.USAGE)
     given = {}

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Iterable, Sequence
 
 from skep.cli.cluster import session
 from skep.cli.commands.inspection import inspect
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.storage import (
+    FileCreateOptions,
+    FileInspectOptions,
+    FileListOptions,
+    FileRemoveOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
@@ -22,7 +27,7 @@ from skep.listing.files import config_to_docker, secret_to_docker, without_data
 STDIN = "-"
 
 
-def create_config(options: argparse.Namespace) -> None:
+def create_config(options: FileCreateOptions) -> None:
     """Create a config, and print its id."""
     data, labels = _data(options.file, CONFIG_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
@@ -34,7 +39,7 @@ def create_config(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def create_secret(options: argparse.Namespace) -> None:
+def create_secret(options: FileCreateOptions) -> None:
     """Create a secret, and print its id."""
     data, labels = _data(options.file, SECRET_LIMIT_BYTES), _labels(options)
     is_template = options.template_driver is not None
@@ -66,7 +71,7 @@ def _data(path: str, limit: int) -> bytes:
     return data
 
 
-def _labels(options: argparse.Namespace) -> Pairs:
+def _labels(options: FileCreateOptions) -> Pairs:
     from skep.cli.spec.lists import named_values
 
     return named_values("--label", options.label, least="KEY=VALUE")
@@ -76,13 +81,13 @@ def _labels(options: argparse.Namespace) -> Pairs:
 
 
 @session.on_cluster
-async def ls_configs(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls_configs(cluster: Cluster, options: FileListOptions) -> None:
     """List configs."""
     await shown.show(cluster, "files.ls_configs", options)
 
 
 @session.on_cluster
-async def ls_secrets(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls_secrets(cluster: Cluster, options: FileListOptions) -> None:
     """List secrets."""
     await shown.show(cluster, "files.ls_secrets", options)
 
@@ -90,7 +95,7 @@ async def ls_secrets(cluster: Cluster, options: argparse.Namespace) -> None:
 # --------------------------------------------------------------------------------- inspection
 
 
-def inspect_configs(options: argparse.Namespace) -> None:
+def inspect_configs(options: FileInspectOptions) -> None:
     """Show configs with their data, or single fields."""
 
     async def pretty(_: Cluster, views: Sequence[ConfigView]) -> Iterable[str]:
@@ -102,7 +107,7 @@ def inspect_configs(options: argparse.Namespace) -> None:
     inspect(options, lambda cluster, ref: cluster.configs.get(ref), pretty, config_to_docker)
 
 
-def inspect_secrets(options: argparse.Namespace) -> None:
+def inspect_secrets(options: FileInspectOptions) -> None:
     """Show secrets without their content, or single fields."""
 
     async def pretty(_: Cluster, views: Sequence[SecretView]) -> Iterable[str]:
@@ -135,14 +140,14 @@ def _content(data: bytes) -> str:
 
 
 @session.on_cluster
-async def rm_configs(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm_configs(cluster: Cluster, options: FileRemoveOptions) -> None:
     """Remove configs."""
     for ref in options.refs:
         print((await cluster.configs.remove(ref)).name, flush=True)
 
 
 @session.on_cluster
-async def rm_secrets(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm_secrets(cluster: Cluster, options: FileRemoveOptions) -> None:
     """Remove secrets."""
     for ref in options.refs:
         print((await cluster.secrets.remove(ref)).name, flush=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 from collections import Counter
@@ -12,6 +11,7 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Failure
+from skep.cli.parser.service import ServiceDiffOptions, ServiceHistoryOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -24,7 +24,7 @@ from skep.listing.fields import Field, Fields
 
 
 @session.on_cluster
-async def history(cluster: Cluster, options: argparse.Namespace) -> None:
+async def history(cluster: Cluster, options: ServiceHistoryOptions) -> None:
     """List the specs, the newest first."""
     service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
     kept = await cluster.services.history(service.id, is_stale=options.stale)
@@ -67,7 +67,7 @@ def fields(service: Service, kept: Sequence[Revision], tasks: Sequence[Task]) ->
 
 
 @session.on_cluster
-async def diff(cluster: Cluster, options: argparse.Namespace) -> None:
+async def diff(cluster: Cluster, options: ServiceDiffOptions) -> None:
     """Show what changed between two specs."""
     service = (await cluster.services.get(options.ref)).service
     kept = await cluster.services.history(service.id)
@@ -93,7 +93,7 @@ def coloured(line: str) -> str:
 
 
 def _pair(
-    service: Service, kept: Sequence[Revision], options: argparse.Namespace
+    service: Service, kept: Sequence[Revision], options: ServiceDiffOptions
 ) -> tuple[Revision, Revision]:
     """The revisions to compare. Raises Failure."""
     by_number = {revision.number: revision for revision in kept}

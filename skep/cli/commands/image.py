@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import time
 from typing import NamedTuple
@@ -12,6 +11,12 @@ from skep.build import engine
 from skep.build.pipeline import sent_with_progress
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.storage import (
+    ImageListOptions,
+    ImagePruneOptions,
+    ImagePushOptions,
+    ImageRemoveOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -45,7 +50,7 @@ _FIELDS: Fields[_Row] = (
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: ImageListOptions) -> None:
     """List the cluster's own images."""
     images = await cluster.images.list(is_stale=options.stale)
     nodes = {node.id: node.name for node in await cluster.nodes.list(is_stale=options.stale)}
@@ -63,7 +68,7 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def push(cluster: Cluster, options: argparse.Namespace) -> None:
+async def push(cluster: Cluster, options: ImagePushOptions) -> None:
     """Send an image of this machine's engine to the cluster."""
     given = parse_image(options.name or options.image)
     if options.name and given.digest:
@@ -80,7 +85,7 @@ async def push(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: ImageRemoveOptions) -> None:
     """Remove images that no service needs."""
     images = await cluster.images.list()
     for ref in options.refs:
@@ -101,7 +106,7 @@ def _is_meant(ref: str, image: Image) -> bool:
 
 
 @session.on_cluster
-async def prune(cluster: Cluster, options: argparse.Namespace) -> None:
+async def prune(cluster: Cluster, options: ImagePruneOptions) -> None:
     """Remove all images that no service needs. New ones may be about to be used."""
     before_ns, removed_bytes = time.time_ns() - RECENT_NS, 0
     for image in await cluster.images.list():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import shutil
 import sys
 import time
@@ -11,6 +10,7 @@ from pathlib import Path
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.network import IngressDisableOptions, IngressEnableOptions, IngressListOptions
 from skep.cli.spec import lists
 from skep.cli.spec.ingress import Router, is_on_one_machine, router_spec
 from skep.cli.terminal import output
@@ -31,7 +31,7 @@ AUTHORITIES = {
 }
 
 
-def enable(options: argparse.Namespace) -> None:
+def enable(options: IngressEnableOptions) -> None:
     """Create the router's service, or change it, and wait for it."""
 
     async def script(cluster: Cluster) -> None:
@@ -76,7 +76,7 @@ def enable(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def _check(options: argparse.Namespace) -> None:
+def _check(options: IngressEnableOptions) -> None:
     if options.image and (options.program or options.engine == PROCESS):
         raise Failure("--image is for --engine docker; leave out one of the two", Exit.USAGE)
     if options.program and options.engine == DOCKER:
@@ -89,7 +89,7 @@ def _check(options: argparse.Namespace) -> None:
             raise Failure(f"port {port}: Skep itself needs ports {own} of all nodes", Exit.USAGE)
 
 
-def _authority(options: argparse.Namespace) -> Pairs:
+def _authority(options: IngressEnableOptions) -> Pairs:
     """The labels that say where certificates are ordered."""
     if options.certificates is None:
         if options.email or options.ca_file:
@@ -120,7 +120,7 @@ def _program() -> str:
     return found
 
 
-async def _check_ports(cluster: Cluster, options: argparse.Namespace) -> None:
+async def _check_ports(cluster: Cluster, options: IngressEnableOptions) -> None:
     """The router listens in the nodes' own networks, so that managers don't notice a conflict."""
     wanted = (options.http_port, options.https_port)
     for view in await cluster.services.list():
@@ -145,7 +145,7 @@ async def _deployed(cluster: Cluster, spec: ServiceSpec) -> Service:
     return await cluster.services.change(before.id, lambda _: spec)
 
 
-def disable(options: argparse.Namespace) -> None:
+def disable(options: IngressDisableOptions) -> None:
     """Remove the router's service."""
 
     async def script(cluster: Cluster) -> None:
@@ -167,7 +167,7 @@ def disable(options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: IngressListOptions) -> None:
     """List hosts with their services and certificates."""
     services = await cluster.services.list(is_stale=options.stale)
     secrets = await cluster.secrets.list(is_stale=options.stale)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from skep.cli.cluster import session
+from skep.cli.parser.options import InspectOptions
 from skep.cli.terminal import output
 from skep.cli.views import gotemplate
 from skep.client import Cluster
@@ -16,7 +16,7 @@ V = TypeVar("V")
 
 
 def inspect(
-    options: argparse.Namespace,
+    options: InspectOptions,
     get: Callable[[Cluster, str], Awaitable[V]],
     pretty: Callable[[Cluster, Sequence[V]], Awaitable[Iterable[str]]],
     docker: Callable[[V], dict[str, Any]] = plain,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from contextlib import aclosing
@@ -10,6 +9,13 @@ from contextlib import aclosing
 from skep.cli.cluster import session
 from skep.cli.commands.logs import Printer
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.service import (
+    JobHistoryOptions,
+    JobListOptions,
+    JobPauseOptions,
+    JobResumeOptions,
+    JobRunOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.loglines import Looks
 from skep.cli.views.table import show
@@ -75,7 +81,7 @@ _JOBS: Fields[ServiceView] = (
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: JobListOptions) -> None:
     """List jobs with their newest run and the next planned time."""
     found = await cluster.jobs.list(is_stale=options.stale)
     show(filters.services(found, options.filter), _JOBS, options)
@@ -116,7 +122,7 @@ _RUNS: Fields[Run | Gap] = (
 
 
 @session.on_cluster
-async def history(cluster: Cluster, options: argparse.Namespace) -> None:
+async def history(cluster: Cluster, options: JobHistoryOptions) -> None:
     """List a job's runs, the newest first, and the planned times that had none."""
     service = (await cluster.services.get(options.ref, is_stale=options.stale)).service
     if not service.spec.mode.is_job:
@@ -130,7 +136,7 @@ async def history(cluster: Cluster, options: argparse.Namespace) -> None:
     show([each for _, _, each in ordered], _RUNS, options, key="run")
 
 
-def run(options: argparse.Namespace) -> None:
+def run(options: JobRunOptions) -> None:
     """Run a job now. With --wait, its output and its exit code are this command's."""
     ended: list[Run] = []
 
@@ -208,14 +214,14 @@ async def _follow(cluster: Cluster, began: RunJobResponse, timeout_s: float | No
 
 
 @session.on_cluster
-async def pause(cluster: Cluster, options: argparse.Namespace) -> None:
+async def pause(cluster: Cluster, options: JobPauseOptions) -> None:
     """Pause jobs' schedules; current runs continue."""
     for ref in options.refs:
         print((await cluster.jobs.pause(ref)).name)
 
 
 @session.on_cluster
-async def resume(cluster: Cluster, options: argparse.Namespace) -> None:
+async def resume(cluster: Cluster, options: JobResumeOptions) -> None:
     """Resume jobs' schedules."""
     for ref in options.refs:
         print((await cluster.jobs.resume(ref)).name)

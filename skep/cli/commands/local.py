@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import argparse
-
 from skep.cli.errors import Failure
+from skep.cli.parser.cluster import LocalListOptions, LocalProcessOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.discovery.local import core, processes, procs
@@ -13,7 +12,7 @@ from skep.listing.fields import Field, Fields
 from skep.localcluster import cluster as local
 
 
-def ls(options: argparse.Namespace) -> None:
+def ls(options: LocalListOptions) -> None:
     """List processes; `pid` and the like are null for those that don't run."""
     of, cluster = processes.find(options.cluster)
 
@@ -46,7 +45,7 @@ def _uptime_s(each: processes.State) -> float | None:
     return round(procs.age_s(each.found), 1) if each.found else None
 
 
-def start(options: argparse.Namespace) -> None:
+def start(options: LocalProcessOptions) -> None:
     """Start processes that don't run."""
     of, cluster = processes.find(options.cluster)
     chosen = processes.choose(cluster, options.names)
@@ -56,7 +55,7 @@ def start(options: argparse.Namespace) -> None:
         print(process.name if process in started else f"{process.name} is running already")
 
 
-def stop(options: argparse.Namespace) -> None:
+def stop(options: LocalProcessOptions) -> None:
     """Stop processes by SIGTERM."""
     for state in _running(options):
         assert state.found is not None
@@ -69,7 +68,7 @@ def stop(options: argparse.Namespace) -> None:
             )
 
 
-def kill(options: argparse.Namespace) -> None:
+def kill(options: LocalProcessOptions) -> None:
     """Kill processes, all at once."""
     running = _running(options)
     local.kill([state.found for state in running if state.found])
@@ -77,7 +76,7 @@ def kill(options: argparse.Namespace) -> None:
         print(state.process.name)
 
 
-def _running(options: argparse.Namespace) -> list[processes.State]:
+def _running(options: LocalProcessOptions) -> list[processes.State]:
     of, cluster = processes.find(options.cluster)
     chosen = processes.choose(cluster, options.names)
     found = [state for state in processes.states(of, cluster) if state.process in chosen]

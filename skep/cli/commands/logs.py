@@ -17,7 +17,9 @@ from typing import TextIO
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import seconds
+from skep.cli.parser.options import LogOptions, seconds
+from skep.cli.parser.service import ServiceLogsOptions
+from skep.cli.parser.stack import StackLogsOptions
 from skep.cli.terminal.output import note
 from skep.cli.views.loglines import Looks, Merge, Missing
 from skep.client import Cluster
@@ -48,17 +50,17 @@ class Sources:
         return found
 
 
-def logs(options: argparse.Namespace) -> None:
+def logs(options: ServiceLogsOptions) -> None:
     """Print the output of services, stacks and single tasks."""
     _print(options, lambda cluster: _find(cluster, options.refs))
 
 
-def of_stack(options: argparse.Namespace) -> None:
+def of_stack(options: StackLogsOptions) -> None:
     """Print the output of a stack, or of some of its services."""
     _print(options, lambda cluster: _find_in_stack(cluster, options.name, options.refs))
 
 
-def _print(options: argparse.Namespace, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
+def _print(options: LogOptions, find: Callable[[Cluster], Awaitable[Sources]]) -> None:
     tail, since_ns = read_tail(options.tail), read_since(options.since, time.time_ns())
     looks = Looks(is_raw=options.raw, is_timed=options.timestamps, is_whole=options.no_trunc)
     printer = Printer(looks, is_follow=options.follow)
@@ -161,9 +163,7 @@ async def _is_missed(
     return any(task.is_wanted and task.id in missing for task in tasks)
 
 
-async def _entitle(
-    cluster: Cluster, looks: Looks, sources: Sources, options: argparse.Namespace
-) -> None:
+async def _entitle(cluster: Cluster, looks: Looks, sources: Sources, options: LogOptions) -> None:
     """Set the prefixes of the current tasks, so that all lines have the same indentation."""
     names = {node.id: node.name for node in await cluster.nodes.list()}
     for task in await sources.all_tasks(cluster):

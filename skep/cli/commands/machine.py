@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import datetime
 import socket
@@ -15,6 +14,14 @@ from skep.cli.commands.autolock import explained
 from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.machine import (
+    CAListOptions,
+    CARotateOptions,
+    InitOptions,
+    JoinOptions,
+    JoinTokenOptions,
+    LeaveOptions,
+)
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.discovery import layout
@@ -37,7 +44,7 @@ CALL_DEADLINE_S = 30.0
 LEAST_LIFE_S = 3600.0
 
 
-def init(options: argparse.Namespace) -> None:
+def init(options: InitOptions) -> None:
     """Create a cluster, or continue an interrupted `skep init`."""
     of = this_machine()
     host.require_root(of, "init")
@@ -103,7 +110,7 @@ def _free_pools(subnet_prefix: int | None) -> tuple[str, ...]:
     return pools
 
 
-def _backup(options: argparse.Namespace) -> Database | None:
+def _backup(options: InitOptions) -> Database | None:
     """The database to restore. Raises Failure."""
     if options.restore is None:
         return None
@@ -173,7 +180,7 @@ def _as_manager(of: Layout, script: session.Script) -> None:
 # -------------------------------------------------------------------------------------- joining
 
 
-def join(options: argparse.Namespace) -> None:
+def join(options: JoinOptions) -> None:
     """Join a cluster, or continue an interrupted `skep join`."""
     of = this_machine()
     host.require_root(of, "join")
@@ -266,7 +273,7 @@ def _refused(error: CallError) -> Failure:
 # -------------------------------------------------------------------------------------- leaving
 
 
-def leave(options: argparse.Namespace) -> None:
+def leave(options: LeaveOptions) -> None:
     """Remove this machine from its cluster, and delete its data."""
     of = this_machine()
     host.require_root(of, "leave")
@@ -312,7 +319,7 @@ def _resign(of: Layout, node_id: str, *, is_forced: bool) -> None:
 # --------------------------------------------------------------------------------- for admins
 
 
-def join_token(options: argparse.Namespace) -> None:
+def join_token(options: JoinTokenOptions) -> None:
     """Print the command by which other machines join."""
     role = NodeRole(options.role)
 
@@ -334,7 +341,7 @@ def join_token(options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def authority(cluster: Cluster, options: argparse.Namespace) -> None:
+async def authority(cluster: Cluster, options: CAListOptions) -> None:
     """Show the certificate authority."""
     view = await cluster.membership.authority()
     until = datetime.datetime.fromtimestamp(view.expires_ns / SECOND_NS, datetime.UTC)
@@ -350,7 +357,7 @@ def _progress(view: AuthorityView) -> str:
     return f"{done} of {view.nodes} nodes have it; waiting for {', '.join(view.waiting)}"
 
 
-def rotate(options: argparse.Namespace) -> None:
+def rotate(options: CARotateOptions) -> None:
     """Replace the root certificate, and wait until the old one is gone."""
 
     if contextfile.target(options).managers is None:

@@ -5,13 +5,20 @@ In local clusters, `skep manager` creates and deletes the managers' processes an
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Collection
 
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import (
+    ClusterStatusOptions,
+    ClusterTransferLeaderOptions,
+    ClusterUpdateOptions,
+    ManagerAddOptions,
+    ManagerRemoveOptions,
+)
+from skep.cli.parser.options import ClusterOptions
 from skep.cli.terminal import output
 from skep.cli.views import managers
 from skep.cli.views.table import show
@@ -24,7 +31,7 @@ from skep.localcluster import cluster as local
 
 
 @session.on_cluster
-async def update(cluster: Cluster, options: argparse.Namespace) -> None:
+async def update(cluster: Cluster, options: ClusterUpdateOptions) -> None:
     """Change the cluster's settings."""
     await cluster.update(processes=ProcessUse(options.processes))
 
@@ -32,7 +39,7 @@ async def update(cluster: Cluster, options: argparse.Namespace) -> None:
 # ------------------------------------------------------------------------------------- adding
 
 
-def add(options: argparse.Namespace) -> None:
+def add(options: ManagerAddOptions) -> None:
     """Add a manager."""
     target = contextfile.target(options)
     if target.managers is None:
@@ -45,7 +52,7 @@ def add(options: argparse.Namespace) -> None:
         )
 
 
-def _add_here(options: argparse.Namespace, of: Home) -> None:
+def _add_here(options: ManagerAddOptions, of: Home) -> None:
     of.require()
     with of.locked():
         plan = core.with_manager(of.require(), options.name, local.new_ids())
@@ -73,7 +80,7 @@ def _add_here(options: argparse.Namespace, of: Home) -> None:
     _warn(options)
 
 
-def _warn(options: argparse.Namespace, removed: Collection[NodeId] = ()) -> None:
+def _warn(options: ClusterOptions, removed: Collection[NodeId] = ()) -> None:
     """Warn about an even number of managers."""
 
     async def script(cluster: Cluster) -> None:
@@ -86,7 +93,7 @@ def _warn(options: argparse.Namespace, removed: Collection[NodeId] = ()) -> None
 # ----------------------------------------------------------------------------------- removing
 
 
-def rm(options: argparse.Namespace) -> None:
+def rm(options: ManagerRemoveOptions) -> None:
     """Remove managers permanently."""
     target = contextfile.target(options)
     gone = set[NodeId]()
@@ -109,7 +116,7 @@ def rm(options: argparse.Namespace) -> None:
     _warn(options, gone)
 
 
-def _remove_here(options: argparse.Namespace, of: Home) -> None:
+def _remove_here(options: ManagerRemoveOptions, of: Home) -> None:
     with of.locked():
         for ref in options.refs:
             plan = of.require()
@@ -132,7 +139,7 @@ def _remove_here(options: argparse.Namespace, of: Home) -> None:
 
 
 @session.on_cluster
-async def show_status(cluster: Cluster, options: argparse.Namespace) -> None:
+async def show_status(cluster: Cluster, options: ClusterStatusOptions) -> None:
     """Show the state of each manager."""
     found = await cluster.managers.snapshot()
     is_table = options.format == "table" and not options.quiet
@@ -148,7 +155,7 @@ async def show_status(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def transfer(cluster: Cluster, options: argparse.Namespace) -> None:
+async def transfer(cluster: Cluster, options: ClusterTransferLeaderOptions) -> None:
     """Let another manager lead."""
     leader = await cluster.managers.transfer_leadership(options.manager)
     print(leader.name)

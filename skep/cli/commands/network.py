@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence
@@ -13,6 +12,15 @@ from skep import client
 from skep.cli.cluster import service_wait, session
 from skep.cli.commands import inspection
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.network import (
+    NetworkCreateOptions,
+    NetworkDoctorOptions,
+    NetworkInspectOptions,
+    NetworkListOptions,
+    NetworkRemoveOptions,
+    NetworkUpdateOptions,
+    NetworkWhyOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
@@ -30,7 +38,7 @@ DOCTOR_PATIENCE_S = 2.0
 DOCTOR_PERIOD_S = 0.2
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: NetworkCreateOptions) -> None:
     """Create a network, and print its id."""
     spec = _spec(options)
 
@@ -40,7 +48,7 @@ def create(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def update(options: argparse.Namespace) -> None:
+def update(options: NetworkUpdateOptions) -> None:
     """Give a network further subnets, and print all that it has."""
 
     async def script(cluster: Cluster) -> None:
@@ -51,7 +59,7 @@ def update(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def _spec(options: argparse.Namespace) -> NetworkSpec:
+def _spec(options: NetworkCreateOptions) -> NetworkSpec:
     from skep.cli.spec.lists import named_values
 
     # As with Docker, an option may have no value.
@@ -75,12 +83,12 @@ def _spec(options: argparse.Namespace) -> NetworkSpec:
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: NetworkListOptions) -> None:
     """List networks."""
     await shown.show(cluster, "network.ls", options)
 
 
-def inspect(options: argparse.Namespace) -> None:
+def inspect(options: NetworkInspectOptions) -> None:
     """Show whole networks, their most important fields, or single ones."""
     inspection.inspect(
         options, lambda cluster, ref: cluster.networks.get(ref), _pretty, docker.docker_network
@@ -101,7 +109,7 @@ async def _pretty(cluster: Cluster, views: Sequence[NetworkView]) -> Iterable[st
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: NetworkRemoveOptions) -> None:
     """Remove networks, and wait until no task is left on them."""
     removed = {}
     for ref in options.refs:
@@ -116,7 +124,7 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def doctor(cluster: Cluster, options: argparse.Namespace) -> None:
+async def doctor(cluster: Cluster, options: NetworkDoctorOptions) -> None:
     """Check that every node has applied the managers' state. Raises Failure if one hasn't."""
     answer = await cluster.networks.diagnose()
     version = answer.version
@@ -148,7 +156,7 @@ async def doctor(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def why(cluster: Cluster, options: argparse.Namespace) -> None:
+async def why(cluster: Cluster, options: NetworkWhyOptions) -> None:
     """Explain how a name resolves for a task."""
     task = await _task(cluster, options.from_task)
     answer = await cluster.networks.diagnose(options.name, task.id)

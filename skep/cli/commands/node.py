@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Collection, Sequence
 
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.parser.machine import DRAIN_TIMEOUT_S
+from skep.cli.parser.machine import (
+    DRAIN_TIMEOUT_S,
+    NodeAcceptDuplicateOptions,
+    NodeDismissDuplicateOptions,
+    NodeInspectOptions,
+    NodeListOptions,
+    NodeRemoveOptions,
+    NodeRoleOptions,
+    NodeTasksOptions,
+    NodeUpdateOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import Cluster
@@ -21,7 +30,7 @@ from skep.domain.rows.objects import Task
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: NodeListOptions) -> None:
     """List nodes."""
     await shown.show(cluster, "node.ls", options)
 
@@ -38,7 +47,7 @@ async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
 
 
 @session.on_cluster
-async def inspect(cluster: Cluster, options: argparse.Namespace) -> None:
+async def inspect(cluster: Cluster, options: NodeInspectOptions) -> None:
     """Show whole nodes, or their most important fields."""
     if not options.pretty:
         await shown.show(cluster, "node.inspect", options)
@@ -51,12 +60,12 @@ async def inspect(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def ps(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ps(cluster: Cluster, options: NodeTasksOptions) -> None:
     """List the tasks of nodes."""
     await shown.show(cluster, "node.ps", options)
 
 
-def update(options: argparse.Namespace) -> None:
+def update(options: NodeUpdateOptions) -> None:
     """Change nodes; with --wait, wait until no tasks are left on them."""
     from skep.cli.spec.lists import named_values
 
@@ -97,7 +106,7 @@ def update(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def _check_wait(options: argparse.Namespace) -> None:
+def _check_wait(options: NodeUpdateOptions) -> None:
     if options.wait and options.availability != Availability.DRAIN.value:
         raise Failure("--wait is for --availability drain; nothing else takes time", Exit.USAGE)
     if options.wait_s is not None and not options.wait:
@@ -149,17 +158,17 @@ async def _drained(cluster: Cluster, nodes: Sequence[Node], asked_s: float | Non
     progress.done(f"verify: {', '.join(names)} drained")
 
 
-def promote(options: argparse.Namespace) -> None:
+def promote(options: NodeRoleOptions) -> None:
     """Make nodes managers, and wait until they vote."""
     _set_role(options, NodeRole.MANAGER)
 
 
-def demote(options: argparse.Namespace) -> None:
+def demote(options: NodeRoleOptions) -> None:
     """Make managers workers only."""
     _set_role(options, NodeRole.WORKER)
 
 
-def _set_role(options: argparse.Namespace, role: NodeRole) -> None:
+def _set_role(options: NodeRoleOptions, role: NodeRole) -> None:
     from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
 
     target = contextfile.target(options)
@@ -188,7 +197,7 @@ def _set_role(options: argparse.Namespace, role: NodeRole) -> None:
 
 
 @session.on_cluster
-async def accept_duplicate(cluster: Cluster, options: argparse.Namespace) -> None:
+async def accept_duplicate(cluster: Cluster, options: NodeAcceptDuplicateOptions) -> None:
     """Make a duplicate the node."""
     node = await cluster.nodes.accept_duplicate(options.ref, options.duplicate, force=options.force)
     print(node.name)
@@ -200,12 +209,12 @@ async def accept_duplicate(cluster: Cluster, options: argparse.Namespace) -> Non
 
 
 @session.on_cluster
-async def dismiss_duplicate(cluster: Cluster, options: argparse.Namespace) -> None:
+async def dismiss_duplicate(cluster: Cluster, options: NodeDismissDuplicateOptions) -> None:
     """Delete the record of a duplicate."""
     print((await cluster.nodes.dismiss_duplicate(options.ref, options.duplicate)).name)
 
 
-def rm(options: argparse.Namespace) -> None:
+def rm(options: NodeRemoveOptions) -> None:
     """Remove nodes permanently."""
     from skep.cli.cluster import storage_notes
 

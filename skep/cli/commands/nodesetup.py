@@ -3,12 +3,13 @@ they need of its container engine."""
 
 from __future__ import annotations
 
-import argparse
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import LocalCleanOptions
+from skep.cli.parser.machine import NodeSetupDockerOptions, NodeSetupPodmanOptions
 from skep.discovery.layout import AGENT, Layout, this_machine
 from skep.discovery.local import core, processes
 from skep.localcluster import cluster as local
@@ -17,7 +18,7 @@ from skep.worker.engine.docker.adapters import setup as docker
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
 
-def setup(options: argparse.Namespace) -> None:
+def setup(options: NodeSetupDockerOptions) -> None:
     """Install the runtime, name it in dockerd's configuration, and have dockerd and this node's
     agent use it."""
     folder = Path(options.folder or docker.FOLDER).absolute()
@@ -60,7 +61,7 @@ def _offer_containers(of: Layout) -> None:
         print("restart the agent, which then reads this; tasks continue")
 
 
-def setup_podman(options: argparse.Namespace) -> None:
+def setup_podman(options: NodeSetupPodmanOptions) -> None:
     """Write the setting, and say how it is applied."""
     file = Path(options.config_file or docker.PODMAN_FILE).absolute()
     try:
@@ -90,7 +91,7 @@ def _reload(pid_file: Path, *, is_wanted: bool) -> None:
         print(f"to have dockerd read it: kill -HUP {pid}")
 
 
-def clean(options: argparse.Namespace) -> None:
+def clean(options: LocalCleanOptions) -> None:
     """Clean up nodes; without --yes, only list what would be removed."""
     of, cluster = processes.find(options.cluster)
     nodes = _chosen(cluster, options.refs, is_all=options.all)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Awaitable, Callable, Iterator
 
 from skep.cli.cluster import session, storage_notes
@@ -10,6 +9,7 @@ from skep.cli.commands import preview
 from skep.cli.commands.stack import sources_of
 from skep.cli.errors import Exit, Failure, as_failure
 from skep.cli.files.stacks import check_name, stack_reader
+from skep.cli.parser.stack import StackChangeOptions, StackPlanOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import ClientError, Cluster
@@ -21,7 +21,7 @@ from skep.explain.stackerrors import placed
 from skep.listing.fields import Field, Fields
 
 
-def plan(options: argparse.Namespace) -> None:
+def plan(options: StackPlanOptions) -> None:
     """Show what a deploy would do. Exits with `Exit.CHANGES` if that is anything."""
     read = planner(options)
 
@@ -40,7 +40,7 @@ def plan(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def planner(options: argparse.Namespace) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
+def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanStackResponse]]:
     """Read the stack files that the options name. The function that this returns asks a cluster
     what a deploy of them would do. Both raise Failure."""
     preview.check_options(options)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 from collections.abc import Iterator
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.stack import StackChangeOptions, StackDeployOptions
 from skep.cli.terminal import output
 from skep.client import Cluster, NotFound
 from skep.client.stacks import PREVIEW_S
@@ -19,30 +19,30 @@ from skep.domain.spec.service import PortMode, Protocol
 from skep.explain.text import clock
 
 
-def lifetime_s(options: argparse.Namespace) -> float | None:
+def lifetime_s(options: StackChangeOptions) -> float | None:
     """How long a deployed preview lives; None for other stacks. Raises Failure."""
-    expires = getattr(options, "expires", None)
-    if getattr(options, "preview", ""):
-        return PREVIEW_S if expires is None else float(expires)
+    expires = options.expires if isinstance(options, StackDeployOptions) else None
+    if options.preview:
+        return PREVIEW_S if expires is None else expires
     if expires is not None:
         raise Failure("--expires is for previews: give --preview NAME as well", Exit.USAGE)
     return None
 
 
-def check_options(options: argparse.Namespace) -> None:
+def check_options(options: StackChangeOptions) -> None:
     """Validate --expires and --allow. Raises Failure."""
     lifetime_s(options)
-    for allowance in getattr(options, "allow", ()):
+    for allowance in options.allow:
         if not options.preview:
             raise Failure("--allow is for previews: give --preview NAME as well", Exit.USAGE)
         if problem := allowance_problem(allowance):
             raise Failure(f"--allow: {problem}", Exit.USAGE)
 
 
-def read_variables(options: argparse.Namespace) -> dict[str, str]:
+def read_variables(options: StackChangeOptions) -> dict[str, str]:
     """Return the variables that --env passes to a preview's files. Raises Failure."""
     variables = {}
-    for entry in getattr(options, "preview_env", ()):
+    for entry in options.preview_env:
         if not options.preview:
             raise Failure("--env is for previews: give --preview NAME as well", Exit.USAGE)
         name, has_value, value = entry.partition("=")
@@ -52,13 +52,14 @@ def read_variables(options: argparse.Namespace) -> dict[str, str]:
     return variables
 
 
-def identify(stack: str, options: argparse.Namespace) -> PreviewSpec | None:
+def identify(stack: str, options: StackChangeOptions) -> PreviewSpec | None:
     """Return the preview that the options deploy as `stack`; None for a regular deploy."""
-    name, allow = getattr(options, "preview", ""), getattr(options, "allow", ())
-    return identify_preview(stack, name, allow, is_stack_inferred=not getattr(options, "name", ""))
+    return identify_preview(
+        stack, options.preview, options.allow, is_stack_inferred=not options.name
+    )
 
 
-async def check_name(cluster: Cluster, stack: str, options: argparse.Namespace) -> None:
+async def check_name(cluster: Cluster, stack: str, options: StackChangeOptions) -> None:
     """Fail if a preview has the name of another stack, before it pushes images under that name."""
     try:
         existing = await cluster.stacks.get(stack)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import ssl
 import sys
@@ -15,6 +14,7 @@ import msgspec
 
 from skep.cli.commands import backup
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import ClusterRecoverOptions
 from skep.cli.terminal import output, passphrase
 from skep.client.adapters.join import shown_chain
 from skep.discovery.local import core, processes
@@ -37,7 +37,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import real_env
 
 
-def recover(options: argparse.Namespace) -> None:
+def recover(options: ClusterRecoverOptions) -> None:
     """Show what a manager has and may lack, ask, and continue with it alone."""
     if options.config is None:
         _here(options, Home(options.cluster))
@@ -52,7 +52,7 @@ def recover(options: argparse.Namespace) -> None:
     print("  add two new managers: skep join-token manager, or skep node promote")
 
 
-def _here(options: argparse.Namespace, of: Home) -> None:
+def _here(options: ClusterRecoverOptions, of: Home) -> None:
     with of.locked():
         plan = of.require()
         survivor = _survivor(of, plan, options.manager)
@@ -105,7 +105,7 @@ def _read(data: bytes, where: str) -> ConfigFile:
         raise Failure(f"{where}: {error}", Exit.USAGE) from None
 
 
-def _go_on_alone(config: ConfigFile, options: argparse.Namespace, also: str) -> str:
+def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) -> str:
     """Continue with one manager; returns the names of the others. Raises Failure."""
 
     async def go() -> str:
@@ -157,7 +157,7 @@ def _as_written(store: Store) -> Database:
     return loader.finish(store.version)
 
 
-def _ask(options: argparse.Namespace, question: str) -> None:
+def _ask(options: ClusterRecoverOptions, question: str) -> None:
     if options.yes:
         return
     if not sys.stdin.isatty():

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.storage import RegistryListOptions, RegistryLoginOptions, RegistryLogoutOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -15,7 +15,7 @@ from skep.explain.text import ago, seconds
 from skep.listing.fields import Field, Fields
 
 
-def login(options: argparse.Namespace) -> None:
+def login(options: RegistryLoginOptions) -> None:
     """Log nodes in to a registry."""
     if options.password is not None and options.password_stdin:
         raise Failure("--password and --password-stdin exclude each other", Exit.USAGE)
@@ -42,7 +42,7 @@ def _asked(question: str, option: str) -> str:
     return sys.stdin.readline().rstrip("\r\n")
 
 
-def _password(options: argparse.Namespace) -> str:
+def _password(options: RegistryLoginOptions) -> str:
     if options.password is not None:
         output.note(
             "skep: warning: others on this machine can see --password in the list of processes, "
@@ -68,12 +68,12 @@ _FIELDS: Fields[RegistryView] = (
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: RegistryListOptions) -> None:
     """List the registries that nodes log in to."""
     show(await cluster.registries.list(is_stale=options.stale), _FIELDS, options, key="name")
 
 
 @session.on_cluster
-async def logout(cluster: Cluster, options: argparse.Namespace) -> None:
+async def logout(cluster: Cluster, options: RegistryLogoutOptions) -> None:
     """Remove the login to a registry."""
     print((await cluster.registries.logout(options.server)).name)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Sequence
 
 import msgspec
@@ -13,6 +12,12 @@ from skep.cli.commands.history import coloured
 from skep.cli.commands.plan import planner
 from skep.cli.commands.stack import report_and_wait
 from skep.cli.errors import Failure
+from skep.cli.parser.stack import (
+    StackDiffOptions,
+    StackHistoryOptions,
+    StackRollbackOptions,
+    StackShowOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster, Refused
@@ -26,7 +31,7 @@ from skep.listing.fields import Field, Fields
 
 
 @session.on_cluster
-async def history(cluster: Cluster, options: argparse.Namespace) -> None:
+async def history(cluster: Cluster, options: StackHistoryOptions) -> None:
     """List the revisions of a stack, the newest first."""
     kept = await cluster.stacks.history(options.ref, is_stale=options.stale)
     older = dict(zip((of.number for of in kept), kept[1:], strict=False))
@@ -45,7 +50,7 @@ async def history(cluster: Cluster, options: argparse.Namespace) -> None:
     show(kept, fields, options, key="revision")
 
 
-def diff(options: argparse.Namespace) -> None:
+def diff(options: StackDiffOptions) -> None:
     """Show what changed between two revisions, or what differs from the services that there are."""
     if options.files:
         options.name = options.ref
@@ -76,7 +81,7 @@ def diff(options: argparse.Namespace) -> None:
 
 
 def _show_changes(
-    options: argparse.Namespace,
+    options: StackDiffOptions,
     of: tuple[int | str, int | str],
     old: Sequence[ServiceSpec],
     new: Sequence[ServiceSpec],
@@ -104,7 +109,7 @@ def _show_changes(
 
 
 @session.on_cluster
-async def show_file(cluster: Cluster, options: argparse.Namespace) -> None:
+async def show_file(cluster: Cluster, options: StackShowOptions) -> None:
     """Print a revision as a stack file."""
     kept = await cluster.stacks.history(options.ref)
     spec = _found(options.ref, kept, options.revision).spec
@@ -112,7 +117,7 @@ async def show_file(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def rollback(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rollback(cluster: Cluster, options: StackRollbackOptions) -> None:
     """Return all services of a stack to an earlier revision, and wait until that runs."""
     try:
         answer = await cluster.stacks.rollback(options.ref, options.to, force=options.force)

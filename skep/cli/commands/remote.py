@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.cluster.service_wait import AGENT_LOGS, until_voter
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.machine import MachineAddOptions, MachineCloudInitOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain.messages.joining import GetJoinTokenResponse
@@ -22,7 +22,7 @@ VOTER_DEADLINE_S = 60.0
 READY_DEADLINE_S = 30.0
 
 
-def add(options: argparse.Namespace) -> None:
+def add(options: MachineAddOptions) -> None:
     """Join a machine. Repeated, it does what is missing."""
     from skep.machine.remote import ssh
 
@@ -124,7 +124,7 @@ async def _until_ready(cluster: Cluster, node_id: str) -> Node:
         await cluster.clock.sleep(session.LOOK_PERIOD_S)
 
 
-def cloud_init(options: argparse.Namespace) -> None:
+def cloud_init(options: MachineCloudInitOptions) -> None:
     """Print cloud-init's user data."""
     source = cloudinit.parse_source(options.package_url) if options.package_url else None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import shlex
 import sys
 import time
@@ -14,6 +13,7 @@ import msgspec
 from skep.cli.cluster import service_wait
 from skep.cli.commands import backup, up
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import ClusterRestoreOptions
 from skep.client import Cluster
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
@@ -26,7 +26,7 @@ from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
 
 
-def restore(options: argparse.Namespace) -> None:
+def restore(options: ClusterRestoreOptions) -> None:
     """Restore to a cluster on this machine, or to the first manager of one on several."""
     head, old = backup.load(options.file, options.passphrase_file)
     if options.config is not None:
@@ -38,7 +38,7 @@ def restore(options: argparse.Namespace) -> None:
 # --------------------------------------------------------------------------- on this machine
 
 
-def _local(options: argparse.Namespace, old: Database) -> None:
+def _local(options: ClusterRestoreOptions, old: Database) -> None:
     of = Home(options.cluster)
     if of.load() is not None:
         raise Failure(

@@ -5,13 +5,28 @@ What only some of the commands need is imported by those, so that lists appear a
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.parser.options import COUNT_DIGITS
+from skep.cli.parser.options import COUNT_DIGITS, RolloutOptions
+from skep.cli.parser.service import (
+    ServiceInspectOptions,
+    ServiceListOptions,
+    ServiceRemoveOptions,
+    ServiceRestartOptions,
+    ServiceRollbackOptions,
+    ServiceScaleOptions,
+    ServiceTasksOptions,
+    ServiceWaitOptions,
+    TaskListOptions,
+)
+from skep.cli.parser.service_options import (
+    ServiceCreateOptions,
+    ServiceSpecOptions,
+    ServiceUpdateOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import shown
 from skep.client import (
@@ -31,13 +46,13 @@ from skep.domain.spec.service import PROCESS, ServiceSpec, UpdatePolicy
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: ServiceListOptions) -> None:
     """List services."""
     await shown.show(cluster, "service.ls", options)
 
 
 @session.on_cluster
-async def ps(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ps(cluster: Cluster, options: ServiceTasksOptions) -> None:
     """List the tasks of services, including ended ones."""
     try:
         await shown.show(cluster, "service.ps", options)
@@ -51,12 +66,12 @@ async def ps(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def ps_anywhere(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ps_anywhere(cluster: Cluster, options: TaskListOptions) -> None:
     """List the tasks of the whole cluster, or of services and stacks."""
     await shown.show(cluster, "service.ps_anywhere", options)
 
 
-def inspect(options: argparse.Namespace) -> None:
+def inspect(options: ServiceInspectOptions) -> None:
     """Show whole services, their most important fields, or single ones."""
     from skep.cli.commands import inspection
     from skep.listing import docker
@@ -82,7 +97,7 @@ async def _pretty(cluster: Cluster, views: Sequence[ServiceView]) -> Iterable[st
     return [pretty.service_text(view, scene) for view in views]
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: ServiceCreateOptions) -> None:
     """Create a service, and wait until it has run for as long as an update is monitored."""
     from skep.cli.cluster import service_wait
     from skep.cli.files.stacks import variables_of
@@ -121,7 +136,7 @@ def create(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def _resolving(options: argparse.Namespace) -> ResolveImage:
+def _resolving(options: ServiceSpecOptions) -> ResolveImage:
     """As Docker does, ask the registry when an image is named, even if it is the same."""
     if options.no_resolve_image:
         return ResolveImage.NEVER
@@ -155,7 +170,7 @@ def _by_option(*, is_new: bool) -> Iterator[None]:
         raise Failure(flags.by_option(str(found), is_new=is_new), found.code) from None
 
 
-def scale(options: argparse.Namespace) -> None:
+def scale(options: ServiceScaleOptions) -> None:
     """Set the replicas of all services, then wait for them."""
     targets = [_target(text) for text in options.targets]
 
@@ -181,7 +196,7 @@ def scale(options: argparse.Namespace) -> None:
 
 @contextlib.asynccontextmanager
 async def _storage_notes(
-    cluster: Cluster, written: Sequence[Service], options: argparse.Namespace
+    cluster: Cluster, written: Sequence[Service], options: RolloutOptions
 ) -> AsyncIterator[None]:
     """Print what a change means for data, around the wait for it: an image's volumes are known
     only afterwards."""
@@ -195,7 +210,7 @@ async def _storage_notes(
 
 
 async def _warn_of_interruptions(
-    cluster: Cluster, written: Sequence[Service], options: argparse.Namespace
+    cluster: Cluster, written: Sequence[Service], options: RolloutOptions
 ) -> None:
     from skep.cli.cluster import service_wait
 
@@ -206,7 +221,7 @@ async def _warn_of_interruptions(
 async def _wait(
     cluster: Cluster,
     written: Sequence[Service],
-    options: argparse.Namespace,
+    options: RolloutOptions,
     policy: UpdatePolicy | None = None,
 ) -> None:
     """Wait for these revisions of services, by --timeout or by `policy`, unless --detach."""
@@ -229,7 +244,7 @@ def _target(text: str) -> tuple[str, int]:
     return name, int(number)
 
 
-def update(options: argparse.Namespace) -> None:
+def update(options: ServiceUpdateOptions) -> None:
     """Change a service, and wait until it is as asked."""
     from skep.cli.spec import flags
 
@@ -240,8 +255,7 @@ def update(options: argparse.Namespace) -> None:
                 "again after it",
                 Exit.USAGE,
             )
-        options.to = None
-        rollback(options)
+        session.run(options, lambda cluster: _roll_back(cluster, options.ref, None, options))
         return
     edit = flags.edited(options)
 
@@ -270,7 +284,7 @@ def update(options: argparse.Namespace) -> None:
 
 
 async def _released_with_steps(
-    cluster: Cluster, before: Service, spec: ServiceSpec, options: argparse.Namespace
+    cluster: Cluster, before: Service, spec: ServiceSpec, options: ServiceUpdateOptions
 ) -> bool:
     """Deploy a change through the service's stack if it needs steps first, such as a migration.
     Returns whether it does."""
@@ -299,7 +313,7 @@ def _warn_of_steps(before: Service, after: Service) -> None:
 
 
 @session.on_cluster
-async def restart(cluster: Cluster, options: argparse.Namespace) -> None:
+async def restart(cluster: Cluster, options: ServiceRestartOptions) -> None:
     """Replace the tasks of services, as an update does, or single tasks; then wait."""
     # All names are looked up first, so that a misspelt one changes nothing.
     found = [await _service_or_task(cluster, ref) for ref in options.refs]
@@ -320,7 +334,7 @@ async def restart(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def wait(cluster: Cluster, options: argparse.Namespace) -> None:
+async def wait(cluster: Cluster, options: ServiceWaitOptions) -> None:
     """Wait until services run as they were last asked to."""
     from skep.cli.cluster import service_wait
 
@@ -367,10 +381,16 @@ async def _service_or_task(cluster: Cluster, ref: str) -> Service | Task:
 
 
 @session.on_cluster
-async def rollback(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rollback(cluster: Cluster, options: ServiceRollbackOptions) -> None:
     """Return a service to an earlier spec, and wait until that runs."""
-    before = (await cluster.services.get(options.ref)).service
-    service = await cluster.services.rollback(before.id, revision=options.to)
+    await _roll_back(cluster, options.ref, options.to, options)
+
+
+async def _roll_back(
+    cluster: Cluster, ref: str, revision: int | None, options: RolloutOptions
+) -> None:
+    before = (await cluster.services.get(ref)).service
+    service = await cluster.services.rollback(before.id, revision=revision)
     print(service.name, flush=True)
     message = service.update.message if service.update else ""
     if not options.quiet:
@@ -382,7 +402,7 @@ async def rollback(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: ServiceRemoveOptions) -> None:
     """Remove services, and wait until their tasks have ended."""
     removed = {}
     for ref in options.refs:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 from collections.abc import Iterable
 
@@ -17,6 +16,16 @@ from skep.cli.files.stacks import (
     shown_stack,
     stack_paths,
     stack_reader,
+)
+from skep.cli.parser.options import RolloutOptions
+from skep.cli.parser.stack import (
+    StackChangeOptions,
+    StackConfigOptions,
+    StackDeployOptions,
+    StackFileOptions,
+    StackRemoveOptions,
+    StackServicesOptions,
+    StackTasksOptions,
 )
 from skep.cli.terminal import output
 from skep.cli.views import shown
@@ -33,7 +42,7 @@ from skep.stackfile import ReadStack
 NEW_SERVICE_S = 1.0
 
 
-def deploy(options: argparse.Namespace) -> None:
+def deploy(options: StackDeployOptions) -> None:
     """Create or update a stack, and wait until it runs."""
     # Wrong options and a missing file are reported before an unreachable cluster.
     preview.check_options(options)
@@ -62,7 +71,7 @@ def deploy(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def config(options: argparse.Namespace) -> None:
+def config(options: StackConfigOptions) -> None:
     """Print stack files merged and normalized."""
     sources = sources_of(options)
     if options.no_interpolate:
@@ -77,16 +86,17 @@ def config(options: argparse.Namespace) -> None:
         output.write(values, shape=options.format)
 
 
-def sources_of(options: argparse.Namespace) -> Sources:
+def sources_of(options: StackFileOptions) -> Sources:
     """The stack files that a command is about."""
-    name = getattr(options, "preview", "")
-    variables = preview.read_variables(options)
+    name, variables = "", {}
+    if isinstance(options, StackChangeOptions):
+        name, variables = options.preview, preview.read_variables(options)
     paths = stack_paths(options.files, is_preview=bool(name))
     return Sources(paths, options.name, options.env_files, options.profiles, variables, name)
 
 
 async def deploy_and_wait(
-    cluster: Cluster, stack: ReadStack, options: argparse.Namespace
+    cluster: Cluster, stack: ReadStack, options: StackDeployOptions
 ) -> DeployStackResponse:
     """Deploy, print what changed, and wait."""
     if stack.builds:
@@ -94,8 +104,7 @@ async def deploy_and_wait(
 
         stack = await released(cluster, stack, options)
     spec = stack.spec
-    is_prune = bool(getattr(options, "prune", False))
-    how = ResolveImage(getattr(options, "resolve_image", ResolveImage.ALWAYS))
+    how = ResolveImage(options.resolve_image)
     before = await _files(cluster, stack)
     _note(await conflicts.shared_volumes(cluster, stack))
     try:
@@ -103,9 +112,9 @@ async def deploy_and_wait(
             spec,
             configs=stack.configs,
             secrets=stack.secrets,
-            is_prune=is_prune,
+            is_prune=options.prune,
             resolve_image=how,
-            is_kept=bool(getattr(options, "keep", False)),
+            is_kept=options.keep,
             lifetime_s=preview.lifetime_s(options),
             preview=preview.identify(spec.name, options),
         )
@@ -124,7 +133,7 @@ async def deploy_and_wait(
 
 
 async def report_and_wait(
-    cluster: Cluster, answer: DeployStackResponse, options: argparse.Namespace
+    cluster: Cluster, answer: DeployStackResponse, options: RolloutOptions
 ) -> None:
     """Print what a deploy has changed, and wait until it runs."""
     for name in answer.networks_created:
@@ -169,7 +178,7 @@ async def report_and_wait(
         # A new service has nothing to replace, but the rest of the stack may.
         changed = [each for each in services if each.name in answer.updated]
         limits = await service_wait.limits(cluster, options.timeout, changed)
-        is_quiet = bool(getattr(options, "quiet", False))
+        is_quiet = options.quiet
         # Managers of earlier releases don't watch new services.
         is_watched = answer.stack.update is not None or not answer.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
@@ -207,19 +216,19 @@ async def _files(cluster: Cluster, stack: ReadStack) -> set[str]:
 
 
 @session.on_cluster
-async def ps(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ps(cluster: Cluster, options: StackTasksOptions) -> None:
     """List a stack's tasks, including ended ones."""
     await shown.show(cluster, "stack.ps", options)
 
 
 @session.on_cluster
-async def services(cluster: Cluster, options: argparse.Namespace) -> None:
+async def services(cluster: Cluster, options: StackServicesOptions) -> None:
     """List a stack's services."""
     await shown.show(cluster, "stack.services", options)
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: StackRemoveOptions) -> None:
     """Remove stacks, and wait until their services and networks are gone."""
     held: dict[str, str] = {}
     networks: dict[str, str] = {}
@@ -241,7 +250,7 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
         await deletion.remove_volume(cluster, view.volume, options.timeout)
 
 
-async def _own_volumes(cluster: Cluster, options: argparse.Namespace) -> tuple[VolumeView, ...]:
+async def _own_volumes(cluster: Cluster, options: StackRemoveOptions) -> tuple[VolumeView, ...]:
     """The volumes that are to be removed with stacks: those that are named like them. Others may
     have been there before. Raises Failure unless the user agrees."""
     if options.detach:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -11,6 +10,7 @@ import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.service import ServiceStatsOptions
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -35,7 +35,7 @@ class _Row(NamedTuple):
 
 
 @session.on_cluster
-async def stats(cluster: Cluster, options: argparse.Namespace) -> None:
+async def stats(cluster: Cluster, options: ServiceStatsOptions) -> None:
     """Show one service in detail, or a line for each."""
     since_s = int(options.since_s)
     step_s = _step(since_s)

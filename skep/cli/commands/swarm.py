@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.stack import ImportSwarmOptions
 from skep.cli.terminal.output import note, table
 from skep.domain.spec.imagename import DOCKER_HUB, registry_of
 from skep.swarmimport import render
@@ -18,7 +18,7 @@ from skep.swarmimport.inventory import survey
 from skep.swarmimport.secrets import bring_secrets
 
 
-def bring(options: argparse.Namespace) -> None:
+def bring(options: ImportSwarmOptions) -> None:
     """Show what a Swarm has, or write stack files for it."""
     if options.secrets and options.folder is None:
         raise Failure("--secrets: name a folder for them", Exit.USAGE)
@@ -26,7 +26,7 @@ def bring(options: argparse.Namespace) -> None:
         _bring(engine, options)
 
 
-def _bring(engine: Engine, options: argparse.Namespace) -> None:
+def _bring(engine: Engine, options: ImportSwarmOptions) -> None:
     swarm = survey(engine)
     found = convert(swarm)
     if not swarm.services:

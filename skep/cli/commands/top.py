@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
@@ -16,6 +15,7 @@ from typing import NamedTuple
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
+from skep.cli.parser.events import TopOptions
 from skep.cli.terminal.screen import Screen
 from skep.cli.views.board import State, Usage, render
 from skep.client import Cluster
@@ -49,7 +49,7 @@ class Chosen(NamedTuple):
 ALL = Chosen()
 
 
-def top(options: argparse.Namespace) -> None:
+def top(options: TopOptions) -> None:
     """Show the board until the user ends it; without a terminal, print it once."""
     target = contextfile.target(options)
     title = target.context or (target.cluster if target.managers is None else "cluster")

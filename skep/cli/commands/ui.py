@@ -3,7 +3,6 @@ that managers serve."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import hashlib
@@ -25,6 +24,7 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.events import UIOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.domain.address import PAGE_PORT, is_loopback, page_url, parse_address
@@ -97,7 +97,7 @@ class _OwnDoor:
         await work
 
 
-def ui(options: argparse.Namespace) -> None:
+def ui(options: UIOptions) -> None:
     """Serve the page until the user ends it."""
     where, identity = session.access(options)
     if options.link:

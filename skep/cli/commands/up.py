@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
@@ -13,6 +12,9 @@ from typing import TYPE_CHECKING
 from skep.cli.cluster import service_wait
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import DownOptions, LocalStartOptions, UpOptions
+from skep.cli.parser.options import ClusterOptions
+from skep.cli.parser.stack import StackDeployOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
 from skep.discovery import contexts
@@ -44,7 +46,7 @@ class Plans:
     when_ready: Callable[[client.Cluster, float], Awaitable[None]] | None = None
 
 
-def up(options: argparse.Namespace) -> None:
+def up(options: UpOptions) -> None:
     """Start what is missing, deploy the stack, and print the cluster's addresses."""
     plans = Plans()
     of = Home(options.cluster)
@@ -60,15 +62,15 @@ def up(options: argparse.Namespace) -> None:
 
 
 async def _deploy(
-    stack: ReadStack, options: argparse.Namespace, cluster: client.Cluster, left_s: float
+    stack: ReadStack, options: UpOptions, cluster: client.Cluster, left_s: float
 ) -> None:
     from skep.cli.commands.stack import deploy_and_wait
 
-    options.timeout = left_s
-    await deploy_and_wait(cluster, stack, options)
+    deploy = StackDeployOptions(detach=options.detach, timeout=left_s, quiet=False)
+    await deploy_and_wait(cluster, stack, deploy)
 
 
-def bring_up(of: Home, options: argparse.Namespace, plans: Plans) -> None:
+def bring_up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
     """Start a cluster as the options of `skep up` say. Raises Failure."""
     try:
         _up(of, options, plans)
@@ -80,7 +82,7 @@ def bring_up(of: Home, options: argparse.Namespace, plans: Plans) -> None:
         ) from None
 
 
-def _up(of: Home, options: argparse.Namespace, plans: Plans) -> None:
+def _up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
     ends = time.monotonic() + options.timeout
     with of.locked(), local.opened(of, _wanted(options)) as cluster:
         if cluster.docker:
@@ -100,7 +102,7 @@ def _up(of: Home, options: argparse.Namespace, plans: Plans) -> None:
         _watch(of, cluster)
 
 
-def _wanted(options: argparse.Namespace) -> core.Wanted:
+def _wanted(options: LocalStartOptions) -> core.Wanted:
     plane = None if options.plane is None else core.Plane(options.plane)
     docker = dockerhost.chosen(options.docker_host) if options.engine == DOCKER else ""
     return core.Wanted(
@@ -137,7 +139,7 @@ def _watch(of: Home, plan: core.LocalCluster) -> None:
 def _drive(
     of: Home,
     plan: core.LocalCluster,
-    options: argparse.Namespace,
+    options: LocalStartOptions,
     plans: Plans,
     ends: float,
 ) -> None:
@@ -312,9 +314,8 @@ def _say_where(
 
 def _is_meant(of: Home) -> bool:
     """Whether commands use this cluster by default."""
-    nothing = argparse.Namespace(managers_address=None, context=None, cluster=None)
     try:
-        target = contextfile.target(nothing)
+        target = contextfile.target(ClusterOptions())
     except Failure:
         return False
     return target.managers is None and target.cluster == of.name
@@ -334,7 +335,7 @@ def metrics_lines(plan: core.LocalCluster) -> list[str]:
     return lines
 
 
-def down(options: argparse.Namespace) -> None:
+def down(options: DownOptions) -> None:
     """Stop a local cluster and remove its folder."""
     of = Home(options.cluster)
     if of.load() is None:

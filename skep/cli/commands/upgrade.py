@@ -7,7 +7,6 @@ its manager report the new release. Repeated, the command continues where it sto
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
@@ -17,6 +16,7 @@ from typing import NamedTuple
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import UpgradeOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.domain import wire_text
@@ -86,7 +86,7 @@ def quorum_problem(managers: Iterable[ManagerView], restarted: ManagerView) -> s
     return f"without it too few managers would be left: {', '.join(silent)} can't be reached"
 
 
-def upgrade(options: argparse.Namespace) -> None:
+def upgrade(options: UpgradeOptions) -> None:
     """Upgrade the nodes, one after the other."""
     if options.all == bool(options.nodes):
         raise Failure("name the nodes to upgrade by --node, or give --all instead", Exit.USAGE)

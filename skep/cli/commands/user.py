@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import sys
 import time
@@ -15,6 +14,16 @@ import msgspec
 from skep.cli.cluster import session
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.options import ClusterOptions
+from skep.cli.parser.people import (
+    AuditOptions,
+    UserCreateOptions,
+    UserLimitOptions,
+    UserListOptions,
+    UserRemoveOptions,
+    UserRenewOptions,
+    UserRotateOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import table
 from skep.cli.views.table import show
@@ -30,7 +39,7 @@ from skep.identity.adapters.credentials import write_identity
 from skep.listing.fields import Field, Fields, listing, rows
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: UserCreateOptions) -> None:
     """Create a user, and write the file that gives access."""
     path = _name_file(options)
     userfile.check_free(path)
@@ -49,7 +58,7 @@ def create(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def rotate(options: argparse.Namespace) -> None:
+def rotate(options: UserRotateOptions) -> None:
     """Write a new file for a user, and revoke earlier certificates. It replaces an earlier file of
     the same user, which gives no access any more."""
     path = _name_file(options)
@@ -68,7 +77,7 @@ def rotate(options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def renew(cluster: Cluster, options: argparse.Namespace) -> None:
+async def renew(cluster: Cluster, options: UserRenewOptions) -> None:
     """Renew your own certificate."""
     made = await renew_own(cluster, options)
     if made is None:
@@ -76,13 +85,13 @@ async def renew(cluster: Cluster, options: argparse.Namespace) -> None:
     print(f"{made.id}: valid until {_day(made.expires_ns / SECOND_NS)}")
 
 
-def own_name(options: argparse.Namespace) -> str:
+def own_name(options: ClusterOptions) -> str:
     """The name of the user who runs the command; "" for none."""
     found = expiry.read(session.access(options).identity)
     return "" if found is None else found.identity.name
 
 
-async def renew_own(cluster: Cluster, options: argparse.Namespace) -> User | None:
+async def renew_own(cluster: Cluster, options: ClusterOptions) -> User | None:
     """Renew the certificate in use, if it is a user's."""
     folder = session.access(options).identity
     if expiry.read(folder) is None:
@@ -150,7 +159,7 @@ _PORTS_FIELD: Field[User] = Field("ports", "PORTS", _list_ports, lambda x: ",".j
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: UserListOptions) -> None:
     """List users."""
     found = await cluster.people.list(is_stale=options.stale)
     usages = _by_user(found)
@@ -159,7 +168,7 @@ async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def limit(cluster: Cluster, options: argparse.Namespace) -> None:
+async def limit(cluster: Cluster, options: UserLimitOptions) -> None:
     """Change a user's quota and allowed ports."""
     found = await cluster.people.list()
     # Managers refuse a name that doesn't exist.
@@ -185,13 +194,13 @@ async def limit(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: UserRemoveOptions) -> None:
     """Remove users."""
     for name in options.names:
         print((await cluster.people.remove(name)).name, flush=True)
 
 
-def _name_file(options: argparse.Namespace) -> Path:
+def _name_file(options: UserCreateOptions | UserRotateOptions) -> Path:
     # Managers refuse names with slashes; the file must not go elsewhere either.
     return Path(options.file or f"{Path(options.name).name}{userfile.SUFFIX}")
 
@@ -241,7 +250,7 @@ _ENTRY_FIELDS: Fields[AuditEntry] = (
 )
 
 
-def audit(options: argparse.Namespace) -> None:
+def audit(options: AuditOptions) -> None:
     """Print the log of calls."""
 
     async def script(cluster: Cluster) -> None:
@@ -268,7 +277,7 @@ def audit(options: argparse.Namespace) -> None:
             output.note("")
 
 
-def _print(shown: Iterable[AuditEntry], options: argparse.Namespace) -> None:
+def _print(shown: Iterable[AuditEntry], options: AuditOptions) -> None:
     """Print a line for each call, without a table's widths, which later calls could exceed."""
     for each in shown:
         if options.format == "table":
@@ -282,7 +291,7 @@ def _print(shown: Iterable[AuditEntry], options: argparse.Namespace) -> None:
             print(msgspec.json.encode(row).decode(), flush=True)
 
 
-def _matching(entries: Iterable[AuditEntry], options: argparse.Namespace) -> list[AuditEntry]:
+def _matching(entries: Iterable[AuditEntry], options: AuditOptions) -> list[AuditEntry]:
     def matches(of: AuditEntry) -> bool:
         values = {
             "user": of.caller.partition(" ")[2],

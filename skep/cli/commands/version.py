@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
-
 from skep import __version__
+from skep.cli.parser.options import Options
 
 
-def show(options: argparse.Namespace) -> None:
+def show(options: Options) -> None:
     """Print the release of this command."""
     print(f"skep {__version__}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import os
 import sys
@@ -12,6 +11,16 @@ from typing import Any, BinaryIO
 from skep import client
 from skep.cli.cluster import deletion, session
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.storage import (
+    StorageEnableOptions,
+    StorageStatusOptions,
+    VolumeBackupOptions,
+    VolumeCreateOptions,
+    VolumeInspectOptions,
+    VolumeListOptions,
+    VolumeRemoveOptions,
+    VolumeRestoreOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views.table import show
 from skep.client import Cluster
@@ -35,7 +44,7 @@ SHARED_TRUST = (
 )
 
 
-def create(options: argparse.Namespace) -> None:
+def create(options: VolumeCreateOptions) -> None:
     """Create a volume, and print its name."""
     from skep.cli.spec.lists import named_values
 
@@ -52,7 +61,7 @@ def create(options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: VolumeListOptions) -> None:
     """List volumes with the nodes that have them."""
     nodes = await cluster.nodes.list(is_stale=options.stale)
     names = {str(node.id): node.name for node in nodes}
@@ -128,14 +137,14 @@ async def _size(cluster: Cluster, view: VolumeView) -> int | None:
 
 
 @session.on_cluster
-async def inspect(cluster: Cluster, options: argparse.Namespace) -> None:
+async def inspect(cluster: Cluster, options: VolumeInspectOptions) -> None:
     """Show whole volumes."""
     views = [await cluster.volumes.get(ref) for ref in options.refs]
     output.write([plain(view) for view in views], shape=options.format)
 
 
 @session.on_cluster
-async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
+async def rm(cluster: Cluster, options: VolumeRemoveOptions) -> None:
     """Remove volumes with their files."""
     for ref in options.refs:
         view = await cluster.volumes.get(ref)
@@ -150,7 +159,7 @@ async def rm(cluster: Cluster, options: argparse.Namespace) -> None:
 # ------------------------------------------------------------------------------------- backups
 
 
-def backup(options: argparse.Namespace) -> None:
+def backup(options: VolumeBackupOptions) -> None:
     """Save a volume's files as a tar archive."""
     from skep.cli.commands.backup import written
 
@@ -169,7 +178,7 @@ def backup(options: argparse.Namespace) -> None:
     session.run(options, script)
 
 
-def restore(options: argparse.Namespace) -> None:
+def restore(options: VolumeRestoreOptions) -> None:
     """Replace a volume's files by those of a tar archive, or begin again without them."""
     if sum(map(bool, (options.file, options.empty, options.existing))) != 1:
         raise Failure(
@@ -290,7 +299,7 @@ async def _run(cluster: Cluster, task: Task, command: ExecSpec) -> None:
 
 
 @session.on_cluster
-async def enable(cluster: Cluster, options: argparse.Namespace) -> None:
+async def enable(cluster: Cluster, options: StorageEnableOptions) -> None:
     """Have the cluster store shared volumes."""
     output.note(SHARED_TRUST)
     await _show(
@@ -300,7 +309,7 @@ async def enable(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def status(cluster: Cluster, options: argparse.Namespace) -> None:
+async def status(cluster: Cluster, options: StorageStatusOptions) -> None:
     """Show which nodes store, and how they are."""
     await _show(cluster, await cluster.volumes.shared())
 

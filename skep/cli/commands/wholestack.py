@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import argparse
-
 from skep.cli.cluster import session
+from skep.cli.parser.stack import StackListOptions, StackWaitOptions
 from skep.cli.views import shown
 from skep.client import Cluster
 
 
 @session.on_cluster
-async def ls(cluster: Cluster, options: argparse.Namespace) -> None:
+async def ls(cluster: Cluster, options: StackListOptions) -> None:
     """List stacks."""
     await shown.show(cluster, "wholestack.ls", options)
 
 
 @session.on_cluster
-async def wait(cluster: Cluster, options: argparse.Namespace) -> None:
+async def wait(cluster: Cluster, options: StackWaitOptions) -> None:
     """Wait until a stack runs as it was last deployed."""
     from skep.cli.cluster import service_wait, stack_wait
     from skep.cli.commands.stack import NEW_SERVICE_S

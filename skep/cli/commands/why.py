@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
-
 import msgspec
 
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
+from skep.cli.parser.service import ServiceWhyOptions
+from skep.cli.parser.stack import StackWhyOptions
 from skep.cli.terminal import output
 from skep.client import Cluster
 from skep.explain import text
@@ -16,7 +16,7 @@ from skep.explain.stack_diagnosis import StackStory, lines_of_stack
 
 
 @session.on_cluster
-async def why(cluster: Cluster, options: argparse.Namespace) -> None:
+async def why(cluster: Cluster, options: ServiceWhyOptions) -> None:
     """Say why services are as they are."""
     at = contextfile.suffix(options)
     stories = [await cluster.services.why(ref, at=at) for ref in options.refs]
@@ -24,7 +24,7 @@ async def why(cluster: Cluster, options: argparse.Namespace) -> None:
 
 
 @session.on_cluster
-async def of_stack(cluster: Cluster, options: argparse.Namespace) -> None:
+async def of_stack(cluster: Cluster, options: StackWhyOptions) -> None:
     """Say why stacks are as they are."""
     at = contextfile.suffix(options)
     stories = [await cluster.stacks.why(ref, at=at) for ref in options.refs]
@@ -33,7 +33,7 @@ async def of_stack(cluster: Cluster, options: argparse.Namespace) -> None:
 
 def _show(
     stories: list[tuple[Story, list[str]]] | list[tuple[StackStory, list[str]]],
-    options: argparse.Namespace,
+    options: ServiceWhyOptions | StackWhyOptions,
 ) -> None:
     if options.format != "table":
         output.write(msgspec.to_builtins([story for story, _ in stories]), shape=options.format)

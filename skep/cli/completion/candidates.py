@@ -6,12 +6,13 @@ import argparse
 import re
 from collections.abc import Callable, Iterable, Sequence
 
+from skep.cli.parser.options import ClusterOptions, NameQueryOptions
 from skep.cli.parser.parser import Parser
 
 FILES = ":files"
 """Stands for the names of files, which the shell completes."""
 
-Names = Callable[[str, argparse.Namespace], Iterable[str]]
+Names = Callable[[str, NameQueryOptions], Iterable[str]]
 """Finds names of a kind, such as "services", in the cluster that options mean. The first argument
 of the line is their `of`."""
 
@@ -56,7 +57,7 @@ class _Line:
         self.arguments: list[str] = []
         # The option that waits for its value.
         self.pending: argparse.Action | None = None
-        self.options = argparse.Namespace(cluster=None, context=None, managers_address=None)
+        self.options = NameQueryOptions()
 
     def read(self, word: str) -> None:
         """Take in the next word."""
@@ -78,7 +79,7 @@ class _Line:
             self.arguments.append(word)
 
     def _set(self, option: argparse.Action, value: str) -> None:
-        if option.dest in vars(self.options):
+        if option.dest in ClusterOptions.__annotations__:
             setattr(self.options, option.dest, value)
 
     def commands(self) -> dict[str, Parser]:

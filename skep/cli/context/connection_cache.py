@@ -12,9 +12,10 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import argparse
     from collections.abc import Sequence
     from typing import Any
+
+    from skep.cli.parser.options import ClusterOptions
 
 # Those of scripts that make clusters would pile up.
 KEPT_LIMIT = 50
@@ -57,7 +58,7 @@ def write(name: str, entry: str, value: object) -> None:
         return
 
 
-def which(options: argparse.Namespace) -> str:
+def which(options: ClusterOptions) -> str:
     """The options and variables that select a cluster, as an entry's name."""
     given = (options.managers_address, options.context, options.cluster)
     return json.dumps([*given, *map(os.environ.get, _VARIABLES), os.geteuid(), sys.prefix])

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import argparse
 import fcntl
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.options import ClusterOptions
 from skep.cli.terminal.output import note
 from skep.discovery import contexts
 from skep.domain.messages.managers import ManagerView
@@ -74,7 +74,7 @@ def keep_managers(
     change(lambda config: contexts.moved(config, name, managers))
 
 
-def target(options: argparse.Namespace) -> contexts.Target:
+def target(options: ClusterOptions) -> contexts.Target:
     """The cluster that options and environment select. Raises Failure."""
     given = contexts.Given(
         managers_address=options.managers_address,
@@ -123,7 +123,7 @@ def _of_this_machine() -> contexts.Target | None:
     return contexts.Target(managers=managers, identity=str(of.manager_identity), why=why)
 
 
-def suffix(options: argparse.Namespace) -> str:
+def suffix(options: ClusterOptions) -> str:
     """The options with which a suggested command acts on the same cluster as this one."""
     if options.managers_address:
         return f" --managers-address {options.managers_address}"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from skep.cli.parser.options import Parser, add_parser, loader
+from skep.cli.parser.options import Options, Parser, add_parser, loader
 
 # The name; what it runs ("" for a group of commands); the function of this package that adds its
 # options, or its commands; and what it does.
@@ -87,7 +87,7 @@ class _Version(argparse.Action):
     def __call__(
         self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, *_: object
     ) -> None:
-        loader("version.show")(namespace)
+        loader("version.show")(Options())
         parser.exit()
 
 
@@ -137,8 +137,14 @@ def names(parser: Parser | None = None, group: str = "") -> dict[str, list[str]]
     return found
 
 
-def parse(arguments: Sequence[str]) -> argparse.Namespace:
-    """The options of one call. Exits with 2 for a wrong one.
+class CompleteOptions(Options):
+    """Options for the hidden `skep __complete`, which completion scripts call."""
+
+    words: list[str]
+
+
+def parse(arguments: Sequence[str]) -> tuple[Callable[[Options], None], Options]:
+    """Parse a command line into its handler and options. Exits with 2 on a usage error.
 
     What follows "--" is a command to run, word by word, and so is what follows the first argument
     of commands that end with one: nothing in it is an option of ours.
@@ -146,23 +152,26 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     words = list(arguments)
     if words[:1] == ["__complete"]:
         # For completion scripts.
-        return argparse.Namespace(run=loader("completion.complete"), words=words[1:])
+        return loader("completion.complete"), CompleteOptions(words=words[1:])
     if words[:1] == ["help"]:
         words = [*words[1:], "--help"]
     cut = words.index("--") if "--" in words else len(words)
     parser = top()
-    options = parser.parse_args(words[:cut])
+    values = vars(parser.parse_args(words[:cut]))
+    handler, options_type = values.pop("run"), values.pop("options_type")
+    needs_command, rest = values.pop("needs_command", False), values.pop("rest", ())
+    values.pop("is_rest_command", None)
     tail = words[cut + 1 :]
-    timeout_s = getattr(options, "timeout", None)
-    if timeout_s is not None and timeout_s <= 0 and not options.detach:
+    timeout_s = values.get("timeout")
+    if timeout_s is not None and timeout_s <= 0 and not values.get("detach"):
         parser.error("--timeout 0 leaves no time to wait; use --detach, which doesn't wait")
-    if not hasattr(options, "command") and tail:
-        parser.error(f"this takes no command: -- {' '.join(tail)}")
-    if hasattr(options, "command"):
-        if rest := vars(options).pop("rest", ()):
+    if "command" in values:
+        if rest:
             # This command has begun before the "--", which is a word of it.
             tail = [*rest, *words[cut:]]
-        options.command = [*options.command, *tail]
-        if not options.command and options.needs_command:
+        values["command"] = [*values["command"], *tail]
+        if needs_command and not values["command"]:
             parser.error("what to run is missing; add it at the end, as in: -- sleep 3600")
-    return options
+    elif tail:
+        parser.error(f"this takes no command: -- {' '.join(tail)}")
+    return handler, options_type(**values)

@@ -2,11 +2,29 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import Parser, count, filtered, seconds, target
+from skep.cli.parser.options import (
+    ClusterOptions,
+    FilterOptions,
+    Parser,
+    count,
+    filtered,
+    seconds,
+    target,
+)
+
+
+class EventsOptions(ClusterOptions, FilterOptions):
+    """Options for `skep events`."""
+
+    since: int | None
+    format: str
+    until: int | None
+    span_s: float | None
 
 
 def events(events: Parser) -> None:
     """Add the options of `skep events`."""
+    events.options_type = EventsOptions
     target(events)
     text = "start after this version; the last 10,000 changes are kept (default: now)"
     events.value("--since", "VERSION", text, type=count)
@@ -16,16 +34,34 @@ def events(events: Parser) -> None:
     _ends(events)
 
 
+class TopOptions(ClusterOptions):
+    """Options for `skep top`."""
+
+    once: bool
+    stack: str | None
+    sort: str
+
+
 def top(top: Parser) -> None:
     """Add the options of `skep top`."""
+    top.options_type = TopOptions
     target(top).switch("--once", "print it once as plain text")
     top.value("--stack", "STACK", "only the services of this stack")
     text = "the order of services (default: those with problems, then by name)"
     top.choice("--sort", "cpu|memory|name", text, default="name")
 
 
+class UIOptions(ClusterOptions):
+    """Options for `skep ui`."""
+
+    no_browser: bool
+    link: bool
+    port: int | None
+
+
 def ui(ui: Parser) -> None:
     """Add the options of `skep ui`."""
+    ui.options_type = UIOptions
     target(ui)
     ui.switch("--no-browser", "only print the address")
     ui.switch(

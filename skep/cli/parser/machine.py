@@ -6,8 +6,15 @@ from __future__ import annotations
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
     PRETTY,
+    ClusterOptions,
+    FilterOptions,
+    InspectOptions,
+    ListOptions,
+    Options,
     Parser,
+    StaleOptions,
     Subparsers,
+    TimedWaitOptions,
     command,
     count,
     details,
@@ -21,8 +28,31 @@ from skep.cli.parser.options import (
 )
 
 
+class NodeSetupOptions(ClusterOptions):
+    """Options shared by `skep init` and `skep join`."""
+
+    name: str | None
+    advertise_addr: str
+    listen_addr: str
+    data_path_addr: str
+    availability: str
+
+
+class InitOptions(NodeSetupOptions):
+    """Options for `skep init`."""
+
+    default_addr_pool: list[str]
+    default_addr_pool_mask_length: int | None
+    cert_expiry: float | None
+    storage: bool
+    autolock: bool
+    restore: str | None
+    passphrase_file: str | None
+
+
 def init(init: Parser) -> None:
     """Add the options of `skep init`."""
+    init.options_type = InitOptions
     _describes_node(init)
     text = "where networks without a subnet get theirs from (default: 10.0.0.0/8)"
     init.values("--default-addr-pool", "CIDR", text)
@@ -35,22 +65,47 @@ def init(init: Parser) -> None:
     init.value("--passphrase-file", "FILE", "the backup's passphrase; '-' is stdin (default: ask)")
 
 
+class JoinOptions(NodeSetupOptions):
+    """Options for `skep join`."""
+
+    token: str
+    address: str
+
+
 def join(join: Parser) -> None:
     """Add the options of `skep join`."""
+    join.options_type = JoinOptions
     text = "from 'skep join-token worker' on a manager; '-' reads it from stdin"
     join.argument("token", "TOKEN", text)
     join.argument("address", "HOST[:PORT]", "the address of any manager")
     _describes_node(join)
 
 
+class LeaveOptions(Options):
+    """Options for `skep leave`."""
+
+    force: bool
+
+
 def leave(leave: Parser) -> None:
     """Add the options of `skep leave`."""
+    leave.options_type = LeaveOptions
     text = "even if it is the last manager, runs a job, or reaches no manager"
     leave.switch("-f --force", text)
 
 
+class JoinTokenOptions(ClusterOptions):
+    """Options for `skep join-token`."""
+
+    role: str
+    rotate: bool
+    expires: float | None
+    quiet: bool
+
+
 def join_token(token: Parser) -> None:
     """Add the options of `skep join-token`."""
+    token.options_type = JoinTokenOptions
     target(token).add_argument("role", choices=("worker", "manager"))
     token.switch("--rotate", "create a new token and revoke the old one")
     text = (
@@ -60,11 +115,21 @@ def join_token(token: Parser) -> None:
     token.switch("-q --quiet", "print only the token")
 
 
+class CAListOptions(ClusterOptions):
+    """Options for `skep ca ls`."""
+
+
+class CARotateOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep ca rotate`."""
+
+    force: bool
+
+
 def authority(ca: Subparsers) -> None:
     """Add the commands of `skep ca`."""
-    command(ca, "ls", "machine.authority", "show the root certificate", target)
+    command(ca, "ls", "machine.authority", CAListOptions, "show the root certificate", target)
     text = "replace the root certificate without downtime"
-    rotate = command(ca, "rotate", "machine.rotate", text, target, waiting)
+    rotate = command(ca, "rotate", "machine.rotate", CARotateOptions, text, target, waiting)
     rotate.switch("-f --force", "wait no longer for nodes that are down: they must join again")
     rotate.set_defaults(timeout=300.0)
 
@@ -83,9 +148,30 @@ def _describes_node(command: Parser) -> None:
     command.set_defaults(managers_address=None, context=None, cluster=None)
 
 
+class MachineAddOptions(ClusterOptions):
+    """Options for `skep machine add`."""
+
+    machine: str
+    role: str
+    package: str | None
+    name: str | None
+    port: int | None
+    identity_file: str | None
+    yes: bool
+
+
+class MachineCloudInitOptions(ClusterOptions):
+    """Options for `skep machine cloud-init`."""
+
+    role: str
+    package_url: str | None
+
+
 def machine(machine: Subparsers) -> None:
     """Add the commands of `skep remote`."""
-    add = command(machine, "add", "remote.add", "join a machine over SSH", target)
+    add = command(
+        machine, "add", "remote.add", MachineAddOptions, "join a machine over SSH", target
+    )
     add.argument("machine", "USER@HOST", "root, or a user who may use sudo")
     _role(add)
     add.value("--package", "FILE", "Skep's Debian package, which is installed if it is missing")
@@ -94,7 +180,9 @@ def machine(machine: Subparsers) -> None:
     add.value("-i --identity-file", "KEY", "the key to log in with (default: as ssh does)")
     add.switch("-y --yes", "accept an unknown host key")
     text = "print user data with which new virtual machines join when they first boot"
-    cloud = command(machine, "cloud-init", "remote.cloud_init", text, target)
+    cloud = command(
+        machine, "cloud-init", "remote.cloud_init", MachineCloudInitOptions, text, target
+    )
     _role(cloud)
     cloud.value(
         "--package-url",
@@ -112,16 +200,67 @@ def _role(command: Parser) -> None:
 DRAIN_TIMEOUT_S = 300.0
 
 
+class NodeListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep node ls`."""
+
+
+class NodeInspectOptions(InspectOptions):
+    """Options for `skep node inspect`."""
+
+
+class NodeTasksOptions(ClusterOptions, ListOptions, FilterOptions):
+    """Options for `skep node ps`."""
+
+    refs: list[str]
+    all: bool
+
+
+class NodeUpdateOptions(ClusterOptions):
+    """Options for `skep node update`."""
+
+    refs: list[str]
+    availability: str | None
+    label_add: list[str]
+    label_rm: list[str]
+    job_deadline_s: float | None
+    wait: bool
+    wait_s: float | None
+
+
+class NodeRemoveOptions(ClusterOptions):
+    """Options for `skep node rm`."""
+
+    refs: list[str]
+    force: bool
+
+
+class NodeRoleOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep node promote` and `skep node demote`."""
+
+    refs: list[str]
+
+
 def node(node: Subparsers) -> None:
     """Add the commands of `skep node`."""
-    ls = command(node, "ls", "node.ls", "list nodes", listing, target, stale)
+    ls = command(node, "ls", "node.ls", NodeListOptions, "list nodes", listing, target, stale)
     filtered(ls, "name= id= label= role=manager|worker", ANY_BUT_LABELS)
-    inspect = command(node, "inspect", "node.inspect", "show whole nodes", target, details)
+    inspect = command(
+        node, "inspect", "node.inspect", NodeInspectOptions, "show whole nodes", target, details
+    )
     inspect.switch("--pretty", PRETTY)
-    ps = command(node, "ps", "node.ps", "list the tasks of nodes", listing, target, of_tasks)
+    ps = command(
+        node,
+        "ps",
+        "node.ps",
+        NodeTasksOptions,
+        "list the tasks of nodes",
+        listing,
+        target,
+        of_tasks,
+    )
     ps.refs("NODE")
     ps.switch("-a --all", "include ended tasks")
-    update = command(node, "update", "node.update", "change nodes", target)
+    update = command(node, "update", "node.update", NodeUpdateOptions, "change nodes", target)
     update.refs("NODE")
     update.choice("--availability", "active|pause|drain")
     update.values("--label-add", "KEY=VALUE")
@@ -131,23 +270,49 @@ def node(node: Subparsers) -> None:
     update.switch("--wait", "with drain: wait until no tasks are left on them")
     text = f"how long --wait waits (default: {DRAIN_TIMEOUT_S:g}s, and for jobs their deadline)"
     update.value("--timeout", "DURATION", text, dest="wait_s", type=seconds)
-    rm = command(node, "rm", "node.rm", "remove nodes that are down permanently", target)
+    rm = command(
+        node, "rm", "node.rm", NodeRemoveOptions, "remove nodes that are down permanently", target
+    )
     rm.refs("NODE")
     rm.switch("-f --force", "also nodes that aren't down")
     for name, text in (
         ("promote", "make nodes managers as well; their tasks keep running"),
         ("demote", "make managers workers only; their tasks keep running"),
     ):
-        command(node, name, f"node.{name}", text, target, waiting).refs("NODE")
+        command(node, name, f"node.{name}", NodeRoleOptions, text, target, waiting).refs("NODE")
     _add_duplicates(node)
     _add_setup(node)
 
 
+class NodeAcceptDuplicateOptions(ClusterOptions):
+    """Options for `skep node accept-duplicate`."""
+
+    ref: str
+    duplicate: str
+    force: bool
+
+
+class NodeDismissDuplicateOptions(ClusterOptions):
+    """Options for `skep node dismiss-duplicate`."""
+
+    ref: str
+    duplicate: str
+
+
 def _add_duplicates(node: Subparsers) -> None:
     text = "make a copy of a node the node, and lock out the original"
-    accept = command(node, "accept-duplicate", "node.accept_duplicate", text, target)
+    accept = command(
+        node, "accept-duplicate", "node.accept_duplicate", NodeAcceptDuplicateOptions, text, target
+    )
     text = "delete the record of a copy of a node"
-    dismiss = command(node, "dismiss-duplicate", "node.dismiss_duplicate", text, target)
+    dismiss = command(
+        node,
+        "dismiss-duplicate",
+        "node.dismiss_duplicate",
+        NodeDismissDuplicateOptions,
+        text,
+        target,
+    )
     for parser in (accept, dismiss):
         parser.argument("ref", "NODE")
         text = "its address or ID; optional if there is only one"
@@ -155,9 +320,24 @@ def _add_duplicates(node: Subparsers) -> None:
     accept.switch("-f --force", "even if the node stores shared volumes")
 
 
+class NodeSetupDockerOptions(Options):
+    """Options for `skep node setup-docker`."""
+
+    folder: str | None
+    daemon_file: str | None
+    pid_file: str | None
+    no_reload: bool
+
+
+class NodeSetupPodmanOptions(Options):
+    """Options for `skep node setup-podman`."""
+
+    config_file: str | None
+
+
 def _add_setup(node: Subparsers) -> None:
     text = "configure this machine's Docker to run Skep's containers"
-    docker = command(node, "setup-docker", "nodesetup.setup", text)
+    docker = command(node, "setup-docker", "nodesetup.setup", NodeSetupDockerOptions, text)
     text = "where to install the runtime (default: /usr/local/lib/skep)"
     docker.value("--folder", "FOLDER", text)
     text = "dockerd's configuration (default: /etc/docker/daemon.json)"
@@ -165,6 +345,6 @@ def _add_setup(node: Subparsers) -> None:
     docker.value("--pid-file", "FILE", "dockerd's pid (default: /var/run/docker.pid)")
     docker.switch("--no-reload", "don't reload a running dockerd")
     text = "configure this machine's Podman to run Skep's containers"
-    podman = command(node, "setup-podman", "nodesetup.setup_podman", text)
+    podman = command(node, "setup-podman", "nodesetup.setup_podman", NodeSetupPodmanOptions, text)
     text = "the configuration to write (default: /etc/containers/containers.conf.d/skep.conf)"
     podman.value("--config-file", "FILE", text)

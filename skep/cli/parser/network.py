@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from skep.cli.parser.options import (
     ANY_BUT_LABELS,
+    ClusterOptions,
+    FilterOptions,
+    InspectOptions,
+    ListOptions,
+    RolloutOptions,
+    StaleOptions,
     Subparsers,
+    TimedWaitOptions,
     command,
     docker_details,
     filtered,
@@ -16,31 +23,88 @@ from skep.cli.parser.options import (
 )
 
 
+class NetworkUpdateOptions(ClusterOptions):
+    """Options for `skep network update`."""
+
+    name: str
+    subnet_add: list[str]
+
+
+class NetworkListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep network ls`."""
+
+
+class NetworkInspectOptions(InspectOptions):
+    """Options for `skep network inspect`."""
+
+
+class NetworkRemoveOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep network rm`."""
+
+    refs: list[str]
+
+
+class NetworkDoctorOptions(ClusterOptions):
+    """Options for `skep network doctor`."""
+
+    format: str
+
+
+class NetworkWhyOptions(ClusterOptions):
+    """Options for `skep network why`."""
+
+    format: str
+    name: str
+    from_task: str
+
+
 def network(network: Subparsers) -> None:
     """Add the commands of `skep network`."""
     _add_create(network)
     text = "give a network more addresses"
-    update = command(network, "update", "network.update", text, target)
+    update = command(network, "update", "network.update", NetworkUpdateOptions, text, target)
     update.argument("name", "NETWORK")
     text = "a further subnet, such as 10.1.3.0/24; running tasks reach it"
     update.values("--subnet-add", "CIDR", text, required=True)
-    ls = command(network, "ls", "network.ls", "list networks", listing, target, stale)
+    ls = command(
+        network, "ls", "network.ls", NetworkListOptions, "list networks", listing, target, stale
+    )
     filtered(ls, "name= id= label= driver= stack=", ANY_BUT_LABELS)
-    inspect = command(network, "inspect", "network.inspect", "show whole networks", target)
+    inspect = command(
+        network, "inspect", "network.inspect", NetworkInspectOptions, "show whole networks", target
+    )
     docker_details(inspect, "{{.IPAM.Config}}")
     text = "remove networks that nothing uses"
-    command(network, "rm", "network.rm", text, target, waiting).refs("NETWORK")
+    command(network, "rm", "network.rm", NetworkRemoveOptions, text, target, waiting).refs(
+        "NETWORK"
+    )
     text = "check that every node's networks match the managers' state"
-    command(network, "doctor", "network.doctor", text, target, report)
+    command(network, "doctor", "network.doctor", NetworkDoctorOptions, text, target, report)
     text = "show how a name resolves for a task, and whether it can be reached"
-    why = command(network, "why", "network.why", text, target, report)
+    why = command(network, "why", "network.why", NetworkWhyOptions, text, target, report)
     why.argument("name", "SERVICE|NAME", "the name, as the task would look it up")
     text = "the task that looks it up: a name such as web.1, or an id"
     why.value("--from", "TASK", text, dest="from_task", required=True)
 
 
+class NetworkCreateOptions(ClusterOptions):
+    """Options for `skep network create`."""
+
+    name: str
+    driver: str
+    subnet: str
+    gateway: str
+    internal: bool
+    attachable: bool
+    encrypted: bool
+    label: list[str]
+    opt: list[str]
+
+
 def _add_create(network: Subparsers) -> None:
-    create = command(network, "create", "network.create", "create a network", target)
+    create = command(
+        network, "create", "network.create", NetworkCreateOptions, "create a network", target
+    )
     create.argument("name", "NAME")
     create.add_argument("-d", "--driver", default="overlay", help="default: overlay")
     create.value("--subnet", "CIDR", "such as 10.1.2.0/24 (default: a free one)", default="")
@@ -53,10 +117,36 @@ def _add_create(network: Subparsers) -> None:
     create.values("-o --opt", "KEY=VALUE", "a driver option: 'encrypted'; others are only stored")
 
 
+class IngressEnableOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
+    """Options for `skep ingress enable`."""
+
+    node: list[str]
+    constraint: list[str]
+    engine: str | None
+    program: str | None
+    image: str | None
+    http_port: int
+    https_port: int
+    certificates: str | None
+    email: str
+    ca_file: str | None
+    set: list[str]
+
+
+class IngressDisableOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep ingress disable`."""
+
+
+class IngressListOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep ingress ls`."""
+
+
 def ingress(ingress: Subparsers) -> None:
     """Add the commands of `skep ingress`."""
     text = "run the router on every node, or change how it runs"
-    enable = command(ingress, "enable", "ingress.enable", text, target, waiting)
+    enable = command(
+        ingress, "enable", "ingress.enable", IngressEnableOptions, text, target, waiting
+    )
     enable.values("--node", "NODE", "run it only on these nodes")
     enable.values("--constraint", "EXPRESSION", "run it only there, such as node.role==worker")
     text = "run Traefik as a process (default), or in a container"
@@ -77,6 +167,16 @@ def ingress(ingress: Subparsers) -> None:
     enable.values("--set", "NAME=VALUE", text)
     enable.switch("-q --quiet", "print no progress")
     text = "stop the router"
-    command(ingress, "disable", "ingress.disable", text, target, waiting)
+    command(ingress, "disable", "ingress.disable", IngressDisableOptions, text, target, waiting)
     text = "list the hosts that the router serves, and what is wrong"
-    command(ingress, "ls", "ingress.ls", text, listing, target, stale, aliases=("status",))
+    command(
+        ingress,
+        "ls",
+        "ingress.ls",
+        IngressListOptions,
+        text,
+        listing,
+        target,
+        stale,
+        aliases=("status",),
+    )

@@ -1,7 +1,8 @@
 """Parts of the command line: commands, and the options that several of them share.
 
 What a command runs is named as "module.function" of `skep.cli.commands`, and imported when it is
-called.
+called. A command's flags and options class are defined in this package rather than next to its
+handler, so that help, completion and the fast path do not have to import the client.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import importlib
 import re
 from collections.abc import Callable
 
+from skep.cli.parser.parser import Options as Options
 from skep.cli.parser.parser import Parser as Parser
 
 TYPE_CHECKING = False
@@ -38,27 +40,29 @@ _QUICK = (
 _UNITS_S = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
-def command(
+def command(  # noqa: PLR0913 - one call declares a whole command
     parent: Subparsers,
     name: str,
     function: str,
+    options_type: type[Options],
     text: str,
     *options: Option,
     aliases: tuple[str, ...] = (),
 ) -> Parser:
     """One command, which runs `function`, with options that it shares with others."""
     command = add_parser(parent, name, text, (*ALIASES.get(name, ()), *aliases))
+    command.options_type = options_type
     command.set_defaults(run=loader(function))
     for add in options:
         add(command)
     return command
 
 
-def loader(path: str) -> Callable[[argparse.Namespace], None]:
+def loader(path: str) -> Callable[[Options], None]:
     """A function that imports a command and runs it."""
 
-    def run(options: argparse.Namespace) -> None:
-        if path in _QUICK:
+    def run(options: Options) -> None:
+        if path in _QUICK and isinstance(options, ClusterOptions):
             quick = importlib.import_module("skep.cli.cluster.fastpath")
             if quick.answered(path, options):
                 return
@@ -83,6 +87,21 @@ def add_parser(parent: Subparsers, name: str, text: str, aliases: tuple[str, ...
 # ------------------------------------------------------------------------------ shared options
 
 
+class ClusterOptions(Options):
+    """Selects the cluster. If no field is set, the environment and the current context decide."""
+
+    cluster: str | None = None
+    context: str | None = None
+    managers_address: str | None = None
+
+
+class NameQueryOptions(ClusterOptions):
+    """Selects the cluster in which shell completion looks up names."""
+
+    of: str | None = None
+    """The command's first argument, such as the service whose revisions are completed."""
+
+
 def target(command: Parser) -> Parser:
     """Options that name the cluster."""
     command.value("--cluster", "NAME", "a local cluster (default: default)")
@@ -93,6 +112,14 @@ def target(command: Parser) -> Parser:
     )
     command.value("--managers-address", "HOST:PORT,...", text)
     return command
+
+
+class ListOptions(Options):
+    """Controls how a list of objects is printed."""
+
+    format: str
+    quiet: bool
+    no_trunc: bool
 
 
 def listing(command: Parser) -> Parser:
@@ -118,6 +145,12 @@ def _list_format(text: str) -> str:
 
 ANY = "several of a key: any of them"
 ANY_BUT_LABELS = "several of a key: any, but all labels"
+
+
+class FilterOptions(Options):
+    """Holds the values of --filter, by key."""
+
+    filter: dict[str, list[str]]
 
 
 def filtered(command: Parser, keys: str, how: str = ANY, names: str = "-f --filter") -> Parser:
@@ -156,6 +189,20 @@ def of_tasks(command: Parser) -> Parser:
     return filtered(command, "name= id= node= desired-state=ready|running|shutdown|remove")
 
 
+class LogOptions(ClusterOptions):
+    """Selects which logs are printed, and how."""
+
+    refs: list[str]
+    follow: bool
+    since: str | None
+    tail: str
+    all: bool
+    timestamps: bool
+    raw: bool
+    no_trunc: bool
+    no_resolve: bool
+
+
 def of_output(logs: Parser) -> None:
     """The options of commands that print tasks' output."""
     logs.switch("-f --follow", "keep printing new output")
@@ -169,10 +216,35 @@ def of_output(logs: Parser) -> None:
     logs.switch("--no-resolve", "print ids instead of names")
 
 
+class StaleOptions(Options):
+    """Allows a read from a manager that has no quorum."""
+
+    stale: bool
+
+
 def stale(command: Parser) -> Parser:
     """For reads that are useful without a quorum."""
     command.switch("--stale", "read from any manager that answers; may be outdated")
     return command
+
+
+class WaitOptions(Options):
+    """Controls waiting for the result. Without a timeout, the update policies set the limit."""
+
+    detach: bool
+    timeout: float | None
+
+
+class TimedWaitOptions(WaitOptions):
+    """Controls waiting in commands that always have a timeout."""
+
+    timeout: float
+
+
+class RolloutOptions(WaitOptions):
+    """Controls waiting for a rollout, and whether its progress is printed."""
+
+    quiet: bool
 
 
 def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
@@ -194,6 +266,14 @@ def awaiting(command: Parser) -> Parser:
     return command
 
 
+class InspectOptions(ClusterOptions):
+    """Selects the objects to inspect and their output format."""
+
+    refs: list[str]
+    pretty: bool
+    format: str
+
+
 def details(command: Parser) -> None:
     """Options of commands that show whole objects."""
     command.refs("REF", "a name, an id, or the beginning of an id")
@@ -211,6 +291,12 @@ def docker_details(command: Parser, example: str) -> None:
 def report(command: Parser) -> None:
     """The option of commands that print a report."""
     command.choice("--format", "table|json|yaml", default="table")
+
+
+class LocalClusterOptions(Options):
+    """Selects a local cluster by name."""
+
+    cluster: str
 
 
 def local_name(command: Parser) -> None:

@@ -13,13 +13,28 @@ from skep.cli.errors import Exit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, NoReturn
+    from typing import Any, NoReturn, dataclass_transform
+
+    @dataclass_transform(kw_only_default=True)
+    class Options:
+        """Base class of the typed options that command handlers receive.
+
+        A subclass declares one annotated field per flag or argument. Type checkers treat it as a
+        data class. At run time it is a `SimpleNamespace`, because importing `dataclasses` and
+        generating methods would slow down the startup of every command.
+        """
+
+else:
+    from types import SimpleNamespace as Options
 
 _SWITCHES = {"true": True, "1": True, "false": False, "0": False}
 
 
 class Parser(argparse.ArgumentParser):
     """Reports an error as one line, and a misspelt option before anything else."""
+
+    options_type: type[Options] = Options
+    """The class that holds the command's parsed flags and arguments."""
 
     def __init__(self, **settings: Any) -> None:
         self._settings = settings
@@ -124,6 +139,7 @@ class Parser(argparse.ArgumentParser):
         self._check_order(args, command)
         words, switches = self._split_switches(args)
         found, rest = super().parse_known_args(words, namespace)
+        found.options_type = self.options_type
         if command:
             found.rest = command
         for name, is_on in switches.items():

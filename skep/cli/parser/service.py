@@ -3,8 +3,18 @@
 from __future__ import annotations
 
 from skep.cli.parser.options import (
+    ClusterOptions,
+    FilterOptions,
+    InspectOptions,
+    ListOptions,
+    LogOptions,
+    Options,
     Parser,
+    RolloutOptions,
+    StaleOptions,
     Subparsers,
+    TimedWaitOptions,
+    WaitOptions,
     awaiting,
     command,
     count,
@@ -23,36 +33,119 @@ from skep.cli.parser.options import (
 QUIET = "don't show progress"
 
 
+class ServiceListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep service ls`."""
+
+
+class ServiceInspectOptions(InspectOptions):
+    """Options for `skep service inspect`."""
+
+
+class ServiceTasksOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep service ps`."""
+
+    refs: list[str]
+
+
+class ServiceWhyOptions(ClusterOptions):
+    """Options for `skep service why`."""
+
+    format: str
+    refs: list[str]
+
+
+class ServiceLogsOptions(LogOptions):
+    """Options for `skep service logs` and `skep logs`."""
+
+
+class ServiceScaleOptions(ClusterOptions, TimedWaitOptions, RolloutOptions):
+    """Options for `skep service scale` and `skep scale`."""
+
+    targets: list[str]
+
+
+class ServiceRestartOptions(ClusterOptions, RolloutOptions):
+    """Options for `skep service restart`."""
+
+    refs: list[str]
+
+
+class ServiceWaitOptions(ClusterOptions, RolloutOptions):
+    """Options for `skep service wait`."""
+
+    refs: list[str]
+
+
+class ServiceRemoveOptions(ClusterOptions, TimedWaitOptions):
+    """Options for `skep service rm`."""
+
+    refs: list[str]
+
+
 def add(service: Subparsers) -> None:
     """Add the commands of `skep service`."""
-    command(service, "ls", "service.ls", "list services", listing, of_services, target, stale)
-    inspect = command(service, "inspect", "service.inspect", "show services in detail", target)
+    command(
+        service,
+        "ls",
+        "service.ls",
+        ServiceListOptions,
+        "list services",
+        listing,
+        of_services,
+        target,
+        stale,
+    )
+    inspect = command(
+        service,
+        "inspect",
+        "service.inspect",
+        ServiceInspectOptions,
+        "show services in detail",
+        target,
+    )
     docker_details(inspect, "{{.Spec.Name}}")
     text = "list tasks of services, also those that have ended"
-    command(service, "ps", "service.ps", text, listing, target, of_tasks, stale).refs("SERVICE")
+    command(
+        service, "ps", "service.ps", ServiceTasksOptions, text, listing, target, of_tasks, stale
+    ).refs("SERVICE")
     text = "explain why services are not running as specified"
-    command(service, "why", "why.why", text, target, report).refs("SERVICE|TASK")
+    command(service, "why", "why.why", ServiceWhyOptions, text, target, report).refs("SERVICE|TASK")
     text = "print the output of services or tasks"
-    printed = command(service, "logs", "logs.logs", text, target)
+    printed = command(service, "logs", "logs.logs", ServiceLogsOptions, text, target)
     printed.refs("SERVICE|TASK")
     of_output(printed)
-    create = command(service, "create", "service.create", "create a service", target, waiting)
+    # The options classes of create and update are loaded with their flags, on first use.
+    create = command(
+        service, "create", "service.create", Options, "create a service", target, waiting
+    )
     create.delay(_create)
-    command(service, "scale", "service.scale", "set replicas", scale)
-    command(service, "update", "service.update", "change a service", target).delay(_update)
+    command(service, "scale", "service.scale", ServiceScaleOptions, "set replicas", scale)
+    command(service, "update", "service.update", Options, "change a service", target).delay(_update)
     text = "replace the tasks of services, or single tasks"
-    restart = command(service, "restart", "service.restart", text, target)
+    restart = command(service, "restart", "service.restart", ServiceRestartOptions, text, target)
     restart.refs("SERVICE|TASK")
     waiting(restart, for_updates=True)
     restart.switch("-q --quiet", QUIET)
     text = "wait until services run as they were last asked to"
-    command(service, "wait", "service.wait", text, target, awaiting).refs("SERVICE")
+    command(service, "wait", "service.wait", ServiceWaitOptions, text, target, awaiting).refs(
+        "SERVICE"
+    )
     _past(service)
-    command(service, "rm", "service.rm", "remove services", target, waiting).refs("SERVICE")
+    command(
+        service, "rm", "service.rm", ServiceRemoveOptions, "remove services", target, waiting
+    ).refs("SERVICE")
+
+
+class TaskListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep ps`."""
+
+    all: bool
+    refs: list[str]
 
 
 def ps(ps: Parser) -> None:
     """Add the options of `skep ps`."""
+    ps.options_type = TaskListOptions
     of_tasks(stale(target(listing(ps))))
     ps.switch("-a --all", "include ended tasks")
     ps.argument("refs", "SERVICE|STACK", "only their tasks, also ended ones", nargs="*")
@@ -60,12 +153,14 @@ def ps(ps: Parser) -> None:
 
 def scale(scale: Parser) -> None:
     """Add the options of `skep scale`, and of `skep service scale`."""
+    scale.options_type = ServiceScaleOptions
     waiting(target(scale)).refs("SERVICE=REPLICAS", name="targets")
     scale.switch("-q --quiet", QUIET)
 
 
 def logs(logs: Parser) -> None:
     """Add the options of `skep logs`."""
+    logs.options_type = ServiceLogsOptions
     target(logs).refs("SERVICE|STACK|TASK")
     of_output(logs)
 
@@ -74,6 +169,7 @@ def _create(create: Parser) -> None:
     from skep.cli.parser import service_options
     from skep.domain.spec.service import ENGINES
 
+    create.options_type = service_options.ServiceCreateOptions
     create.value("--name", "NAME", "the service's name", required=True)
     create.choice("--engine", "|".join(ENGINES), "what runs it (default: the cluster's own)")
     text = "a file of variables, one NAME=VALUE a line; --env takes precedence"
@@ -88,6 +184,7 @@ def _create(create: Parser) -> None:
 def _update(update: Parser) -> None:
     from skep.cli.parser import service_options
 
+    update.options_type = service_options.ServiceUpdateOptions
     waiting(update, for_updates=True)
     update.switch("-q --quiet", QUIET)
     update.argument("ref", "SERVICE")
@@ -100,9 +197,45 @@ def _update(update: Parser) -> None:
     update.set_defaults(command=[], needs_command=False, is_rest_command=False)
 
 
+class ServiceRollbackOptions(ClusterOptions, RolloutOptions):
+    """Options for `skep service rollback`."""
+
+    ref: str
+    to: int | None
+
+
+class ServiceHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep service history`."""
+
+    ref: str
+
+
+class ServiceStatsOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep service stats`."""
+
+    refs: list[str]
+    stack: str | None
+    since_s: float
+    sort: str
+
+
+class ServiceDiffOptions(ClusterOptions):
+    """Options for `skep service diff`."""
+
+    ref: str
+    old: int | None
+    new: int | None
+    format: str
+
+
 def _past(service: Subparsers) -> None:
     rollback = command(
-        service, "rollback", "service.rollback", "go back to an earlier spec", target
+        service,
+        "rollback",
+        "service.rollback",
+        ServiceRollbackOptions,
+        "go back to an earlier spec",
+        target,
     )
     waiting(rollback, for_updates=True)
     rollback.switch("-q --quiet", QUIET)
@@ -110,41 +243,100 @@ def _past(service: Subparsers) -> None:
     text = "which spec (default: the one before the last update)"
     rollback.value("--to", "REVISION", text, type=count)
     text = "list the specs that a service has had"
-    history = command(service, "history", "history.history", text, listing, target, stale)
+    history = command(
+        service, "history", "history.history", ServiceHistoryOptions, text, listing, target, stale
+    )
     history.argument("ref", "SERVICE")
     text = "show what services use, now and in the time before"
-    stats = command(service, "stats", "stats.stats", text, listing, target, stale)
+    stats = command(
+        service, "stats", "stats.stats", ServiceStatsOptions, text, listing, target, stale
+    )
     stats.argument("refs", "SERVICE", nargs="*")
     stats.value("--stack", "STACK", "only the services of this stack")
     text = "from how long ago on, up to 14 days (default: 1h)"
     stats.value("--since", "DURATION", text, type=seconds, dest="since_s", default=3600.0)
     stats.choice("--sort", "cpu|memory|received|sent|read|written|name", default="cpu")
-    diff = command(service, "diff", "history.diff", "compare two specs of a service", target)
+    diff = command(
+        service,
+        "diff",
+        "history.diff",
+        ServiceDiffOptions,
+        "compare two specs of a service",
+        target,
+    )
     diff.argument("ref", "SERVICE")
     diff.argument("old", "A", "a revision (default: the one before B)", nargs="?", type=count)
     diff.argument("new", "B", "a revision (default: the current one)", nargs="?", type=count)
     diff.choice("--format", "text|json|yaml", default="text")
 
 
+class JobListOptions(ClusterOptions, ListOptions, FilterOptions, StaleOptions):
+    """Options for `skep job ls`."""
+
+
+class JobHistoryOptions(ClusterOptions, ListOptions, StaleOptions):
+    """Options for `skep job history`."""
+
+    ref: str
+
+
+class JobRunOptions(ClusterOptions, WaitOptions):
+    """Options for `skep job run`."""
+
+    ref: str
+    wait: bool
+
+
+class JobPauseOptions(ClusterOptions):
+    """Options for `skep job pause`."""
+
+    refs: list[str]
+
+
+class JobResumeOptions(ClusterOptions):
+    """Options for `skep job resume`."""
+
+    refs: list[str]
+
+
 def job(job: Subparsers) -> None:
     """Add the commands of `skep job`."""
-    command(job, "ls", "job.ls", "list jobs", listing, of_services, target, stale)
+    command(job, "ls", "job.ls", JobListOptions, "list jobs", listing, of_services, target, stale)
     text = "list a job's runs, and planned times that were missed"
-    history = command(job, "history", "job.history", text, listing, target, stale)
+    history = command(
+        job, "history", "job.history", JobHistoryOptions, text, listing, target, stale
+    )
     history.argument("ref", "JOB")
-    run = command(job, "run", "job.run", "run a job now, regardless of its schedule", target)
+    run = command(
+        job, "run", "job.run", JobRunOptions, "run a job now, regardless of its schedule", target
+    )
     run.argument("ref", "JOB")
     run.switch("--wait", "print its output, and exit with its exit code")
     text = "with --wait: give up after this time (default: never)"
     run.value("--timeout", "DURATION", text, type=seconds)
     run.set_defaults(detach=False)
     text = "pause jobs' schedules; current runs continue"
-    command(job, "pause", "job.pause", text, target).refs("JOB")
-    command(job, "resume", "job.resume", "resume jobs' schedules", target).refs("JOB")
+    command(job, "pause", "job.pause", JobPauseOptions, text, target).refs("JOB")
+    command(job, "resume", "job.resume", JobResumeOptions, "resume jobs' schedules", target).refs(
+        "JOB"
+    )
+
+
+class ExecOptions(ClusterOptions):
+    """Options for `skep exec`."""
+
+    interactive: bool
+    tty: bool
+    user: str
+    workdir: str
+    env: list[str]
+    task: str
+    command: list[str]
 
 
 def execute(run: Parser) -> None:
     """Add the options of `skep exec`."""
+    run.options_type = ExecOptions
     target(run)
     run.switch("-i --interactive", "pass stdin to the program")
     run.switch("-t --tty", "allocate a terminal")

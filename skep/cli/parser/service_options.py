@@ -2,10 +2,152 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import Parser
+from skep.cli.parser.options import ClusterOptions, Parser, RolloutOptions
 from skep.domain.options.option import Option, Shape, value_at
 from skep.domain.options.service import PLAIN, SERVICE
 from skep.domain.spec.service import LogPolicy
+
+
+class ServiceSpecOptions(ClusterOptions, RolloutOptions):
+    """Options shared by `skep service create` and `skep service update`."""
+
+    image: str | None
+    entrypoint: str | None
+    workdir: str | None
+    user: str | None
+    stop_signal: str | None
+    stop_grace_period: str | None
+    drain_timeout: str | None
+    health_cmd: str | None
+    health_interval: str | None
+    health_timeout: str | None
+    health_start_period: str | None
+    health_start_interval: str | None
+    health_retries: str | None
+    hostname: str | None
+    init: bool | None
+    read_only: bool | None
+    tty: bool | None
+    cap_add: list[str]
+    cap_drop: list[str]
+    memory_swap: str | None
+    memory_swappiness: str | None
+    oom_score_adj: str | None
+    log_driver: str | None
+    replicas: str | None
+    endpoint_mode: str | None
+    update_parallelism: str | None
+    update_delay: str | None
+    update_monitor: str | None
+    update_max_failure_ratio: str | None
+    update_failure_action: str | None
+    update_order: str | None
+    update_healthy_deadline: str | None
+    rollback_parallelism: str | None
+    rollback_delay: str | None
+    rollback_monitor: str | None
+    rollback_max_failure_ratio: str | None
+    rollback_failure_action: str | None
+    rollback_order: str | None
+    rollback_healthy_deadline: str | None
+    restart_condition: str | None
+    restart_delay: str | None
+    restart_max_attempts: str | None
+    restart_window: str | None
+    limit_cpu: str | None
+    limit_memory: str | None
+    limit_pids: str | None
+    reserve_cpu: str | None
+    reserve_memory: str | None
+    replicas_max_per_node: str | None
+    max_concurrent: str | None
+    schedule: str | None
+    schedule_zone: str | None
+    schedule_overlap: str | None
+    schedule_deadline: str | None
+    schedule_history: str | None
+    on_disconnect: str | None
+    scratch_volumes: bool | None
+    no_healthcheck: bool | None
+    no_resolve_image: bool
+    log_opt: list[str]
+    command: list[str]
+
+
+class ServiceCreateOptions(ServiceSpecOptions):
+    """Options for `skep service create`."""
+
+    timeout: float
+    name: str
+    engine: str | None
+    env_file: list[str]
+    env: list[str]
+    publish: list[str]
+    expose: list[str]
+    http: list[str]
+    network: list[str]
+    container_label: list[str]
+    dns: list[str]
+    dns_search: list[str]
+    dns_option: list[str]
+    host: list[str]
+    group: list[str]
+    sysctl: list[str]
+    ulimit: list[str]
+    mount: list[str]
+    config: list[str]
+    secret: list[str]
+    mode: str | None
+    label: list[str]
+    constraint: list[str]
+    placement_pref: list[str]
+
+
+class ServiceUpdateOptions(ServiceSpecOptions):
+    """Options for `skep service update`."""
+
+    ref: str
+    env_add: list[str]
+    env_rm: list[str]
+    publish_add: list[str]
+    publish_rm: list[str]
+    expose_add: list[str]
+    expose_rm: list[str]
+    http_add: list[str]
+    http_rm: list[str]
+    network_add: list[str]
+    network_rm: list[str]
+    container_label_add: list[str]
+    container_label_rm: list[str]
+    dns_add: list[str]
+    dns_rm: list[str]
+    dns_search_add: list[str]
+    dns_search_rm: list[str]
+    dns_option_add: list[str]
+    dns_option_rm: list[str]
+    host_add: list[str]
+    host_rm: list[str]
+    group_add: list[str]
+    group_rm: list[str]
+    sysctl_add: list[str]
+    sysctl_rm: list[str]
+    ulimit_add: list[str]
+    ulimit_rm: list[str]
+    mount_add: list[str]
+    mount_rm: list[str]
+    config_add: list[str]
+    config_rm: list[str]
+    secret_add: list[str]
+    secret_rm: list[str]
+    label_add: list[str]
+    label_rm: list[str]
+    constraint_add: list[str]
+    constraint_rm: list[str]
+    placement_pref_add: list[str]
+    placement_pref_rm: list[str]
+    args: str | None
+    force: bool | None
+    rollback: bool
 
 
 def add_to(command: Parser, *, is_new: bool) -> None:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-import argparse
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.service_options import (
+    ServiceCreateOptions,
+    ServiceSpecOptions,
+    ServiceUpdateOptions,
+)
 from skep.cli.spec import lists
 from skep.cli.spec.lists import named_values, read
 from skep.domain import wire_text
@@ -38,14 +42,10 @@ from skep.stackfile.logs import OWN_DRIVERS
 # Options of `service update` that don't describe the service.
 _OF_THE_COMMAND = frozenset(
     [
-        "run",
-        "needs_command",
-        "is_rest_command",
         "ref",
         "cluster",
         "managers_address",
         "context",
-        "origin",
         "detach",
         "timeout",
         "quiet",
@@ -61,7 +61,7 @@ _SCHEDULE = "schedule."
 Edit = Callable[[ServiceSpec], ServiceSpec]
 
 
-def created(options: argparse.Namespace, engine: str = PROCESS) -> ServiceSpec:
+def created(options: ServiceCreateOptions, engine: str = PROCESS) -> ServiceSpec:
     """The spec that `service create` asks for, run by this engine. Raises Failure."""
     # A container without a stop signal uses its image's.
     bare = RunSpec(stop_signal="") if engine == DOCKER else RunSpec()
@@ -71,7 +71,7 @@ def created(options: argparse.Namespace, engine: str = PROCESS) -> ServiceSpec:
     return _described(options)(_listed(spec, lists.changes(options, is_new=True)))
 
 
-def edited(options: argparse.Namespace) -> Edit:
+def edited(options: ServiceUpdateOptions) -> Edit:
     """The change that `service update` makes to a spec. Raises Failure; so does the change, if
     it doesn't fit the spec."""
     command = _command(options)
@@ -90,7 +90,7 @@ def edited(options: argparse.Namespace) -> Edit:
     return edit
 
 
-def missing(options: argparse.Namespace, spec: ServiceSpec) -> list[str]:
+def missing(options: ServiceUpdateOptions, spec: ServiceSpec) -> list[str]:
     """A line for each item that `service update` should remove and that the spec doesn't have.
     Raises Failure."""
     spec = _with_modes_as_networks(spec)
@@ -116,7 +116,7 @@ def by_option(message: str, *, is_new: bool) -> str:
     return f"{flags[field]}{f' {rest}' if rest and rest not in _OBVIOUS else ''}: {problem}"
 
 
-def is_empty(options: argparse.Namespace) -> bool:
+def is_empty(options: ServiceUpdateOptions) -> bool:
     """Whether `service update` was given nothing that describes a service."""
     given = (value for name, value in vars(options).items() if name not in _OF_THE_COMMAND)
     # A 0 is a value, and so is the "false" that switches something off.
@@ -126,7 +126,7 @@ def is_empty(options: argparse.Namespace) -> bool:
 # ---------------------------------------------------------------------------------- what is run
 
 
-def _new_command(options: argparse.Namespace, engine: str) -> dict[str, Any]:
+def _new_command(options: ServiceCreateOptions, engine: str) -> dict[str, Any]:
     """The command of a new service. For containers, the first word is the image, unless --image
     is given."""
     words = tuple(options.command)
@@ -141,7 +141,7 @@ def _new_command(options: argparse.Namespace, engine: str) -> dict[str, Any]:
     return {"image": words[0], "args": words[1:]}
 
 
-def _command(options: argparse.Namespace) -> dict[str, Any]:
+def _command(options: ServiceUpdateOptions) -> dict[str, Any]:
     """The new command. Words after "--" replace everything; --args keeps the entrypoint, as in
     Docker."""
     if options.command and options.args is not None:
@@ -181,7 +181,7 @@ def _networked(spec: ServiceSpec, mode: str, networks: tuple[NetworkUse, ...]) -
 # ---------------------------------------------------------------------- what both commands have
 
 
-def _described(options: argparse.Namespace) -> Edit:
+def _described(options: ServiceSpecOptions) -> Edit:
     """The changes for options that both commands have. Other settings stay as they are."""
     given = _given(options)
     is_tested = any(field.startswith(_HEALTH) for field, _ in given)
@@ -211,7 +211,7 @@ def _described(options: argparse.Namespace) -> Edit:
     return describe
 
 
-def _given(options: argparse.Namespace) -> list[tuple[str, Any]]:
+def _given(options: ServiceSpecOptions) -> list[tuple[str, Any]]:
     """The fields whose options were given, with their new values. Lists and the log driver are
     handled elsewhere."""
     found = []

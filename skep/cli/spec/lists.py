@@ -7,13 +7,13 @@ removing a missing item isn't an error.
 
 from __future__ import annotations
 
-import argparse
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.service_options import ServiceSpecOptions
 from skep.domain.base import Pairs, pairs
 from skep.domain.options.option import Option, Shape, read_parts, value_at, with_value
 from skep.domain.options.ports import exposed_text, port_text
@@ -161,7 +161,7 @@ class Change(NamedTuple):
         ]
 
 
-def changes(options: argparse.Namespace, *, is_new: bool) -> list[Change]:
+def changes(options: ServiceSpecOptions, *, is_new: bool) -> list[Change]:
     """The changes that the options of `service create` or `service update` make. Raises Failure."""
     found = []
     for of in LISTS:

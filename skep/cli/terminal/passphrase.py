@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.cluster import ClusterRecoverOptions, UnlockOptions
 
 STDIN = "-"
 
@@ -27,7 +27,7 @@ def known(
     return _asked(question, option) if path is None else _from_file(path)
 
 
-def unlock_key(options: argparse.Namespace) -> str:
+def unlock_key(options: UnlockOptions | ClusterRecoverOptions) -> str:
     """The unlock key. Raises Failure, OSError."""
     return known(options.unlock_key_file, question="Unlock key: ", option="--unlock-key-file")
 

@@ -5,13 +5,13 @@ Only paths of fields; Go's template language has far more, and what isn't a path
 
 from __future__ import annotations
 
-import argparse
 import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.options import InspectOptions
 
 _ACTION = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}")
 _PATH = re.compile(r"(?:\.[A-Za-z_][A-Za-z0-9_]*)+")
@@ -44,7 +44,7 @@ def parse(text: str) -> Template:
     return [*found, (_unescaped(text[end:]), ())]
 
 
-def asked(options: argparse.Namespace) -> Template | None:
+def asked(options: InspectOptions) -> Template | None:
     """The template that --format gives, unless it gives the whole. Raises Failure."""
     if options.format in ("json", "yaml"):
         return None

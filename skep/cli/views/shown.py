@@ -5,8 +5,13 @@
 
 from __future__ import annotations
 
-import argparse
-
+from skep.cli.parser.options import (
+    FilterOptions,
+    InspectOptions,
+    ListOptions,
+    Options,
+    StaleOptions,
+)
 from skep.cli.terminal import output
 from skep.cli.views import table
 
@@ -17,23 +22,28 @@ if TYPE_CHECKING:
     from skep.client import Cluster
 
 
-def request(command: str, options: argparse.Namespace) -> dict[str, Any]:
+def request(command: str, options: Options) -> dict[str, Any]:
     """The fields of the `ShowRequest` for a command, such as "service.ls"."""
-    given = vars(options)
-    filters = given.get("filter") or {}
-    refs = given.get("refs") or ([given["name"]] if "name" in given else [])
+    filters = options.filter if isinstance(options, FilterOptions) else {}
     return {
         "command": command,
-        "refs": tuple(refs),
+        "refs": _refs(options),
         "filters": tuple(f"{key}={value}" for key, values in filters.items() for value in values),
-        "is_all": bool(given.get("all")),
-        "is_whole": bool(given.get("no_trunc")),
-        "is_stale": bool(given.get("stale")),
+        "is_all": bool(vars(options).get("all")),
+        "is_whole": isinstance(options, ListOptions) and options.no_trunc,
+        "is_stale": isinstance(options, StaleOptions) and options.stale,
         "has_certificates": command == "node.ls" and _shows_certificates(options),
     }
 
 
-def _shows_certificates(options: argparse.Namespace) -> bool:
+def _refs(options: Options) -> tuple[str, ...]:
+    """Return the objects that the command names, in either its `refs` or its `name` argument."""
+    values = vars(options)
+    return tuple(values.get("refs") or ([values["name"]] if "name" in values else []))
+
+
+def _shows_certificates(options: Options) -> bool:
+    assert isinstance(options, ListOptions)
     if options.quiet or options.format in ("table", "json", "yaml"):
         return False
     from skep.cli.views import listformat
@@ -41,7 +51,7 @@ def _shows_certificates(options: argparse.Namespace) -> bool:
     return listformat.shows(options.format, "TLSStatus")
 
 
-async def show(cluster: Cluster, command: str, options: argparse.Namespace) -> None:
+async def show(cluster: Cluster, command: str, options: Options) -> None:
     """Read what a command shows, and write it. Raises ClientError, Failure."""
     from skep.domain.messages.showing import ShowRequest
     from skep.listing.reads import READS
@@ -49,11 +59,13 @@ async def show(cluster: Cluster, command: str, options: argparse.Namespace) -> N
     write(await READS[command](cluster, ShowRequest(**request(command, options))), options)
 
 
-def write(found: Any, options: argparse.Namespace) -> None:
+def write(found: Any, options: Options) -> None:
     """Write a list, or whole objects, each by Docker's names and by its own."""
-    if isinstance(found, tuple):
-        table.write(found, options)  # type: ignore[arg-type]
-    elif options.format in ("json", "yaml"):
+    if isinstance(options, ListOptions):
+        table.write(found, options)
+        return
+    assert isinstance(options, InspectOptions)
+    if options.format in ("json", "yaml"):
         output.write([own for _, own in found], shape=options.format)
     else:
         from skep.cli.views import gotemplate

@@ -5,11 +5,11 @@ Nothing slow is imported here: a manager may have made the rows.
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 from collections.abc import Mapping, Sequence
 
+from skep.cli.parser.options import ListOptions
 from skep.cli.terminal import output
 from skep.listing.rows import Listing
 
@@ -26,16 +26,14 @@ LEAST = 12
 _CODES = {"good": "32", "busy": "33", "bad": "31", "": "39"}
 
 
-def show(
-    objects: Sequence[T], fields: Fields[T], options: argparse.Namespace, *, key: str = "id"
-) -> None:
+def show(objects: Sequence[T], fields: Fields[T], options: ListOptions, *, key: str = "id") -> None:
     """Write a list as the command's options ask for it; -q prints the field `key` alone."""
     from skep.listing.fields import listing
 
     write(listing(objects, fields, key=key), options)
 
 
-def write(found: Listing, options: argparse.Namespace) -> None:
+def write(found: Listing, options: ListOptions) -> None:
     """The same for objects that are rows already."""
     if options.quiet:
         for row in found.as_json:
@@ -49,7 +47,7 @@ def write(found: Listing, options: argparse.Namespace) -> None:
                 output.note(line)
 
 
-def write_text(found: Listing, options: argparse.Namespace) -> None:
+def write_text(found: Listing, options: ListOptions) -> None:
     """Write a list as a table, or by a template."""
     titles = [title for title, _ in found.columns]
     cells = [
@@ -108,5 +106,5 @@ def on_terminal(
     return [[cell(number, place) for place in kept] for number in range(len(rows))]
 
 
-def _shown(text: str, title: str, options: argparse.Namespace) -> str:
+def _shown(text: str, title: str, options: ListOptions) -> str:
     return text[:ID_SHOWN] if title == "ID" and not options.no_trunc else text

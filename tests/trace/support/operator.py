@@ -6,7 +6,6 @@ waits for happens while it sleeps.
 
 from __future__ import annotations
 
-from argparse import Namespace
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import redirect_stderr
 from io import StringIO
@@ -14,6 +13,7 @@ from typing import Any, TypeVar, cast
 
 from skep.cli.commands.stack import deploy_and_wait
 from skep.cli.errors import Exit, Failure
+from skep.cli.parser.stack import StackDeployOptions
 from skep.client import Cluster
 from skep.client.calls import Caller
 from skep.client.errors import Unavailable, from_call
@@ -157,7 +157,9 @@ class Operator:
             self.said = "\n".join((*warnings, str(error), *error.others))
             return Exit.USAGE
         self.said = "".join(f"{line}\n" for line in warnings)
-        options = Namespace(prune=is_pruning, keep=is_kept, detach=False, timeout=None, quiet=True)
+        options = StackDeployOptions(
+            prune=is_pruning, keep=is_kept, detach=False, timeout=None, quiet=True
+        )
         return self._run(
             lambda cluster: deploy_and_wait(cluster, found, options), interrupted_after_s
         )

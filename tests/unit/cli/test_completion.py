@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import shlex
 import shutil
@@ -22,6 +21,7 @@ from skep.cli.completion.scripts import SCRIPTS
 from skep.cli.errors import Failure
 from skep.cli.main import main
 from skep.cli.parser import command_line
+from skep.cli.parser.options import NameQueryOptions
 from tests.unit.cli.shell import STACK, Shell
 from tests.unit.client import fake
 
@@ -141,7 +141,7 @@ def test_the_value_of_an_option_after_a_sign(terminal: Terminal) -> None:
 def offers(line: str) -> list[str]:
     """What the command answers for the last word, in a cluster with two of everything."""
 
-    def names(kind: str, options: argparse.Namespace) -> list[str]:
+    def names(kind: str, options: NameQueryOptions) -> list[str]:
         reach = options.cluster or options.context or options.managers_address or ""
         of = f"-of-{options.of}" if kind == "revisions" and options.of else ""
         return [] if kind == "revisions" and not of else [f"{kind}{of}{reach}"]
@@ -312,7 +312,7 @@ def test_names_of_a_cluster_that_is_gone_are_not_offered(
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
     assert names(shell, "nodes") != []
 
-    def gone(_: argparse.Namespace) -> None:
+    def gone(_: NameQueryOptions) -> None:
         raise Failure("there is no cluster 'default'")
 
     monkeypatch.setattr(session, "access", gone)

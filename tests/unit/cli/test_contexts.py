@@ -10,9 +10,10 @@ import pytest
 
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser import command_line
+from skep.cli.parser.options import ClusterOptions
 from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
 from skep.explain.text import json_file
+from tests.unit.cli.parsing import parse_as
 from tests.unit.cli.shell import Shell, columns
 from tests.unit.client import fake
 
@@ -123,7 +124,7 @@ def test_addresses() -> None:
     ],
 )
 def test_the_next_command_is_about_the_same_cluster(line: str, suffix: str) -> None:
-    assert contextfile.suffix(command_line.parse(["node", "ls", *line.split()])) == suffix
+    assert contextfile.suffix(parse_as(ClusterOptions, ["node", "ls", *line.split()])) == suffix
 
 
 # ------------------------------------------------------------------------ the commands

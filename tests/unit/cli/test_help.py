@@ -10,7 +10,9 @@ from collections.abc import Iterator
 import pytest
 
 from skep.cli.parser import command_line, examples
+from skep.cli.parser.service import ServiceRemoveOptions
 from skep.explain import typos
+from tests.unit.cli.parsing import handler_path, parse_as
 from tests.unit.cli.shell import STACK, Shell
 
 
@@ -104,7 +106,7 @@ def test_an_unknown_option_is_told_with_what_is_meant(shell: Shell, line: str, s
     ],
 )
 def test_a_switch_may_be_said_to_be_on_or_off(words: str, is_detached: bool) -> None:
-    options = command_line.parse(["service", "rm", *words.split(), "web"])
+    options = parse_as(ServiceRemoveOptions, ["service", "rm", *words.split(), "web"])
     assert (options.detach, options.refs) == (is_detached, ["web"])
 
 
@@ -118,10 +120,11 @@ def test_a_switch_may_be_said_to_be_on_or_off(words: str, is_detached: bool) -> 
     ],
 )
 def test_other_words_for_the_same(line: str, same: str) -> None:
-    found, meant = (vars(command_line.parse(each.split())) for each in (line, same))
-    for options in (found, meant):
-        options["run"] = options["run"].__qualname__, options["run"].__closure__[0].cell_contents
-    assert found == meant
+    (handler, options), (same_handler, same_options) = (
+        command_line.parse(words.split()) for words in (line, same)
+    )
+    assert handler_path(handler) == handler_path(same_handler)
+    assert (type(options), options) == (type(same_options), same_options)
 
 
 def test_options_that_are_missing_are_missing() -> None:

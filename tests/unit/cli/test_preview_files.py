@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ from skep.build.building import hide_git
 from skep.cli.commands.stack import sources_of
 from skep.cli.errors import Failure
 from skep.cli.files.stacks import read_stack
+from skep.cli.parser.stack import StackChangeOptions
 from skep.domain.spec.service import DOCKER
 from skep.stackfile import ReadStack
 
@@ -37,9 +37,7 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def read(web: str = "", top: str = "", *env: str, preview: str = "pr-1") -> ReadStack:
     Path("compose.yaml").write_text(f"services:\n  web: {{image: app, {web}}}\n{top}")
-    options = argparse.Namespace(
-        files=[], name="shop", env_files=[], profiles=[], preview=preview, preview_env=env
-    )
+    options = StackChangeOptions(name="shop", preview=preview, preview_env=env)
     return read_stack(sources_of(options), DOCKER)
 
 

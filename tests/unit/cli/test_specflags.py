@@ -7,7 +7,8 @@ import re
 import pytest
 
 from skep.cli.errors import Failure
-from skep.cli.parser import command_line
+from skep.cli.parser.service import ExecOptions
+from skep.cli.parser.service_options import ServiceCreateOptions, ServiceUpdateOptions
 from skep.cli.spec import flags as service_flags
 from skep.domain.base import replace
 from skep.domain.options.items import CONFIGS, mount_text
@@ -37,6 +38,7 @@ from skep.domain.spec.service import (
 )
 from skep.domain.spec.storage import FileReference, Mount, MountKind
 from skep.stackfile import stack_values
+from tests.unit.cli.parsing import parse_as
 from tests.unit.stackfile.files import load, service
 
 S = 1_000_000_000
@@ -45,16 +47,16 @@ PLAIN = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(args=("serve", "-v")))
 
 def create(*words: str) -> ServiceSpec:
     options = ["service", "create", "--name", "web", *words, "--", "serve", "-v"]
-    return service_flags.created(command_line.parse(options))
+    return service_flags.created(parse_as(ServiceCreateOptions, options))
 
 
 def update(spec: ServiceSpec, *words: str) -> ServiceSpec:
-    options = command_line.parse(["service", "update", "web", *words])
+    options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *words])
     return service_flags.edited(options)(spec)
 
 
 def missing(spec: ServiceSpec, flags: str) -> str:
-    options = command_line.parse(["service", "update", "web", *flags.split()])
+    options = parse_as(ServiceUpdateOptions, ["service", "update", "web", *flags.split()])
     return "\n".join(service_flags.missing(options, spec))
 
 
@@ -313,7 +315,9 @@ def test_of_much_that_is_there_some_is_named() -> None:
 
 def test_an_update_of_nothing_is_known() -> None:
     def is_empty(*words: str) -> bool:
-        return service_flags.is_empty(command_line.parse(["service", "update", "web", *words]))
+        return service_flags.is_empty(
+            parse_as(ServiceUpdateOptions, ["service", "update", "web", *words])
+        )
 
     assert is_empty()
     assert is_empty("-d", "-q", "--rollback", "--timeout", "3s")
@@ -393,7 +397,7 @@ def test_bad_options_are_named(flags: str, says: str) -> None:
 
 
 def containers(*words: str) -> ServiceSpec:
-    options = command_line.parse(["service", "create", "--name", "x", *words])
+    options = parse_as(ServiceCreateOptions, ["service", "create", "--name", "x", *words])
     return service_flags.created(options, "docker")
 
 
@@ -414,22 +418,26 @@ def test_what_follows_the_first_word_is_the_command_s_own() -> None:
     run = contained("--env=A=1", "-l", "a=b", "nginx", "sh", "-c", "x", "-p", "80", "--", "--tty")
     assert run.args == ("sh", "-c", "x", "-p", "80", "--", "--tty")
     assert (run.image, run.env, run.container.is_tty) == ("nginx", (("A", "1"),), False)
-    options = command_line.parse(
-        ["exec", "-ieA=1", "-it", "-ie", "B=2", "web.1", "sh", "-i", "-u", "x"]
+    options = parse_as(
+        ExecOptions, ["exec", "-ieA=1", "-it", "-ie", "B=2", "web.1", "sh", "-i", "-u", "x"]
     )
     assert (options.task, options.command) == ("web.1", ["sh", "-i", "-u", "x"])
     assert (options.env, options.tty, options.user) == (["A=1", "B=2"], True, "")
-    assert command_line.parse(["exec", "web.1", "--", "sh", "--", "x"]).command == ["sh", "--", "x"]
+    assert parse_as(ExecOptions, ["exec", "web.1", "--", "sh", "--", "x"]).command == [
+        "sh",
+        "--",
+        "x",
+    ]
 
 
 def test_an_option_that_must_be_given_is_not_taken_from_the_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     with pytest.raises(SystemExit):
-        command_line.parse(["service", "create", "nginx", "--name", "web"])
+        parse_as(ServiceCreateOptions, ["service", "create", "nginx", "--name", "web"])
     assert "--name stands in the command to run; give it before 'nginx'" in capsys.readouterr().err
     words = ["service", "create", "--name=web", "run", "--name", "x"]
-    assert command_line.parse(words).command == ["run", "--name", "x"]
+    assert parse_as(ServiceCreateOptions, words).command == ["run", "--name", "x"]
 
 
 def test_what_a_container_has() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
@@ -14,6 +13,7 @@ import pytest
 from skep.cli.cluster import fastpath
 from skep.cli.cluster.session import Access
 from skep.cli.parser import options
+from skep.cli.parser.options import ClusterOptions
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node
@@ -27,7 +27,7 @@ from tests.unit.manager.build import service_spec
 from tests.unit.manager.server.stage import DEADLINE_S, Stage, staged
 
 CREATE = "skep.v1.Control/CreateService"
-TARGET = argparse.Namespace(managers_address=None, context=None, cluster=None)
+TARGET = ClusterOptions()
 PATIENCE_MS = 50_000
 
 
@@ -100,9 +100,7 @@ def test_the_way_to_a_cluster_is_kept_until_something_changes(
     async def test(stage: Stage) -> None:
         assert await ask(stage, stage.admin) is not None
         request = {"command": "service.ls"}
-        assert (
-            fastpath.ask(request, argparse.Namespace(**vars(TARGET) | {"context": "lab"})) is None
-        )
+        assert fastpath.ask(request, ClusterOptions(context="lab")) is None
         (tmp_path / "home/default").mkdir(parents=True)
         (tmp_path / "home/default/cluster.json").write_text(json.dumps({}))
         assert await asyncio.to_thread(fastpath.ask, request, TARGET, PATIENCE_MS) is None
