@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
-from skep.domain.base import Struct, replace
+from skep.domain.base import Struct, get_wire_name, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages import control
 from skep.domain.messages import files as filecalls
@@ -97,7 +97,7 @@ class Reads:
     async def redact(self, response: S) -> S:
         """Return a response as the caller may see it. Lists are redacted with pauses."""
         redactor = Redactor(self._tables, current_caller.get())
-        if redactor.scope is None or not type(response).__name__.startswith("List"):
+        if redactor.scope is None or not get_wire_name(type(response)).startswith("List"):
             return redactor.apply(response)
         lists: dict[str, tuple[Struct, ...]] = {}
         for name in response.__struct_fields__:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from skep.domain.base import replace
+from skep.domain.base import get_wire_name, replace
 from skep.domain.messages import control, files, joining
 from skep.domain.messages.autolock import AutolockSet, SetAutolockRequest
 from skep.domain.options.docker import service_from_docker
@@ -218,7 +218,7 @@ class Changes:
     ) -> Callable[[Request, str], Awaitable[Answer]]:
         """Configs and secrets never change: an update is fine where it changes nothing, as when a
         stack is deployed again."""
-        method = f"Create{kind.__name__}"
+        method = f"Create{get_wire_name(kind)}"
         spec_of = requests.config_spec if kind is Config else requests.secret_spec
 
         async def update(request: Request, ref: str) -> Answer:
@@ -227,7 +227,7 @@ class Changes:
             # The comparison reveals whether a guess is the secret.
             self._context.check_owner(method, row)
             if not requests.is_unchanged(row, spec_of(request.object())):
-                what = kind.__name__.lower()
+                what = get_wire_name(kind).lower()
                 raise Rejected(
                     f"{what} {row.name} can't be changed; create one with another name, and let "
                     "the service use that"

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from skep.domain.base import get_wire_name
 from skep.domain.messages import joining
 from skep.domain.messages.autolock import GetUnlockKeyRequest, UnlockKeyView
 from skep.domain.rows.nodes import Node, NodeRole
@@ -85,7 +86,7 @@ class Reads:
         return self._context.tables
 
     async def _rows(self, kind: type[Object], request: Request) -> list[Any]:
-        await self._context.allow(f"List{kind.__name__}s")
+        await self._context.allow(f"List{get_wire_name(kind)}s")
         if kind is Node:
             await self._context.reachability.refresh()
         filters = parse_filters(request.query.get("filters", ""))
@@ -100,7 +101,7 @@ class Reads:
 
     def _getter(self, kind: type[Object]) -> Handler:
         async def get(request: Request, ref: str) -> Answer:
-            await self._context.allow(f"Get{kind.__name__}")
+            await self._context.allow(f"Get{get_wire_name(kind)}")
             row = resolve(self._tables, kind, ref)
             return Answer(body=self._documents[kind].of(row))
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from skep.domain.base import Struct, bare
+from skep.domain.base import Struct, bare, get_wire_name
 from skep.domain.identity import current_caller
 from skep.domain.messages.history import REPORT_READINGS_LIMIT
 from skep.errors import Rejected
@@ -175,7 +175,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
     "BlobData": {"data": Budget(length=2 * MIB, is_exact=True)},
 }
-"""By message and field. Numbers, flags and enums have a fixed size, and need no entry."""
+"""By the wire names of message and field. Numbers, flags and enums need no entry."""
 
 _STRINGS: Mapping[Any, Callable[[Any], Iterable[str]]] = {
     str: iter,
@@ -199,7 +199,8 @@ _Fit = Callable[[Any, _Usage], Any]
 
 def get_message_budget(kind: type[Struct]) -> int | None:
     """Return the size limit of an encoded message in bytes; None unless workers send it."""
-    return MESSAGE_BUDGETS.get(f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}")
+    module = kind.__module__.rpartition(".")[2]
+    return MESSAGE_BUDGETS.get(f"{module}.{get_wire_name(kind)}")
 
 
 def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
@@ -212,7 +213,7 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
     def decode_within_budget(data: bytes) -> Any:
         if len(data) > limit_bytes:
-            raise Rejected(f"{kind.__name__}: the limit is {limit_bytes} bytes")
+            raise Rejected(f"{get_wire_name(kind)}: the limit is {limit_bytes} bytes")
         usage = _Usage()
         message = fit(decode(data), usage)
         if cut := usage.cut:
@@ -225,12 +226,12 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
 
 def _compile_struct(kind: type[Struct]) -> _Fit:
-    budgets = FIELD_BUDGETS.get(kind.__name__, {})
+    budgets = FIELD_BUDGETS.get(get_wire_name(kind), {})
     # Most values are short strings or empty, and are checked without a call.
     fields: list[tuple[str, int, _Fit]] = []
     for member in msgspec.structs.fields(kind):
-        budget = budgets.get(member.name, DEFAULT)
-        if fit := _compile(member.type, budget, f"{kind.__name__}.{member.name}"):
+        budget = budgets.get(member.encode_name, DEFAULT)
+        if fit := _compile(member.type, budget, f"{get_wire_name(kind)}.{member.encode_name}"):
             length = budget.length if bare(member.type) in (str, bytes) else 0
             fields.append((member.name, length, fit))
 

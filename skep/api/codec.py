@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from skep.api.budgets import get_message_budget, limit_decoder
-from skep.domain.base import Struct, decoder
+from skep.domain.base import Struct, decoder, get_wire_fields, get_wire_name
 from skep.domain.base import bare as bare
 from skep.errors import Rejected
 
@@ -52,9 +52,11 @@ def decode(kind: type[S], data: bytes) -> S:
         found: S = read(data)
     except _UNREADABLE as error:
         if len(data) > _EXPLAINED_BYTES and get_message_budget(kind) is not None:
-            raise Rejected(f"not a {kind.__name__}: {str(error)[:_ERROR_LIMIT]}") from None
+            raise Rejected(f"not a {get_wire_name(kind)}: {str(error)[:_ERROR_LIMIT]}") from None
         refusal = _refusal(kind, data, error)
-        raise refusal if refusal.field else Rejected(f"not a {kind.__name__}: {refusal}") from None
+        raise (
+            refusal if refusal.field else Rejected(f"not a {get_wire_name(kind)}: {refusal}")
+        ) from None
     if _may_be_too_large(data) and _has_large_integer(found):
         _check(found)
     return found
@@ -99,7 +101,7 @@ def _check(of: Any) -> None:
                 # Half a character, as a shell's undecodable argument becomes.
                 raise Rejected(str(error)) from None
         case Struct():
-            parts = ((name, getattr(of, name)) for name in of.__struct_fields__)
+            parts = ((name, getattr(of, attribute)) for attribute, name in get_wire_fields(of))
         # Any float can be carried, and the history has many thousands in one message.
         case tuple() if not (of and type(of[0]) is float):
             parts = ((f"[{place}]", each) for place, each in enumerate(of))
@@ -132,5 +134,5 @@ def _parts(of: Any, data: bytes | msgspec.Raw) -> Iterator[tuple[str, Any, msgsp
         elif issubclass(of, Struct):
             found = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
             for field in msgspec.structs.fields(of):
-                if field.required or field.name in found:
-                    yield field.name, field.type, found.get(field.name)
+                if field.required or field.encode_name in found:
+                    yield field.encode_name, field.type, found.get(field.encode_name)

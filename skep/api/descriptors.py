@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 
 from skep.api.codec import bare
 from skep.api.methods import METHODS, SERVICES, Streamed
-from skep.domain.base import Pairs, Struct
+from skep.domain.base import Pairs, Struct, get_wire_name
 
 PACKAGE = "skep.v1"
 
@@ -56,13 +56,14 @@ class Label(enum.Enum):
 
 class Field(NamedTuple):
     """A field of a message. `of` is the type of a single value. Messages without a field that
-    `is_required` are refused."""
+    `is_required` are refused. `name` is its name in protobuf, and `attribute` in Python."""
 
     name: str
     number: int
     is_required: bool
     label: Label
     of: type
+    attribute: str
 
 
 @functools.cache
@@ -70,12 +71,13 @@ def fields(kind: type[Struct]) -> tuple[Field, ...]:
     """The fields of a type's message."""
     numbered = zip(_numbers(kind), msgspec.structs.fields(kind), strict=False)
     return tuple(
-        Field(field.name, number, field.required, *_kind(field)) for number, field in numbered
+        Field(field.encode_name, number, field.required, *_kind(field), field.name)
+        for number, field in numbered
     )
 
 
 def _numbers(kind: type) -> Iterator[int]:
-    removed = REMOVED.get(kind.__name__, ())
+    removed = REMOVED.get(get_wire_name(kind), ())
     return (number for number in itertools.count(1) if number not in removed)
 
 
@@ -97,7 +99,7 @@ def enum_numbers(of: type[enum.Enum]) -> dict[Any, int]:
 
 def enum_values(of: type[enum.Enum]) -> dict[str, int]:
     """The number of each value by its name in protobuf, such as "NODE_STATE_READY"."""
-    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", of.__name__).upper()
+    prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", get_wire_name(of)).upper()
     numbers = {f"{prefix}_{member.name}": number for member, number in enum_numbers(of).items()}
     return {f"{prefix}_UNSPECIFIED": 0} | numbers
 
@@ -123,9 +125,11 @@ def described() -> tuple[type[Struct] | type[enum.Enum], ...]:
 def message_type(kind: type[Struct]) -> type[Message]:
     """The class of a type's protobuf messages. Raises LookupError for a type without one."""
     if kind not in described():
-        raise LookupError(f"{kind.__name__} has no message: no method in skep.api.methods uses it")
+        raise LookupError(
+            f"{get_wire_name(kind)} has no message: no method in skep.api.methods uses it"
+        )
     return message_factory.GetMessageClass(
-        pool().FindMessageTypeByName(f"{PACKAGE}.{kind.__name__}")
+        pool().FindMessageTypeByName(f"{PACKAGE}.{get_wire_name(kind)}")
     )
 
 
@@ -135,9 +139,9 @@ def pool() -> descriptor_pool.DescriptorPool:
     file = FileDescriptorProto(name="skep/v1/skep.proto", package=PACKAGE, syntax="proto3")
     for kind in described():
         if issubclass(kind, Struct):
-            _describe(kind, file.message_type.add(name=kind.__name__))
+            _describe(kind, file.message_type.add(name=get_wire_name(kind)))
         else:
-            values = file.enum_type.add(name=kind.__name__).value
+            values = file.enum_type.add(name=get_wire_name(kind)).value
             for name, number in enum_values(kind).items():
                 values.add(name=name, number=number)
     for service, methods in SERVICES.items():
@@ -156,7 +160,7 @@ def pool() -> descriptor_pool.DescriptorPool:
 
 
 def _describe(kind: type[Struct], message: DescriptorProto) -> None:
-    for number in REMOVED.get(kind.__name__, ()):
+    for number in REMOVED.get(get_wire_name(kind), ()):
         message.reserved_range.add(start=number, end=number + 1)
     for field in fields(kind):
         made = message.field.add(name=field.name, number=field.number)
@@ -181,4 +185,4 @@ def _describe(kind: type[Struct], message: DescriptorProto) -> None:
 
 
 def _full_name(kind: type) -> str:
-    return f".{PACKAGE}.{kind.__name__}"
+    return f".{PACKAGE}.{get_wire_name(kind)}"

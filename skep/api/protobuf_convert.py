@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from skep.api.codec import inside
 from skep.api.descriptors import Label, enum_numbers, fields, message_type
-from skep.domain.base import Pairs, Struct
+from skep.domain.base import Pairs, Struct, get_wire_name
 from skep.errors import Rejected
 
 S = TypeVar("S", bound=Struct)
@@ -32,7 +32,7 @@ def decode(kind: type[S], data: bytes) -> S:
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise Rejected(f"not a {kind.__name__}: {error}") from None
+        raise Rejected(f"not a {get_wire_name(kind)}: {error}") from None
     return from_wire(kind, message)
 
 
@@ -46,7 +46,7 @@ def to_wire(of: Struct) -> Message:
 def from_wire(kind: type[S], message: Message) -> S:
     """The object that a protobuf message holds. Raises Rejected, naming the field."""
     values = {}
-    for name, is_required, has_presence, read, _ in _parts(kind):
+    for name, attribute, is_required, has_presence, read, _ in _parts(kind):
         if has_presence and not message.HasField(name):
             if is_required:
                 raise _absent(name)
@@ -61,7 +61,7 @@ def from_wire(kind: type[S], message: Message) -> S:
                 if is_required:
                     raise _absent(name)
                 continue
-        values[name] = value
+        values[attribute] = value
     return kind(**values)
 
 
@@ -85,6 +85,7 @@ class _Part(typing.NamedTuple):
     are the same on both sides."""
 
     name: str
+    attribute: str
     is_required: bool
     has_presence: bool
     read: _Read | None
@@ -92,8 +93,8 @@ class _Part(typing.NamedTuple):
 
 
 def _fill(of: Struct, message: Message) -> None:
-    for name, _, has_presence, _, write in _parts(type(of)):
-        value = getattr(of, name)
+    for name, attribute, _, has_presence, _, write in _parts(type(of)):
+        value = getattr(of, attribute)
         # Zero and the like are what a field without presence has anyway.
         if value is None or not (value or has_presence):
             continue
@@ -115,6 +116,7 @@ def _parts(kind: type[Struct]) -> tuple[_Part, ...]:
     return tuple(
         _Part(
             field.name,
+            field.attribute,
             field.is_required,
             bool(descriptor.fields_by_name[field.name].has_presence),
             *_converter(field.label, field.of),
@@ -134,7 +136,7 @@ def _converter(label: Label, of: Any) -> tuple[_Read | None, _Write | None]:
 
         def read_enum(value: int) -> Any:
             if value not in by_number:
-                raise Rejected(f"{value} is not a known {of.__name__}")
+                raise Rejected(f"{value} is not a known {get_wire_name(of)}")
             return by_number[value]
 
         return read_enum, lambda value, message, name: setattr(message, name, by_member[value])

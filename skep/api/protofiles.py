@@ -15,7 +15,7 @@ from pathlib import Path
 
 from skep.api.descriptors import PACKAGE, REMOVED, SCALARS, Label, described, enum_values, fields
 from skep.api.methods import SERVICES, Streamed
-from skep.domain.base import Struct
+from skep.domain.base import Struct, get_wire_name
 
 FOLDER = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 
@@ -110,18 +110,18 @@ def _file_of(kind: type) -> str:
 
 def _definition(kind: type[Struct] | type[enum.Enum]) -> str:
     lines = []
-    if removed := REMOVED.get(kind.__name__):
+    if removed := REMOVED.get(get_wire_name(kind)):
         lines.append(f"reserved {', '.join(map(str, removed))};")
     if issubclass(kind, Struct):
         word = "message"
-        for name, number, _, label, of in fields(kind):
-            value = SCALARS.get(of, of.__name__)
+        for name, number, _, label, of, _ in fields(kind):
+            value = SCALARS.get(of, get_wire_name(of))
             value = f"map<string, {value}>" if label is Label.MAP else f"{label.value} {value}"
             lines.append(f"{value.strip()} {name} = {number};")
     else:
         word = "enum"
         lines += [f"{name} = {number};" for name, number in enum_values(kind).items()]
-    return _block(f"{word} {kind.__name__}", inspect.getdoc(kind) or "", lines)
+    return _block(f"{word} {get_wire_name(kind)}", inspect.getdoc(kind) or "", lines)
 
 
 def _service(service: str) -> str:
@@ -130,7 +130,8 @@ def _service(service: str) -> str:
         sent = "stream " if Streamed.REQUESTS in streamed else ""
         returned = "stream " if Streamed.ANSWERS in streamed else ""
         lines += _comment(COMMENTS.get(f"{service}/{name}", ""), 98).splitlines()
-        lines.append(f"rpc {name}({sent}{request.__name__}) returns ({returned}{answer.__name__});")
+        sent, returned = sent + get_wire_name(request), returned + get_wire_name(answer)
+        lines.append(f"rpc {name}({sent}) returns ({returned});")
     return _block(f"service {service}", COMMENTS.get(service, ""), lines)
 
 

@@ -19,7 +19,7 @@ def plain(of: Any) -> Any:
         found = {}
         for field in msgspec.structs.fields(of):
             value = getattr(of, field.name)
-            found[field.name] = dict(value) if field.type == Pairs else plain(value)
+            found[field.encode_name] = dict(value) if field.type == Pairs else plain(value)
         return found | ({"name": of.name} if isinstance(of, Task) else {})
     if isinstance(of, enum.Enum):
         return of.value

@@ -30,7 +30,7 @@ import msgspec
 
 from skep.api import descriptors
 from skep.api.methods import METHODS
-from skep.cli.grammar import command_line
+from skep.cli.parser import command_line
 from skep.domain.base import Struct, get_wire_name
 from skep.domain.options.option import Option
 from skep.manager.store.core.tables import TABLES

@@ -21,7 +21,7 @@ import pytest
 from skep.api import codec
 from skep.api.codec import bare
 from skep.api.descriptors import described
-from skep.domain.base import Pairs, Struct
+from skep.domain.base import Pairs, Struct, get_wire_name
 from tests.support.domain import all_structs, least
 from tests.unit.test_old_files import DATA, differences, plain
 
@@ -36,7 +36,7 @@ def samples() -> Samples:
     """Of each type, an object with nothing but what it must have, and enough of those that have
     everything for each value of its enums."""
     return {
-        kind.__name__: [
+        get_wire_name(kind): [
             (codec.encode(each), plain(each))
             for each in (least(kind), *(full(kind, turn) for turn in range(_turns(kind))))
         ]
@@ -75,7 +75,7 @@ def full(kind: type[Struct], turn: int = 0, within: tuple[type, ...] = ()) -> An
 
 @pytest.mark.parametrize("file", sorted(DATA.glob("messages-*.xz")), ids=lambda path: path.name)
 def test_every_message_is_read_as_it_was_meant(file: Path) -> None:
-    kinds = {kind.__name__: kind for kind in all_structs()}
+    kinds = {get_wire_name(kind): kind for kind in all_structs()}
     old = msgspec.msgpack.decode(lzma.decompress(file.read_bytes()), type=Samples)
     found = [
         difference
@@ -90,7 +90,9 @@ def test_this_release_has_samples_of_all_its_messages() -> None:
     advice = "run `python -m tests.unit.test_old_messages`"
     assert PRESENT.exists(), advice
     kept = msgspec.msgpack.decode(lzma.decompress(PRESENT.read_bytes()), type=Samples)
-    assert {kind.__name__ for kind in described() if issubclass(kind, Struct)} <= set(kept), advice
+    assert {get_wire_name(kind) for kind in described() if issubclass(kind, Struct)} <= set(kept), (
+        advice
+    )
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ def test_what_is_absent_has_the_domain_s_default(kind: type[Struct]) -> None:
     message = protobuf_convert.to_wire(least(kind))
     for field in msgspec.structs.fields(kind):
         if not field.required:
-            message.ClearField(field.name)
+            message.ClearField(field.encode_name)
     assert protobuf_convert.from_wire(kind, message) == _as_sent(least(kind))
 
 

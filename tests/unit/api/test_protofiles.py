@@ -13,6 +13,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 
 from skep.api import descriptors, protofiles
 from skep.api.methods import METHODS, SERVICES
+from skep.domain.base import get_wire_name
 
 BEFORE = """
 message Row {
@@ -111,7 +112,7 @@ def test_a_renamed_type_keeps_its_numbers() -> None:
 
 
 def test_numbers_of_removed_fields_belong_to_present_types() -> None:
-    assert set(descriptors.REMOVED) <= {kind.__name__ for kind in descriptors.described()}
+    assert set(descriptors.REMOVED) <= {get_wire_name(kind) for kind in descriptors.described()}
 
 
 def test_nothing_is_written_that_breaks_clients(

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from skep.api import budgets, codec
-from skep.domain.base import Struct, bare, replace
+from skep.domain.base import Struct, bare, get_wire_fields, get_wire_name, replace
 from skep.domain.filesystems import NOTE_LIMIT_BYTES
 from skep.domain.identity import Role
 from skep.domain.messages import endpoints, execution, history, images, joining, session
@@ -162,8 +162,8 @@ def collect_fields(annotation: Any, fields: dict[str, list[str]]) -> None:
     if not (isinstance(annotation, type) and issubclass(annotation, Struct)):
         for argument in typing.get_args(annotation):
             collect_fields(argument, fields)
-    elif annotation.__name__ not in fields:
-        fields[annotation.__name__] = sorted(annotation.__struct_fields__)
+    elif get_wire_name(annotation) not in fields:
+        fields[get_wire_name(annotation)] = sorted(annotation.__struct_encode_fields__)
         for field in msgspec.structs.fields(annotation):
             collect_fields(field.type, fields)
 
@@ -246,6 +246,11 @@ def wrap(path: Path, value: Any) -> Any:
     return value
 
 
+def get_budget_key(kind: type[Struct], attribute: str) -> tuple[str, str]:
+    """Return the wire names of a message and one of its fields."""
+    return get_wire_name(kind), dict(get_wire_fields(kind))[attribute]
+
+
 def test_every_message_of_a_worker_has_a_budget() -> None:
     assert all(map(budgets.get_message_budget, MESSAGES))
     assert len(budgets.MESSAGE_BUDGETS) == len(MESSAGES)
@@ -253,7 +258,7 @@ def test_every_message_of_a_worker_has_a_budget() -> None:
 
 def test_every_field_that_a_worker_can_write_has_a_budget() -> None:
     needed = {
-        (path[-1][0].__name__, path[-1][1]): dimensions
+        get_budget_key(*path[-1]): dimensions
         for path, annotation in PATHS
         if (dimensions := list_dimensions(annotation))
     }
@@ -269,7 +274,8 @@ def test_every_budget_is_enforced_on_decoding() -> None:
     for path, annotation in PATHS:
         root, (kind, name) = path[0][0], path[-1]
         for dimension in list_dimensions(annotation):
-            budget = budgets.FIELD_BUDGETS[kind.__name__][name]
+            message, field = get_budget_key(kind, name)
+            budget = budgets.FIELD_BUDGETS[message][field]
             limit = getattr(budget, dimension)
             over = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
             if budget.is_exact or len(over) > (budgets.get_message_budget(root) or 0):
