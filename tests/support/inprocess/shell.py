@@ -1,0 +1,77 @@
+"""Runs `skep` commands in the test's process, against an in-process cluster."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from skep import client
+from skep.cli.main import main
+from tests.support.inprocess.cluster import ADDRESSES, InProcessCluster
+
+STACK = """\
+services:
+  web: {command: serve, ports: ["8080:80"], deploy: {replicas: 3}}
+  clock: {command: tick}
+"""
+
+
+class Shell:
+    """A terminal with a private home directory. `out` and `err` are the last command's output."""
+
+    def __init__(
+        self,
+        cluster: InProcessCluster,
+        folder: Path,
+        monkeypatch: pytest.MonkeyPatch,
+        capsys: pytest.CaptureFixture[str],
+    ) -> None:
+        self.cluster = cluster
+        self.folder = folder
+        self.capsys = capsys
+        self.out = self.err = ""
+        real_connect = client.connect
+
+        def connect(
+            addresses: Sequence[str], *, identity: str, deadline_s: float
+        ) -> client.Cluster:
+            return real_connect(addresses, deadline_s=deadline_s, env=cluster.env)
+
+        monkeypatch.setattr(client, "connect", connect)
+        monkeypatch.setenv("SKEP_ADDRESS", ",".join(ADDRESSES))
+        monkeypatch.setenv("SKEP_CONFIG", str(folder / "config.json"))
+        monkeypatch.delenv("SKEP_CONTEXT", raising=False)
+        monkeypatch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+        monkeypatch.setenv("SKEP_HOME", str(folder / "home"))
+
+    def skep(self, line: str, *more: str) -> int:
+        """Run a command, let the cluster settle, and return the exit code."""
+        try:
+            code = main([*line.split(), *more])
+        except SystemExit as error:
+            code = int(error.code or 0)
+        self.out, self.err = self.capsys.readouterr()
+        assert "Traceback" not in self.err
+        if self.cluster.is_running:
+            self.cluster.settle()
+        return code
+
+    def rows(self, line: str) -> list[dict[str, object]]:
+        """Run a command with `--format json`, and return the parsed output."""
+        assert self.skep(f"{line} --format json") == 0, self.err
+        rows: list[dict[str, object]] = json.loads(self.out)
+        return rows
+
+    def file(self, text: str, name: str = "shop.yml") -> str:
+        """Write a file in the shell's directory, and return its path."""
+        (self.folder / name).write_text(text)
+        return str(self.folder / name)
+
+
+def columns(line: str) -> list[str]:
+    """Split a table row into its cells."""
+    return re.split(r" {3,}", line.strip())
