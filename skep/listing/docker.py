@@ -1,83 +1,189 @@
-"""Whole objects by the names that Docker has for their fields."""
+"""Converts Skep objects to Docker's object formats.
+
+Both the Docker Engine API and `skep ... inspect --format` build their objects from these
+functions. The API adds the fields that require access to the store.
+"""
 
 from __future__ import annotations
 
+import base64
+import functools
 import time
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from skep.domain.base import SECOND_NS
 from skep.domain.messages.control import NetworkView, ServiceView
+from skep.domain.messages.files import ConfigView, SecretView
 from skep.domain.options.docker import service_to_docker
 from skep.domain.options.ports import PORTS
+from skep.domain.rows.objects import Config, Network, Object, Secret
 from skep.domain.rows.updates import UpdateStatus
+from skep.domain.spec.jobs import JobStatus
+from skep.domain.spec.service import Port
+
+ENCRYPTED_OPTION = "encrypted"
+# Constant fields of a network that only the Docker Engine API returns.
+_API_ONLY_NETWORK_FIELDS = ("EnableIPv4", "ConfigFrom", "ConfigOnly", "Containers")
 
 
-def docker_view(view: ServiceView) -> dict[str, Any]:
-    """A service by Docker's names, as far as there is the same here."""
+def timestamp(wall_ns: int) -> str:
+    """Format a wall-clock time as RFC 3339 with nanoseconds, as Docker clients require."""
+    seconds, nanoseconds = divmod(wall_ns, SECOND_NS)
+    return f"{_format_seconds(seconds)}.{nanoseconds:09}Z"
+
+
+@functools.lru_cache(1024)
+def _format_seconds(seconds: int) -> str:
+    """Cached, because many objects are written within the same second."""
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))
+
+
+def metadata(row: Object | SecretView, *, index: int | None = None) -> dict[str, Any]:
+    """Return the fields that all Swarm objects start with. `index` overrides the row's version."""
+    return {
+        "ID": row.id,
+        "Version": {"Index": row.version if index is None else index},
+        "CreatedAt": timestamp(row.created_ns),
+        "UpdatedAt": timestamp(row.updated_ns),
+    }
+
+
+def port_objects(ports: Iterable[Port]) -> list[dict[str, Any]]:
+    """Return the `Ports` of an endpoint. `PublishedPort` is omitted until it is allocated."""
+    objects = []
+    for port in ports:
+        fields: dict[str, Any] = {"Name": port.name} if port.name else {}
+        fields |= {"Protocol": port.protocol.value, "TargetPort": port.target}
+        if port.published is not None:
+            fields["PublishedPort"] = port.published
+        objects.append({**fields, "PublishMode": port.mode.value})
+    return objects
+
+
+def virtual_ip(network_id: str, address: str) -> dict[str, str]:
+    """Return one entry of an endpoint's `VirtualIPs`."""
+    return {"NetworkID": network_id, "Addr": address}
+
+
+def task_counts(*, running: int, desired: int, completed: int) -> dict[str, int]:
+    """Return the `ServiceStatus` of a service."""
+    return {"RunningTasks": running, "DesiredTasks": desired, "CompletedTasks": completed}
+
+
+def update_status(update: UpdateStatus) -> dict[str, Any]:
+    """Return the `UpdateStatus` of a service. `CompletedAt` is omitted until the update ends."""
+    status = {
+        "State": update.state.value,
+        "StartedAt": timestamp(update.started_ns),
+        "Message": update.message,
+    }
+    if update.ended_ns is not None:
+        status["CompletedAt"] = timestamp(update.ended_ns)
+    return status
+
+
+def job_status(job: JobStatus) -> dict[str, Any]:
+    """Return the `JobStatus` of a job's latest run. A scheduled job may not have run yet."""
+    if not job.runs:
+        return {"JobIteration": {}}
+    run = job.runs[-1]
+    return {"JobIteration": {"Index": run.number}, "LastExecution": timestamp(run.started_ns)}
+
+
+def network_summary(
+    network: Network,
+    *,
+    driver: str,
+    ranges: list[dict[str, str]],
+    options: dict[str, str],
+    labels: dict[str, str],
+) -> dict[str, Any]:
+    """Return a network as Docker lists it. `ranges` becomes `IPAM.Config`."""
+    return {
+        "Name": network.name,
+        "Id": network.id,
+        "Created": timestamp(network.created_ns),
+        "Scope": "swarm",
+        "Driver": driver,
+        "EnableIPv4": True,
+        "EnableIPv6": False,
+        "IPAM": {"Driver": "default", "Options": None, "Config": ranges},
+        "Internal": network.spec.is_internal,
+        "Attachable": network.spec.is_attachable,
+        "Ingress": network.is_ingress,
+        "ConfigFrom": {"Network": ""},
+        "ConfigOnly": False,
+        "Containers": {},
+        "Options": options,
+        "Labels": labels,
+    }
+
+
+def file_object(
+    row: Config | Secret | SecretView, labels: Mapping[str, str], *, is_template: bool = False
+) -> dict[str, Any]:
+    """Return a config or a secret. Only a config includes its data."""
+    spec: dict[str, Any] = {"Name": row.name, "Labels": labels}
+    if is_template:
+        spec["Templating"] = {"Name": "golang"}
+    if isinstance(row, Config):
+        spec["Data"] = base64.b64encode(row.spec.data).decode()
+    return {**metadata(row), "Spec": spec}
+
+
+def inspect_service(view: ServiceView) -> dict[str, Any]:
+    """Return the fields available to `skep service inspect --format`."""
     service = view.service
     spec = service_to_docker(service.spec)
-    found: dict[str, Any] = {
-        "ID": service.id,
-        "Version": {"Index": service.version},
-        "CreatedAt": time_text(service.created_ns),
-        "UpdatedAt": time_text(service.updated_ns),
+    fields = {
+        **metadata(service),
         "Spec": spec,
         "Endpoint": {
             "Spec": spec["EndpointSpec"],
             "Ports": PORTS.to_docker(service.shown_ports),
-            "VirtualIPs": [{"NetworkID": v.network_id, "Addr": v.address} for v in service.vips],
+            "VirtualIPs": [virtual_ip(vip.network_id, vip.address) for vip in service.vips],
         },
-        "ServiceStatus": {
-            "RunningTasks": view.running,
-            "DesiredTasks": view.desired,
-            "CompletedTasks": view.completed,
-        },
+        "ServiceStatus": task_counts(
+            running=view.running, desired=view.desired, completed=view.completed
+        ),
     }
     if service.update is not None:
-        found["UpdateStatus"] = _update(service.update)
+        status = update_status(service.update)
+        # A template fails on a missing field, so `CompletedAt` is always present.
+        keys = ("State", "StartedAt", "CompletedAt", "Message")
+        fields["UpdateStatus"] = {key: status.get(key) for key in keys}
     if service.job is not None and service.job.runs:
-        run = service.job.runs[-1]
-        found["JobStatus"] = {
-            "JobIteration": {"Index": run.number},
-            "LastExecution": time_text(run.started_ns),
-        }
-    return found
+        fields["JobStatus"] = job_status(service.job)
+    return fields
 
 
-def docker_network(view: NetworkView) -> dict[str, Any]:
-    """A network by Docker's names, as far as there is the same here."""
+def inspect_network(view: NetworkView) -> dict[str, Any]:
+    """Return the fields available to `skep network inspect --format`."""
     network = view.network
     spec = network.spec
     ranges: list[dict[str, str]] = [{"Subnet": subnet} for subnet in network.subnets]
     if ranges:
         ranges[0]["Gateway"] = network.gateway
-    return {
-        "Name": network.name,
-        "Id": network.id,
-        "ID": network.id,
-        "Created": time_text(network.created_ns),
-        "Scope": "swarm",
-        "Driver": spec.driver,
-        "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Config": ranges},
-        "Internal": spec.is_internal,
-        "Attachable": spec.is_attachable,
-        "Ingress": network.is_ingress,
-        "Options": dict(spec.options) | ({"encrypted": "true"} if spec.is_encrypted else {}),
-        "Labels": dict(spec.labels),
-    }
+    fields = network_summary(
+        network,
+        driver=spec.driver,
+        ranges=ranges,
+        options=dict(spec.options) | ({ENCRYPTED_OPTION: "true"} if spec.is_encrypted else {}),
+        labels=dict(spec.labels),
+    )
+    for name in _API_ONLY_NETWORK_FIELDS:
+        del fields[name]
+    del fields["IPAM"]["Options"]
+    # As in Docker's templates, `.ID` is an alias of `.Id`.
+    return {"Name": network.name, "Id": network.id, "ID": network.id} | fields
 
 
-def _update(update: UpdateStatus) -> dict[str, Any]:
-    return {
-        "State": update.state.value,
-        "StartedAt": time_text(update.started_ns),
-        "CompletedAt": time_text(update.ended_ns) if update.ended_ns is not None else None,
-        "Message": update.message,
-    }
+def inspect_config(view: ConfigView) -> dict[str, Any]:
+    """Return the fields available to `skep config inspect --format`."""
+    return file_object(view.config, dict(view.config.spec.labels))
 
 
-def time_text(at_ns: int) -> str:
-    """A wall time as Docker writes it."""
-    seconds, rest = divmod(at_ns, SECOND_NS)
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{rest:09d}Z"
+def inspect_secret(view: SecretView) -> dict[str, Any]:
+    """Return the fields available to `skep secret inspect --format`."""
+    return file_object(view, dict(view.labels))

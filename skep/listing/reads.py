@@ -11,7 +11,7 @@ from skep.domain.messages.showing import ShowRequest
 from skep.domain.rows.objects import Task
 from skep.explain.stacks import of_stacks
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
-from skep.listing.docker import docker_network, docker_view
+from skep.listing.docker import inspect_config, inspect_network, inspect_secret, inspect_service
 from skep.listing.fields import listing
 from skep.listing.objects import plain
 from skep.listing.rows import Listing
@@ -123,7 +123,7 @@ async def _tasks(cluster: Cluster, found: Sequence[Task], request: ShowRequest) 
 async def _whole_services(cluster: Cluster, request: ShowRequest) -> list[Any]:
     """Each with Docker's names for its fields, and with its own."""
     found = [await cluster.services.get(ref) for ref in request.refs]
-    return [(docker_view(view), plain(view)) for view in found]
+    return [(inspect_service(view), plain(view)) for view in found]
 
 
 async def _whole_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
@@ -143,7 +143,7 @@ async def _networks(cluster: Cluster, request: ShowRequest) -> Listing:
 
 async def _whole_networks(cluster: Cluster, request: ShowRequest) -> list[Any]:
     found = [await cluster.networks.get(ref) for ref in request.refs]
-    return [(docker_network(view), plain(view)) for view in found]
+    return [(inspect_network(view), plain(view)) for view in found]
 
 
 async def _configs(cluster: Cluster, request: ShowRequest) -> Listing:
@@ -164,12 +164,12 @@ async def _secrets(cluster: Cluster, request: ShowRequest) -> Listing:
 
 async def _whole_configs(cluster: Cluster, request: ShowRequest) -> list[Any]:
     found = [await cluster.configs.get(ref) for ref in request.refs]
-    return [(files.config_to_docker(view), plain(view)) for view in found]
+    return [(inspect_config(view), plain(view)) for view in found]
 
 
 async def _whole_secrets(cluster: Cluster, request: ShowRequest) -> list[Any]:
     found = [await cluster.secrets.get(ref) for ref in request.refs]
-    return [(files.secret_to_docker(view), plain(view)) for view in found]
+    return [(inspect_secret(view), plain(view)) for view in found]
 
 
 async def _names(cluster: Cluster, request: ShowRequest) -> list[str]:

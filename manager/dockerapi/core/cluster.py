@@ -11,7 +11,8 @@ from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, Cluster, Task, UnlockKey
 from skep.domain.rows.states import TaskState
 from skep.errors import CallError, Code
-from skep.manager.dockerapi.core.facts import API_VERSION, OLDEST_API, Facts, timestamp
+from skep.listing.docker import metadata
+from skep.manager.dockerapi.core.facts import API_VERSION, OLDEST_API, Facts
 from skep.manager.dockerapi.core.images import images_in_use
 from skep.manager.dockerapi.core.nodes import authority_of, tls_info
 from skep.manager.identity.core.rotation import is_rotating
@@ -36,10 +37,7 @@ def swarm_object(
     a cluster that is just being founded."""
     cluster = cluster_of(view)
     found: dict[str, Any] = {
-        "ID": cluster.id,
-        "Version": {"Index": cluster_index(view)},
-        "CreatedAt": timestamp(cluster.created_ns),
-        "UpdatedAt": timestamp(cluster.updated_ns),
+        **metadata(cluster, index=cluster_index(view)),
         "Spec": cluster_spec(view),
         "TLSInfo": tls_info(view) or {},
         "RootRotationInProgress": _is_rotating(view),

@@ -1,12 +1,9 @@
-"""Values for answers that aren't in the tables, and the form of their times."""
+"""Values for responses that are not in the store."""
 
 from __future__ import annotations
 
-import functools
 from dataclasses import dataclass
-from datetime import UTC, datetime
 
-from skep.domain.base import SECOND_NS
 from skep.domain.options.docker import NEWEST_API
 
 
@@ -27,18 +24,6 @@ class Facts:
     kernel: str = ""
     problem: str = ""
     unreachable: frozenset[str] = frozenset()
-
-
-def timestamp(wall_ns: int) -> str:
-    """A wall time by RFC 3339, in nanoseconds and with its zone: Docker's clients refuse others."""
-    seconds, rest = divmod(wall_ns, SECOND_NS)
-    return f"{_whole_seconds(seconds)}.{rest:09}Z"
-
-
-@functools.lru_cache(1024)
-def _whole_seconds(seconds: int) -> str:
-    """Many rows are written within the same second."""
-    return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]
 
 
 API_VERSION = f"1.{NEWEST_API}"

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
 from skep.domain.rows.objects import Task
-from skep.manager.dockerapi.core.facts import timestamp
+from skep.listing.docker import timestamp
 from skep.manager.store.core.tables import View
 
 _HEADER = struct.Struct(">BxxxI")

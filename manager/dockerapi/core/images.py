@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Task
 from skep.domain.spec.imagename import DEFAULT_TAG, parse_image, registry_of, with_digest
 from skep.domain.spec.service import PROCESS
 from skep.errors import CallError, Code, Rejected
-from skep.manager.dockerapi.core.facts import timestamp
+from skep.listing.docker import timestamp
 from skep.manager.dockerapi.core.filters import Filters
 from skep.manager.dockerapi.core.specs import ALGORITHM, image_id, spec_of_task
 from skep.manager.store.core.tables import View

@@ -12,8 +12,8 @@ from skep.domain.checks.service import DRIVER
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.stacks import Stack
+from skep.listing.docker import ENCRYPTED_OPTION, metadata, network_summary
 from skep.manager.allocator.core.index import holds_addresses
-from skep.manager.dockerapi.core.facts import timestamp
 from skep.manager.dockerapi.core.nodenetworks import is_of_nodes
 from skep.manager.dockerapi.core.specs import as_json, kept_for_row, labels_of
 from skep.manager.store.core.tables import View
@@ -22,7 +22,6 @@ RELAY_PLANE = "relay"
 # More than most clusters have; those of a stack's tasks come one after the other.
 NETWORKS_LIMIT = 1024
 VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
-ENCRYPTED_OPTION = "encrypted"
 # Of addresses in the relay plane, which are the node's own.
 _LOOPBACK_PREFIX = "8"
 
@@ -30,24 +29,14 @@ _LOOPBACK_PREFIX = "8"
 def network_object(view: View, network: Network, *, is_verbose: bool = False) -> dict[str, Any]:
     """A network as Docker shows it. It depends on its row and the name of its stack. One that
     `is_verbose` lists services and tasks as well, and depends on all of them."""
-    found = {
-        "Name": network.name,
-        "Id": network.id,
-        "Created": timestamp(network.created_ns),
-        "Scope": scope_of(network),
-        "Driver": network.spec.driver or DRIVER,
-        "EnableIPv4": True,
-        "EnableIPv6": False,
-        "IPAM": {"Driver": "default", "Options": None, "Config": _ranges(network)},
-        "Internal": network.spec.is_internal,
-        "Attachable": network.spec.is_attachable,
-        "Ingress": network.is_ingress,
-        "ConfigFrom": {"Network": ""},
-        "ConfigOnly": False,
-        "Containers": {},
-        "Options": _options(network),
-        "Labels": labels_of(network.spec.labels, stack_of(view, network)),
-    }
+    found = network_summary(
+        network,
+        driver=network.spec.driver or DRIVER,
+        ranges=_ranges(network),
+        options=_options(network),
+        labels=labels_of(network.spec.labels, stack_of(view, network)),
+    )
+    found["Scope"] = scope_of(network)
     if is_verbose:
         found["Services"] = _services(view, network)
         found["Peers"] = _peers(view, network)
@@ -74,10 +63,7 @@ def stack_of(view: View, row: Network) -> str:
 def attached_network(network: Network) -> msgspec.Raw:
     """A network as a task's attachment shows it, in JSON."""
     found = {
-        "ID": network.id,
-        "Version": {"Index": network.version},
-        "CreatedAt": timestamp(network.created_ns),
-        "UpdatedAt": timestamp(network.updated_ns),
+        **metadata(network),
         "Spec": {
             "Name": network.name,
             "Labels": dict(network.spec.labels),

@@ -18,7 +18,8 @@ from skep.domain.rows.nodes import (
     NodeState,
 )
 from skep.identity.certificates import issuer_of
-from skep.manager.dockerapi.core.facts import Facts, timestamp
+from skep.listing.docker import metadata
+from skep.manager.dockerapi.core.facts import Facts
 from skep.manager.store.core.tables import View
 
 _PLUGINS = [{"Type": "Network", "Name": "overlay"}, {"Type": "Volume", "Name": "local"}]
@@ -29,10 +30,7 @@ _INDEX_BYTES = 6
 def node_object(view: View, node: Node, facts: Facts) -> dict[str, Any]:
     """A node as Docker shows it. It depends on what `node_key` gives."""
     found: dict[str, Any] = {
-        "ID": node.id,
-        "Version": {"Index": node_index(view, node)},
-        "CreatedAt": timestamp(node.created_ns),
-        "UpdatedAt": timestamp(node.updated_ns),
+        **metadata(node, index=node_index(view, node)),
         "Spec": {
             "Labels": dict(node.labels),
             "Role": node_role(node).value,

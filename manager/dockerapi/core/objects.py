@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Config, Network, Object, Secret, Service, Task, Volume
 from skep.manager.dockerapi.core.facts import Facts
-from skep.manager.dockerapi.core.files import config_object, secret_object
+from skep.manager.dockerapi.core.files import config_or_secret_object
 from skep.manager.dockerapi.core.networks import network_key, network_object
 from skep.manager.dockerapi.core.nodes import node_key, node_object
 from skep.manager.dockerapi.core.services import (
@@ -45,8 +45,8 @@ def kinds(facts: Callable[[], Facts]) -> Mapping[type[Object], Kind]:
             has_facts=True,
         ),
         Network: Kind(network_object, network_key),
-        Config: Kind(lambda _, row: config_object(row), _version),
-        Secret: Kind(lambda _, row: secret_object(row), _version),
+        Config: Kind(lambda _, row: config_or_secret_object(row), _version),
+        Secret: Kind(lambda _, row: config_or_secret_object(row), _version),
         Volume: Kind(lambda _, row: volume_object(row), _version),
     }
 

@@ -22,9 +22,10 @@ from skep.domain.spec.service import DOCKER, PROCESS, NetworkSpec, RunSpec, Serv
 from skep.domain.spec.stacklabel import STACK_LABEL, labelled_stack
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
+from skep.listing.docker import ENCRYPTED_OPTION
 from skep.manager.dockerapi.core.bodies import list_at, refuse, text_at, texts_at, truth_at
 from skep.manager.dockerapi.core.cluster import cluster_spec, is_locked
-from skep.manager.dockerapi.core.networks import ENCRYPTED_OPTION, VNI_OPTION
+from skep.manager.dockerapi.core.networks import VNI_OPTION
 from skep.manager.dockerapi.core.nodenetworks import node_network
 from skep.manager.dockerapi.core.nodes import node_availability, node_role
 from skep.manager.services.revisions import stack_name

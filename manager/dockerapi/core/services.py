@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable
 from typing import Any
 
 from skep.domain.rows.objects import Network, Revision, Service, Vip, revision_id
 from skep.domain.rows.updates import UpdateStatus
 from skep.domain.spec.jobs import JobStatus
 from skep.domain.spec.service import EndpointMode, Port, PortMode
-from skep.manager.dockerapi.core.facts import timestamp
+from skep.listing.docker import (
+    job_status,
+    metadata,
+    port_objects,
+    task_counts,
+    update_status,
+    virtual_ip,
+)
 from skep.manager.dockerapi.core.networks import has_own_addresses, with_mask
 from skep.manager.dockerapi.core.specs import docker_spec, network_ids, present_spec
 from skep.manager.resources.core.status import service_view
@@ -23,10 +30,7 @@ def service_object(view: View, service: Service, *, has_defaults: bool = False) 
     stack = stack_name(view, service)
     newest = present_spec(view, service)
     found = {
-        "ID": service.id,
-        "Version": {"Index": spec_index(view, service)},
-        "CreatedAt": timestamp(service.created_ns),
-        "UpdatedAt": timestamp(service.updated_ns),
+        **metadata(service, index=spec_index(view, service)),
         "Spec": docker_spec(view, newest, stack, has_defaults=has_defaults).service,
         "Endpoint": _endpoint(view, service),
     }
@@ -34,9 +38,9 @@ def service_object(view: View, service: Service, *, has_defaults: bool = False) 
     if before is not None:
         found["PreviousSpec"] = docker_spec(view, before.spec, stack).service
     if service.update is not None and not _is_past(view, service, service.update):
-        found["UpdateStatus"] = _update_status(service.update)
+        found["UpdateStatus"] = update_status(service.update)
     if service.spec.mode.is_job:
-        found["JobStatus"] = _job_status(service.job or JobStatus())
+        found["JobStatus"] = job_status(service.job or JobStatus())
     return found
 
 
@@ -68,24 +72,9 @@ def spec_index(view: View, service: Service) -> int:
 def service_status(view: View, service: Service) -> dict[str, int]:
     """How many tasks run and should run, as `?status=true` asks for. It depends on more than the
     row of the service, so it isn't part of the object that is kept."""
-    found = service_view(view, service)
-    return {
-        "RunningTasks": found.running,
-        "DesiredTasks": found.desired,
-        "CompletedTasks": found.completed if service.spec.mode.is_job else 0,
-    }
-
-
-def port_objects(ports: Iterable[Port]) -> list[dict[str, Any]]:
-    """Published ports as Docker shows them. A port that has no number yet lacks it."""
-    found = []
-    for port in ports:
-        shown: dict[str, Any] = {"Name": port.name} if port.name else {}
-        shown |= {"Protocol": port.protocol.value, "TargetPort": port.target}
-        if port.published is not None:
-            shown["PublishedPort"] = port.published
-        found.append({**shown, "PublishMode": port.mode.value})
-    return found
+    status = service_view(view, service)
+    completed = status.completed if service.spec.mode.is_job else 0
+    return task_counts(running=status.running, desired=status.desired, completed=completed)
 
 
 def host_ports(service: Service) -> tuple[Port, ...]:
@@ -110,10 +99,7 @@ def _endpoint(view: View, service: Service) -> dict[str, Any]:
     # In the relay plane each node has an address of its own for a service.
     if service.vips and spec.endpoint_mode is EndpointMode.VIP and has_own_addresses(view):
         found["VirtualIPs"] = [
-            {
-                "NetworkID": vip.network_id,
-                "Addr": with_mask(vip.address, view.get(Network, vip.network_id)),
-            }
+            virtual_ip(vip.network_id, with_mask(vip.address, view.get(Network, vip.network_id)))
             for vip in service.vips
         ]
     return found
@@ -130,22 +116,3 @@ def _is_past(view: View, service: Service, status: UpdateStatus) -> bool:
     newest = view.get(Revision, revision_id(service.id, service.revision))
     is_over = status.ended_ns is not None and not status.state.is_paused
     return is_over and newest is not None and newest.created_ns > (status.ended_ns or 0)
-
-
-def _update_status(status: UpdateStatus) -> dict[str, Any]:
-    found = {
-        "State": status.state.value,
-        "StartedAt": timestamp(status.started_ns),
-        "Message": status.message,
-    }
-    if status.ended_ns is not None:
-        found["CompletedAt"] = timestamp(status.ended_ns)
-    return found
-
-
-def _job_status(job: JobStatus) -> dict[str, Any]:
-    """The newest run. A job that waits for its time has none."""
-    if not job.runs:
-        return {"JobIteration": {}}
-    run = job.runs[-1]
-    return {"JobIteration": {"Index": run.number}, "LastExecution": timestamp(run.started_ns)}

@@ -10,7 +10,7 @@ from typing import Any
 
 from skep.domain.messages.execution import TaskUsage, UsageReport
 from skep.domain.rows.objects import Task
-from skep.manager.dockerapi.core.facts import timestamp
+from skep.listing.docker import timestamp
 from skep.manager.dockerapi.core.tasks import container_id
 
 NEVER = "0001-01-01T00:00:00Z"

@@ -10,14 +10,14 @@ import msgspec
 from skep.domain.rows.objects import Network, Service, Task
 from skep.domain.rows.states import DesiredState, TaskState, order
 from skep.domain.spec.service import PROCESS
-from skep.manager.dockerapi.core.facts import timestamp
+from skep.listing.docker import metadata, port_objects, timestamp
 from skep.manager.dockerapi.core.networks import (
     RELAY_PLANE,
     attached_network,
     plane_of,
     task_addresses,
 )
-from skep.manager.dockerapi.core.services import host_ports, port_objects
+from skep.manager.dockerapi.core.services import host_ports
 from skep.manager.dockerapi.core.specs import as_json, docker_spec, image_id, spec_of_task
 from skep.manager.store.core.tables import View
 
@@ -30,10 +30,7 @@ def task_object(view: View, task: Task) -> dict[str, Any]:
     """A task as Docker shows it, with the spec of the revision that it runs. It depends on what
     `task_key` gives."""
     found: dict[str, Any] = {
-        "ID": task.id,
-        "Version": {"Index": task.version},
-        "CreatedAt": timestamp(task.created_ns),
-        "UpdatedAt": timestamp(task.updated_ns),
+        **metadata(task),
         "Labels": {},
         "Spec": _spec(view, task),
         "ServiceID": task.service_id,

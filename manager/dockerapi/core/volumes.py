@@ -11,8 +11,8 @@ from skep.domain.options.option import find
 from skep.domain.rows.objects import Service, Volume
 from skep.domain.spec.stacklabel import STACK_LABEL
 from skep.domain.spec.storage import LOCAL, SHARED
+from skep.listing.docker import timestamp
 from skep.manager.dockerapi.core.bodies import refuse, text_at, texts_at
-from skep.manager.dockerapi.core.facts import timestamp
 from skep.manager.resources.core.volume_users import VolumeUsers
 from skep.manager.store.core.tables import View
 

@@ -21,8 +21,8 @@ from skep.domain.base import Pairs
 from skep.domain.messages.files import ConfigView, SecretView
 from skep.domain.spec.storage import CONFIG_LIMIT_BYTES, SECRET_LIMIT_BYTES, ConfigSpec, SecretSpec
 from skep.explain.text import printable
-from skep.listing.docker import time_text
-from skep.listing.files import config_to_docker, secret_to_docker, without_data
+from skep.listing.docker import inspect_config, inspect_secret, timestamp
+from skep.listing.files import without_data
 
 STDIN = "-"
 
@@ -104,7 +104,7 @@ def inspect_configs(options: FileInspectOptions) -> None:
             for view in views
         ]
 
-    inspect(options, lambda cluster, ref: cluster.configs.get(ref), pretty, config_to_docker)
+    inspect(options, lambda cluster, ref: cluster.configs.get(ref), pretty, inspect_config)
 
 
 def inspect_secrets(options: FileInspectOptions) -> None:
@@ -113,7 +113,7 @@ def inspect_secrets(options: FileInspectOptions) -> None:
     async def pretty(_: Cluster, views: Sequence[SecretView]) -> Iterable[str]:
         return map(_text, views)
 
-    inspect(options, lambda cluster, ref: cluster.secrets.get(ref), pretty, secret_to_docker)
+    inspect(options, lambda cluster, ref: cluster.secrets.get(ref), pretty, inspect_secret)
 
 
 def _text(view: SecretView) -> str:
@@ -123,8 +123,8 @@ def _text(view: SecretView) -> str:
     lines: list[Line] = [(0, "ID", view.id), (0, "Name", view.name)]
     lines.append((0, "Stack", view.stack or None))
     lines += label_lines("Labels", view.labels)
-    lines.append((0, "Created at", time_text(view.created_ns)))
-    lines.append((0, "Updated at", time_text(view.updated_ns)))
+    lines.append((0, "Created at", timestamp(view.created_ns)))
+    lines.append((0, "Updated at", timestamp(view.updated_ns)))
     lines.append((0, "Services", ", ".join(view.services) or None))
     return text_of(lines)
 

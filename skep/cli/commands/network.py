@@ -91,7 +91,7 @@ async def ls(cluster: Cluster, options: NetworkListOptions) -> None:
 def inspect(options: NetworkInspectOptions) -> None:
     """Show whole networks, their most important fields, or single ones."""
     inspection.inspect(
-        options, lambda cluster, ref: cluster.networks.get(ref), _pretty, docker.docker_network
+        options, lambda cluster, ref: cluster.networks.get(ref), _pretty, docker.inspect_network
     )
 
 

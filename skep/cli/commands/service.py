@@ -77,7 +77,7 @@ def inspect(options: ServiceInspectOptions) -> None:
     from skep.listing import docker
 
     inspection.inspect(
-        options, lambda cluster, ref: cluster.services.get(ref), _pretty, docker.docker_view
+        options, lambda cluster, ref: cluster.services.get(ref), _pretty, docker.inspect_service
     )
 
 

@@ -22,7 +22,7 @@ from skep.identity.certificates import new_root
 from skep.manager.dockerapi.core import objects
 from skep.manager.dockerapi.core.cluster import info_object, swarm_object, version_object
 from skep.manager.dockerapi.core.facts import Facts
-from skep.manager.dockerapi.core.files import config_object, secret_object
+from skep.manager.dockerapi.core.files import config_or_secret_object
 from skep.manager.dockerapi.core.networks import network_object, with_mask
 from skep.manager.dockerapi.core.nodes import node_index, node_object, removed_node
 from skep.manager.dockerapi.core.services import service_object, service_status, spec_index
@@ -282,8 +282,8 @@ def test_config_has_its_content_and_a_secret_has_none(cluster: SmallCluster) -> 
     config, secret = cluster.tables.get(Config, "cfg"), cluster.tables.get(Secret, "sec")
     assert config is not None
     assert secret is not None
-    assert config_object(config)["Spec"] == {"Name": "motd", "Labels": {}, "Data": "aGk="}
-    assert secret_object(secret)["Spec"] == {"Name": "key", "Labels": {}}
+    assert config_or_secret_object(config)["Spec"] == {"Name": "motd", "Labels": {}, "Data": "aGk="}
+    assert config_or_secret_object(secret)["Spec"] == {"Name": "key", "Labels": {}}
 
 
 def test_rows_of_a_stack_have_dockers_label(cluster: SmallCluster) -> None:
