@@ -13,7 +13,7 @@ import struct
 import time
 
 from skep.cli.context import connection_cache
-from skep.cli.parser.options import ClusterOptions, InspectOptions, StaleOptions
+from skep.cli.options import ClusterOptions, InspectOptions, StaleOptions
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from skep import client
 from skep.cli.cluster import fastpath
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import ClusterOptions, StaleOptions
+from skep.cli.options import ClusterOptions, StaleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
 from skep.discovery.contexts import Target

@@ -59,7 +59,7 @@ def unlock(options: UnlockOptions) -> None:
     locked = _waiting(_managers(options))
     if not locked:
         raise Failure("no manager here waits for the unlock key", Exit.REFUSED)
-    key = passphrase.unlock_key(options)
+    key = passphrase.unlock_key(options.unlock_key_file)
     failures = []
     for name, folder in locked:
         try:

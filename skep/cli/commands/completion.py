@@ -12,8 +12,8 @@ from collections.abc import Callable
 from skep.cli.cluster import fastpath
 from skep.cli.context import connection_cache
 from skep.cli.errors import Exit, Failure
+from skep.cli.options import NameQueryOptions
 from skep.cli.parser.command_line import CompleteOptions
-from skep.cli.parser.options import NameQueryOptions
 from skep.cli.parser.people import CompletionOptions
 
 # Names that were found before are offered after this time, and others are waited for.

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from skep.cli.cluster import session
-from skep.cli.parser.options import InspectOptions
+from skep.cli.options import InspectOptions
 from skep.cli.terminal import output
 from skep.cli.views import gotemplate
 from skep.client import Cluster

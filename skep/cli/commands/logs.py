@@ -17,7 +17,8 @@ from typing import TextIO
 from skep import client
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import LogOptions, seconds
+from skep.cli.options import LogOptions
+from skep.cli.parser.options import seconds
 from skep.cli.parser.service import ServiceLogsOptions
 from skep.cli.parser.stack import StackLogsOptions
 from skep.cli.terminal.output import note

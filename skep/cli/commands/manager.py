@@ -11,6 +11,7 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
+from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import (
     ClusterStatusOptions,
     ClusterTransferLeaderOptions,
@@ -18,7 +19,6 @@ from skep.cli.parser.cluster import (
     ManagerAddOptions,
     ManagerRemoveOptions,
 )
-from skep.cli.parser.options import ClusterOptions
 from skep.cli.terminal import output
 from skep.cli.views import managers
 from skep.cli.views.table import show

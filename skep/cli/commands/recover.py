@@ -114,7 +114,7 @@ def _go_on_alone(config: ConfigFile, options: ClusterRecoverOptions, also: str) 
             store = Store(env)
             keys = KeyStore(disk, env.rng)
             if keys.is_locked:
-                keys.unlock(passphrase.unlock_key(options))
+                keys.unlock(passphrase.unlock_key(options.unlock_key_file))
             survivor = Survivor(
                 env, config.cluster_id, config.raft_id, founding(config), store, keys
             )

@@ -10,7 +10,8 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 
 from skep.cli.cluster import session
 from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.parser.options import COUNT_DIGITS, RolloutOptions
+from skep.cli.options import RolloutOptions
+from skep.cli.parser.options import COUNT_DIGITS
 from skep.cli.parser.service import (
     ServiceInspectOptions,
     ServiceListOptions,

@@ -17,7 +17,7 @@ from skep.cli.files.stacks import (
     stack_paths,
     stack_reader,
 )
-from skep.cli.parser.options import RolloutOptions
+from skep.cli.options import RolloutOptions
 from skep.cli.parser.stack import (
     StackChangeOptions,
     StackConfigOptions,

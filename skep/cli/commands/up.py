@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 from skep.cli.cluster import service_wait
 from skep.cli.context import contextfile, expiry
 from skep.cli.errors import Exit, Failure
+from skep.cli.options import ClusterOptions
 from skep.cli.parser.cluster import DownOptions, LocalStartOptions, UpOptions
-from skep.cli.parser.options import ClusterOptions
 from skep.cli.parser.stack import StackDeployOptions
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress

@@ -14,7 +14,7 @@ import msgspec
 from skep.cli.cluster import session
 from skep.cli.context import expiry, userfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import ClusterOptions
+from skep.cli.options import ClusterOptions
 from skep.cli.parser.people import (
     AuditOptions,
     UserCreateOptions,

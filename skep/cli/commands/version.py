@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from skep import __version__
-from skep.cli.parser.options import Options
+from skep.cli.options import Options
 
 
 def show(options: Options) -> None:

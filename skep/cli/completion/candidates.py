@@ -6,7 +6,7 @@ import argparse
 import re
 from collections.abc import Callable, Iterable, Sequence
 
-from skep.cli.parser.options import ClusterOptions, NameQueryOptions
+from skep.cli.options import ClusterOptions, NameQueryOptions
 from skep.cli.parser.parser import Parser
 
 FILES = ":files"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
-    from skep.cli.parser.options import ClusterOptions
+    from skep.cli.options import ClusterOptions
 
 # Those of scripts that make clusters would pile up.
 KEPT_LIMIT = 50

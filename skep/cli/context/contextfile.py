@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import ClusterOptions
+from skep.cli.options import ClusterOptions
 from skep.cli.terminal.output import note
 from skep.discovery import contexts
 from skep.domain.messages.managers import ManagerView

@@ -5,14 +5,16 @@ from __future__ import annotations
 
 import argparse
 
-from skep.cli.parser.options import (
+from skep.cli.options import (
     ClusterOptions,
     ListOptions,
     LocalClusterOptions,
     Options,
+    TimedWaitOptions,
+)
+from skep.cli.parser.options import (
     Parser,
     Subparsers,
-    TimedWaitOptions,
     command,
     count,
     listing,

@@ -7,7 +7,8 @@ import functools
 import importlib
 from collections.abc import Callable, Sequence
 
-from skep.cli.parser.options import Options, Parser, add_parser, loader
+from skep.cli.options import Options
+from skep.cli.parser.options import Parser, add_parser, loader
 
 # The name; what it runs ("" for a group of commands); the function of this package that adds its
 # options, or its commands; and what it does.

@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
-    ClusterOptions,
-    FilterOptions,
-    Parser,
-    count,
-    filtered,
-    seconds,
-    target,
-)
+from skep.cli.options import ClusterOptions, FilterOptions
+from skep.cli.parser.options import Parser, count, filtered, seconds, target
 
 
 class EventsOptions(ClusterOptions, FilterOptions):

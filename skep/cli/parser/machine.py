@@ -3,18 +3,20 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
-    ANY_BUT_LABELS,
-    PRETTY,
+from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     InspectOptions,
     ListOptions,
     Options,
-    Parser,
     StaleOptions,
-    Subparsers,
     TimedWaitOptions,
+)
+from skep.cli.parser.options import (
+    ANY_BUT_LABELS,
+    PRETTY,
+    Parser,
+    Subparsers,
     command,
     count,
     details,

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
-    ANY_BUT_LABELS,
+from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     InspectOptions,
     ListOptions,
     RolloutOptions,
     StaleOptions,
-    Subparsers,
     TimedWaitOptions,
+)
+from skep.cli.parser.options import (
+    ANY_BUT_LABELS,
+    Subparsers,
     command,
     docker_details,
     filtered,

@@ -12,7 +12,7 @@ import importlib
 import re
 from collections.abc import Callable
 
-from skep.cli.parser.parser import Options as Options
+from skep.cli.options import ClusterOptions, Options
 from skep.cli.parser.parser import Parser as Parser
 
 TYPE_CHECKING = False
@@ -87,21 +87,6 @@ def add_parser(parent: Subparsers, name: str, text: str, aliases: tuple[str, ...
 # ------------------------------------------------------------------------------ shared options
 
 
-class ClusterOptions(Options):
-    """Selects the cluster. If no field is set, the environment and the current context decide."""
-
-    cluster: str | None = None
-    context: str | None = None
-    managers_address: str | None = None
-
-
-class NameQueryOptions(ClusterOptions):
-    """Selects the cluster in which shell completion looks up names."""
-
-    of: str | None = None
-    """The command's first argument, such as the service whose revisions are completed."""
-
-
 def target(command: Parser) -> Parser:
     """Options that name the cluster."""
     command.value("--cluster", "NAME", "a local cluster (default: default)")
@@ -112,14 +97,6 @@ def target(command: Parser) -> Parser:
     )
     command.value("--managers-address", "HOST:PORT,...", text)
     return command
-
-
-class ListOptions(Options):
-    """Controls how a list of objects is printed."""
-
-    format: str
-    quiet: bool
-    no_trunc: bool
 
 
 def listing(command: Parser) -> Parser:
@@ -145,12 +122,6 @@ def _list_format(text: str) -> str:
 
 ANY = "several of a key: any of them"
 ANY_BUT_LABELS = "several of a key: any, but all labels"
-
-
-class FilterOptions(Options):
-    """Holds the values of --filter, by key."""
-
-    filter: dict[str, list[str]]
 
 
 def filtered(command: Parser, keys: str, how: str = ANY, names: str = "-f --filter") -> Parser:
@@ -189,20 +160,6 @@ def of_tasks(command: Parser) -> Parser:
     return filtered(command, "name= id= node= desired-state=ready|running|shutdown|remove")
 
 
-class LogOptions(ClusterOptions):
-    """Selects which logs are printed, and how."""
-
-    refs: list[str]
-    follow: bool
-    since: str | None
-    tail: str
-    all: bool
-    timestamps: bool
-    raw: bool
-    no_trunc: bool
-    no_resolve: bool
-
-
 def of_output(logs: Parser) -> None:
     """The options of commands that print tasks' output."""
     logs.switch("-f --follow", "keep printing new output")
@@ -216,35 +173,10 @@ def of_output(logs: Parser) -> None:
     logs.switch("--no-resolve", "print ids instead of names")
 
 
-class StaleOptions(Options):
-    """Allows a read from a manager that has no quorum."""
-
-    stale: bool
-
-
 def stale(command: Parser) -> Parser:
     """For reads that are useful without a quorum."""
     command.switch("--stale", "read from any manager that answers; may be outdated")
     return command
-
-
-class WaitOptions(Options):
-    """Controls waiting for the result. Without a timeout, the update policies set the limit."""
-
-    detach: bool
-    timeout: float | None
-
-
-class TimedWaitOptions(WaitOptions):
-    """Controls waiting in commands that always have a timeout."""
-
-    timeout: float
-
-
-class RolloutOptions(WaitOptions):
-    """Controls waiting for a rollout, and whether its progress is printed."""
-
-    quiet: bool
 
 
 def waiting(command: Parser, *, for_updates: bool = False) -> Parser:
@@ -266,14 +198,6 @@ def awaiting(command: Parser) -> Parser:
     return command
 
 
-class InspectOptions(ClusterOptions):
-    """Selects the objects to inspect and their output format."""
-
-    refs: list[str]
-    pretty: bool
-    format: str
-
-
 def details(command: Parser) -> None:
     """Options of commands that show whole objects."""
     command.refs("REF", "a name, an id, or the beginning of an id")
@@ -291,12 +215,6 @@ def docker_details(command: Parser, example: str) -> None:
 def report(command: Parser) -> None:
     """The option of commands that print a report."""
     command.choice("--format", "table|json|yaml", default="table")
-
-
-class LocalClusterOptions(Options):
-    """Selects a local cluster by name."""
-
-    cluster: str
 
 
 def local_name(command: Parser) -> None:

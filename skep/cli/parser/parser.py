@@ -10,22 +10,11 @@ import sys
 from collections.abc import Callable, Sequence
 
 from skep.cli.errors import Exit
+from skep.cli.options import Options
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, NoReturn, dataclass_transform
-
-    @dataclass_transform(kw_only_default=True)
-    class Options:
-        """Base class of the typed options that command handlers receive.
-
-        A subclass declares one annotated field per flag or argument. Type checkers treat it as a
-        data class. At run time it is a `SimpleNamespace`, because importing `dataclasses` and
-        generating methods would slow down the startup of every command.
-        """
-
-else:
-    from types import SimpleNamespace as Options
+    from typing import Any, NoReturn
 
 _SWITCHES = {"true": True, "1": True, "false": False, "0": False}
 

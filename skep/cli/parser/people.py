@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
+from skep.cli.options import ClusterOptions, FilterOptions, ListOptions, Options, StaleOptions
 from skep.cli.parser.options import (
-    ClusterOptions,
-    FilterOptions,
-    ListOptions,
-    Options,
     Parser,
-    StaleOptions,
     Subparsers,
     command,
     count,

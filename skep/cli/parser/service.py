@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
+from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     InspectOptions,
     ListOptions,
     LogOptions,
     Options,
-    Parser,
     RolloutOptions,
     StaleOptions,
-    Subparsers,
     TimedWaitOptions,
     WaitOptions,
+)
+from skep.cli.parser.options import (
+    Parser,
+    Subparsers,
     awaiting,
     command,
     count,

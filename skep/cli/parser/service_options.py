@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import ClusterOptions, Parser, RolloutOptions
+from skep.cli.options import ClusterOptions, RolloutOptions
+from skep.cli.parser.options import Parser
 from skep.domain.options.option import Option, Shape, value_at
 from skep.domain.options.service import PLAIN, SERVICE
 from skep.domain.spec.service import LogPolicy

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from skep.cli.parser.options import (
+from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     ListOptions,
     LogOptions,
     Options,
-    Parser,
     RolloutOptions,
     StaleOptions,
-    Subparsers,
     TimedWaitOptions,
+)
+from skep.cli.parser.options import (
+    Parser,
+    Subparsers,
     awaiting,
     command,
     count,

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
-    ANY_BUT_LABELS,
+from skep.cli.options import (
     ClusterOptions,
     FilterOptions,
     InspectOptions,
     ListOptions,
     StaleOptions,
-    Subparsers,
     TimedWaitOptions,
+)
+from skep.cli.parser.options import (
+    ANY_BUT_LABELS,
+    Subparsers,
     command,
     details,
     docker_details,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.cluster import ClusterRecoverOptions, UnlockOptions
 
 STDIN = "-"
 
@@ -27,9 +26,9 @@ def known(
     return _asked(question, option) if path is None else _from_file(path)
 
 
-def unlock_key(options: UnlockOptions | ClusterRecoverOptions) -> str:
+def unlock_key(key_file: str | None) -> str:
     """The unlock key. Raises Failure, OSError."""
-    return known(options.unlock_key_file, question="Unlock key: ", option="--unlock-key-file")
+    return known(key_file, question="Unlock key: ", option="--unlock-key-file")
 
 
 def _from_file(path: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import InspectOptions
+from skep.cli.options import InspectOptions
 
 _ACTION = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}")
 _PATH = re.compile(r"(?:\.[A-Za-z_][A-Za-z0-9_]*)+")

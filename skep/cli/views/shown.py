@@ -5,13 +5,7 @@
 
 from __future__ import annotations
 
-from skep.cli.parser.options import (
-    FilterOptions,
-    InspectOptions,
-    ListOptions,
-    Options,
-    StaleOptions,
-)
+from skep.cli.options import FilterOptions, InspectOptions, ListOptions, Options, StaleOptions
 from skep.cli.terminal import output
 from skep.cli.views import table
 

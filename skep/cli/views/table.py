@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 
-from skep.cli.parser.options import ListOptions
+from skep.cli.options import ListOptions
 from skep.cli.terminal import output
 from skep.listing.rows import Listing
 

@@ -6,8 +6,8 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from skep.cli.options import Options
 from skep.cli.parser import command_line
-from skep.cli.parser.options import Options
 
 OptionsT = TypeVar("OptionsT", bound=Options)
 

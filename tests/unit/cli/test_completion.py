@@ -20,8 +20,8 @@ from skep.cli.completion.candidates import candidates
 from skep.cli.completion.scripts import SCRIPTS
 from skep.cli.errors import Failure
 from skep.cli.main import main
+from skep.cli.options import NameQueryOptions
 from skep.cli.parser import command_line
-from skep.cli.parser.options import NameQueryOptions
 from tests.unit.cli.shell import STACK, Shell
 from tests.unit.client import fake
 

@@ -10,7 +10,7 @@ import pytest
 
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
-from skep.cli.parser.options import ClusterOptions
+from skep.cli.options import ClusterOptions
 from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
 from skep.explain.text import json_file
 from tests.unit.cli.parsing import parse_as

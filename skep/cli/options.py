@@ -1,0 +1,104 @@
+"""The base class of typed command options, and the groups of fields that commands share.
+
+Each command's own options class is defined next to its flags, in `skep.cli.parser`.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import dataclass_transform
+
+    @dataclass_transform(kw_only_default=True)
+    class Options:
+        """Base class of the typed options that command handlers receive.
+
+        A subclass declares one annotated field per flag or argument. Type checkers treat it as a
+        data class. At run time it is a `SimpleNamespace`, because importing `dataclasses` and
+        generating methods would slow down the startup of every command.
+        """
+
+else:
+    from types import SimpleNamespace as Options
+
+
+class ClusterOptions(Options):
+    """Selects the cluster. If no field is set, the environment and the current context decide."""
+
+    cluster: str | None = None
+    context: str | None = None
+    managers_address: str | None = None
+
+
+class NameQueryOptions(ClusterOptions):
+    """Selects the cluster in which shell completion looks up names."""
+
+    of: str | None = None
+    """The command's first argument, such as the service whose revisions are completed."""
+
+
+class ListOptions(Options):
+    """Controls how a list of objects is printed."""
+
+    format: str
+    quiet: bool
+    no_trunc: bool
+
+
+class FilterOptions(Options):
+    """Holds the values of --filter, by key."""
+
+    filter: dict[str, list[str]]
+
+
+class LogOptions(ClusterOptions):
+    """Selects which logs are printed, and how."""
+
+    refs: list[str]
+    follow: bool
+    since: str | None
+    tail: str
+    all: bool
+    timestamps: bool
+    raw: bool
+    no_trunc: bool
+    no_resolve: bool
+
+
+class StaleOptions(Options):
+    """Allows a read from a manager that has no quorum."""
+
+    stale: bool
+
+
+class WaitOptions(Options):
+    """Controls waiting for the result. Without a timeout, the update policies set the limit."""
+
+    detach: bool
+    timeout: float | None
+
+
+class TimedWaitOptions(WaitOptions):
+    """Controls waiting in commands that always have a timeout."""
+
+    timeout: float
+
+
+class RolloutOptions(WaitOptions):
+    """Controls waiting for a rollout, and whether its progress is printed."""
+
+    quiet: bool
+
+
+class InspectOptions(ClusterOptions):
+    """Selects the objects to inspect and their output format."""
+
+    refs: list[str]
+    pretty: bool
+    format: str
+
+
+class LocalClusterOptions(Options):
+    """Selects a local cluster by name."""
+
+    cluster: str
