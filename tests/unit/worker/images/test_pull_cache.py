@@ -51,7 +51,7 @@ class Node:
         links = node_links(cluster.made.credentials(Role.WORKER, name))
         calls: Any = managers
         self.peers = Peers(env, store, self.work, calls, links)
-        transfers = Transfers(env, self.work)
+        transfers = self.transfers = Transfers(env, self.work)
         self.images = PulledImages(env, store, self.work, self.peers, transfers, calls, "")
         self.images.info = self._info
         self.listener: Listener | None = None

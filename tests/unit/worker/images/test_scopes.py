@@ -55,6 +55,13 @@ def push(store: BlobStore, stack: str, image: Image) -> None:
     store.add_pushed_image(scope, image.digest, blobs)
 
 
+async def wait_until_stored(cluster: Cluster) -> None:
+    """Wait for all transfers. A reader gets a blob's last byte before the blob is verified, renamed
+    and added to its scope."""
+    pending = [transfer for node in cluster.nodes for transfer in node.transfers._open.values()]
+    await asyncio.gather(*(transfer.work for transfer in pending), return_exceptions=True)
+
+
 async def obtain(node: Node, name: ImageName) -> bytes:
     """Return all bytes of the canary's blobs that an anonymous pull of `name` yields."""
     offer, content = await node.images.offer(name, None), b""
@@ -77,6 +84,7 @@ def test_a_user_s_registry_cannot_name_another_stack_s_blobs(tmp_path: Path, ori
             push(BlobStore(tmp_path / "w0"), "bank", CANARY)
         else:
             await cluster.nodes[0].pull(cluster.put(CANARY), cluster.login())
+            await wait_until_stored(cluster)
         async with serving(Registry()) as own:
             index = replace(COPIED, manifest=list_of(CANARY, "amd64"))
             for image in (index, FORGED, COPIED):
@@ -89,6 +97,7 @@ def test_a_user_s_registry_cannot_name_another_stack_s_blobs(tmp_path: Path, ori
             # A registry that has the content proves it by sending it. It is still stored once.
             content = await obtain(cluster.nodes[1], put(own, CANARY, "shop/honest"))
             assert content == b"".join(CANARY.blobs[blob.digest] for blob in BLOBS)
+        await wait_until_stored(cluster)
         files = [path.read_bytes() for path in (tmp_path / "w0").rglob("*") if path.is_file()]
         assert [files.count(data) for data in CANARY.blobs.values()] == [1, 1]
 
@@ -112,6 +121,7 @@ def test_a_blob_is_downloaded_once_for_all_that_its_registry_accepts(tmp_path: P
     async def test(cluster: Cluster) -> None:
         node, login = cluster.nodes[0], cluster.login()
         await node.pull(cluster.put(CANARY), login)
+        await wait_until_stored(cluster)
         other = msgspec.structs.replace(login, server=f"shop@{login.server}")
         await node.pull(put(cluster.registry, FORGED), other)
         assert cluster.registry.count(f"HEAD /v2/shop/web/blobs/{BLOBS[1].digest}") >= 1
@@ -129,6 +139,7 @@ def test_anonymous_pulls_are_shared_across_registries_and_logins(tmp_path: Path)
     async def test(cluster: Cluster) -> None:
         async with serving(Registry()) as public:
             await cluster.nodes[0].pull(put(public, CANARY))
+            await wait_until_stored(cluster)
         await cluster.nodes[0].pull(cluster.put(FORGED), cluster.login())
         assert cluster.registry.count("/blobs/") == 0
 
