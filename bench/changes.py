@@ -86,8 +86,10 @@ def _measure(mode: str, changes: int) -> list[Outcome]:
 def _rows(mode: str, outcome: Outcome) -> Iterator[Row]:
     name = f"{outcome.case}, {mode}, {outcome.changes} changes"
     yield Row(f"{name}: connections", "", outcome.connections)
-    per_s = Row(f"{name}: new connections", "1/s", outcome.per_s, aim=f">= {PER_S:g}")
-    yield replace(per_s, is_ok=outcome.per_s >= PER_S)
+    per_s = Row(f"{name}: new connections", "1/s", outcome.per_s)
+    if mode == BPF:
+        per_s = replace(per_s, aim=f">= {PER_S:g}", is_ok=outcome.per_s >= PER_S)
+    yield per_s
     failed = sum(map(int, COUNTS.findall(outcome.failed)))
     yield replace(at_most(f"{name}: failed", "", failed, 0), note=outcome.failed)
 

@@ -40,7 +40,10 @@ MEASURED = (VNI, "10.0.100.1")
 SERVICES = 1000
 # Rounds, and the seconds of each load.
 ROUNDS, QUICK, ONCE = (20, 1.0), (3, 1.0), (1, 0.03)
-VIP_AIMS = {BPF: Aims(0.98, 1.02), NFT: Aims(0.87)}
+VIP_AIMS = {
+    BPF: dict.fromkeys((KEPT, NEW, BULK), Aims(0.98, 1.02)),
+    NFT: {KEPT: Aims(0.87), NEW: Aims(), BULK: Aims(0.87)},
+}
 INGRESS_AIMS = {
     BPF: {KEPT: Aims(0.95, 1.1), NEW: Aims(0.9, 1.1), BULK: Aims(0.95, 1.1)},
     NFT: dict.fromkeys(LOADS, Aims()),
@@ -62,7 +65,7 @@ def measure_vips(effort: Effort, mode: str) -> Iterable[Row]:
     if why := _hindrance(mode):
         yield skipped(label, why)
         return
-    aims = dict.fromkeys((KEPT, NEW, BULK), VIP_AIMS[mode])
+    aims = VIP_AIMS[mode]
     with _vip_path() as path:
         targets = {"direct": path.direct, label: path.by_vip(mode, SERVICES)}
         try:

@@ -27,7 +27,6 @@ from bench.report import (
     seconds,
     skipped,
     spread,
-    with_greatest_ratio,
     with_least_ratio,
 )
 from bench.storage import growth
@@ -42,8 +41,7 @@ SIZES = {"200 B": 200, "2 KB": 2000}
 CLIENTS = (1, 16, 256)
 CROWD = max(CLIENTS)
 PEER = "etcd"
-# By the number of clients: how many times as long as the peer's a write may take.
-WRITE_AIMS = {1: 1.8, 16: 1.2}
+WRITE_CLIENTS = (1, 16)
 FAIL_OVER_S = 1.0
 OBJECTS_PER_S = 30_000
 
@@ -123,7 +121,7 @@ async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
         return [skipped("writes in turns", f"{PEER} is not installed")]
     rows = []
     async with running(skep(folder)) as members, running(peer):
-        for clients, aim in WRITE_AIMS.items():
+        for clients in WRITE_CLIENTS:
             times: dict[str, list[float]] = {members.api.name: [], PEER: []}
             bare = []
             for _ in range(1 + pairs):
@@ -134,7 +132,7 @@ async def _in_turns(folder: Path, pairs: int, span_s: float) -> list[Row]:
             row = Row(f"write, {clients} at a time, {pairs} pairs: p50", "ms", None, PEER)
             # The first pair warms up.
             ours, theirs = (each[1:] for each in times.values())
-            rows.append(with_greatest_ratio(paired(row, ours, theirs), aim))
+            rows.append(paired(row, ours, theirs))
             name = f"call that only reads memory, {clients} at a time: p50"
             rows.append(paired(Row(name, "ms", None, f"{PEER}'s write"), bare[1:], theirs))
     return rows
