@@ -1,4 +1,4 @@
-# A cluster of containers on one machine, for `make cluster-test`: three managers, three workers, and a
+# A cluster of containers on one machine, for `make test SUITE=cluster`: three managers, three workers, and a
 # client. To have it by itself, as root: `deploy/test-cluster up`, and `down` when done with it.
 #
 # Each worker has a Docker engine of its own, in its container. The host's would not do: a task's container

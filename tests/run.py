@@ -1,4 +1,4 @@
-"""`make test`: all tests, in groups side by side, and how long each group and file took.
+"""`make test`: runs suites from `tests.suites`, and ends with one summary line.
 
 What each group says is shown when it has ended. It stays in `build/tests/`, as do the durations of
 all tests in JUnit's XML.
@@ -15,6 +15,7 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import time
 from collections import defaultdict
@@ -27,7 +28,9 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.groups import GROUPS, Group
+from tests.suites import ALIASES, DEFAULT, SUITES, Suite, select
 from tests.support import forked
+from tests.support.suite import UNAVAILABLE
 
 REPORTS = Path("build/tests")
 # They wait for processes most of the time, but processors must be there for what they wait for.
@@ -51,7 +54,8 @@ class Ended:
 class Run:
     """All groups, each a process."""
 
-    def __init__(self, groups: Sequence[Group]) -> None:
+    def __init__(self, groups: Sequence[Group], arguments: Sequence[str]) -> None:
+        self._arguments = arguments
         self._waiting = [*groups]
         self._running: dict[int, tuple[Group, float]] = {}
 
@@ -78,7 +82,7 @@ class Run:
             self._waiting.remove(group)
             pid = os.fork()
             if pid == 0:
-                become(group)
+                become(group, self._arguments)
             self._running[pid] = group, time.monotonic()
         if not self._waiting and all(group.is_patient for group, _ in self._running.values()):
             # There is no group left to which they should give way.
@@ -100,7 +104,7 @@ def set_session_nice(pid: int, nice: int) -> None:
         Path(f"/proc/{pid}/autogroup").write_text(str(nice))
 
 
-def become(group: Group) -> NoReturn:
+def become(group: Group, extra: Sequence[str]) -> NoReturn:
     """Run a group's pytest in this process."""
     os.setsid()
     if group.is_patient:
@@ -109,13 +113,15 @@ def become(group: Group) -> NoReturn:
     with output_of(group).open("w") as output:
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
-    arguments = (group.folder, "-m", group.name, "-rsfE", "-p", "no:cacheprovider")
-    command = ("pytest", *arguments, f"--junitxml={report_of(group)}")
+    arguments = (*group.paths, "-m", group.name, "-rsfE", "-p", "no:cacheprovider")
+    command = ("pytest", *arguments, *extra, f"--junitxml={report_of(group)}")
     forked.show((sys.executable, "-m", *command))
     sys.argv = [*command]
     code = 1
     try:
         code = int(pytest.main())
+        if extra and code == pytest.ExitCode.NO_TESTS_COLLECTED:
+            code = 0  # A filter such as -k need not match tests in every group.
     finally:
         # Temporary folders are removed there.
         atexit._run_exitfuncs()
@@ -137,35 +143,111 @@ def server_of_forks() -> Iterator[None]:
     try:
         yield
     finally:
+        del os.environ[forked.SHARED]
         os.kill(pid, signal.SIGKILL)
 
 
-def main() -> int:
-    """Run them; 0 if all have passed."""
-    if forked.ROOM not in sys.argv:
-        # What is compiled now needs not be by the next run.
-        environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
-        command = (sys.executable, "-m", "tests.run", forked.ROOM)
-        os.execve(sys.executable, command, environ)
+def run_groups(groups: Sequence[Group], arguments: Sequence[str]) -> list[Ended]:
+    """Run groups concurrently, and print their output, durations and failures."""
     forked.load()
     shutil.rmtree(REPORTS, ignore_errors=True)
     REPORTS.mkdir(parents=True)
-    run, ended = Run(GROUPS), []
+    run, ended = Run(groups, arguments), []
     with server_of_forks():
-        signal.signal(signal.SIGTERM, signal.default_int_handler)
         try:
-            for each in run.play():
-                ended.append(each)
-                tell(each)
+            for result in run.play():
+                ended.append(result)
+                tell(result)
         except BaseException:
             run.stop()
             raise
     print("\n".join(durations(ended)))
-    failed = [each.group for each in ended if each.code]
-    for group in failed:
-        # Again, since the end of a long output is what is read, and kept.
-        print(f"\nfailed: {group.name}", *failures(group), sep="\n")
-    return int(bool(failed))
+    for result in ended:
+        if result.code:
+            # Repeated here, because CI systems keep only the end of a long output.
+            print(f"\nfailed: {result.group.name}", *failures(result.group), sep="\n")
+    return ended
+
+
+def run_command(suite: Suite, arguments: Sequence[str]) -> int:
+    """Prepare and run the command of a suite, and return its exit status."""
+    commands = []
+    if packages := suite.list_missing_packages():
+        commands.append(["deploy/apt-install", *packages])
+    if suite.targets:
+        commands.append(["make", "--no-print-directory", *suite.targets, "ARGS="])
+    for command in (*commands, suite.build_command(arguments)):
+        with subprocess.Popen(command, env={**os.environ, **suite.environment}) as process:
+            try:
+                status = process.wait()
+            except KeyboardInterrupt:
+                # Let it remove its clusters. After Ctrl-C, it has already received the signal.
+                if not os.isatty(0):
+                    process.terminate()
+                process.wait()
+                raise
+        if status:
+            return status
+    return 0
+
+
+def run_suites(names: Sequence[str], arguments: Sequence[str]) -> int:
+    """Run suites, print a summary line, and return the exit status."""
+    started_at = time.monotonic()
+    selected = select(names)
+    not_run = {name: why for name, suite in selected.items() if (why := suite.find_obstacle())}
+    is_incomplete = any(name in not_run for name in names)
+    selected = {name: suite for name, suite in selected.items() if name not in not_run}
+    wanted = {group for suite in selected.values() for group in suite.groups}
+    groups = [group for group in GROUPS if group.name in wanted]
+    ended = run_groups(groups, arguments) if groups else []
+    counts = count_tests(ended)
+    failed_groups = {result.group.name for result in ended if result.code}
+    failed = [name for name, suite in selected.items() if failed_groups & {*suite.groups}]
+    # One at a time, after the groups: their clusters need the CPUs to send heartbeats on time.
+    for name, suite in selected.items():
+        if suite.command:
+            print(f"\n== {name}: {suite.description}", flush=True)
+            status = run_command(suite, arguments)
+            if status == UNAVAILABLE:
+                not_run[name] = "packages could not be downloaded"
+            elif status:
+                failed.append(name)
+    outcomes = {
+        "passed": [name for name in selected if name not in (*failed, *not_run)],
+        "failed": failed,
+        "not run": [f"{name} ({why})" for name, why in not_run.items()],
+    }
+    parts = [f"{outcome}: {', '.join(suites)}" for outcome, suites in outcomes.items() if suites]
+    verdict = "FAILED" if failed or is_incomplete else "OK"
+    print(f"\n{verdict}{counts} in {time.monotonic() - started_at:.0f} s; {'; '.join(parts)}")
+    return int(verdict != "OK")
+
+
+def count_tests(ended: Sequence[Ended]) -> str:
+    """Return the numbers of tests for the summary line, or "" if no group ran."""
+    reports = [report_of(result.group) for result in ended if report_of(result.group).exists()]
+    tests = [test for report in reports for test in ElementTree.parse(report).iter("testcase")]
+    outcomes = [{child.tag for child in test} for test in tests]
+    failed = sum(bool(tags & {"failure", "error"}) for tags in outcomes)
+    skipped = sum("skipped" in tags for tags in outcomes)
+    return f" ({len(tests)} tests, {failed} failed, {skipped} skipped)" if ended else ""
+
+
+def main() -> int:
+    """Run `python -m tests.run [SUITE...] [-- ARGUMENT...]`."""
+    if forked.ROOM not in sys.argv:
+        # What is compiled now needs not be by the next run.
+        environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
+        command = (sys.executable, "-m", "tests.run", *sys.argv[1:], forked.ROOM)
+        os.execve(sys.executable, command, environ)
+    words = sys.argv[1:-1]
+    separator = words.index("--") if "--" in words else len(words)
+    names, arguments = " ".join(words[:separator]).replace(",", " ").split(), words[separator + 1 :]
+    if unknown := [name for name in names if name not in (*SUITES, *ALIASES)]:
+        sys.exit(f"unknown suite: {', '.join(unknown)}; `make help` lists the suites")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    return run_suites(names or [DEFAULT], arguments)
 
 
 def report_of(group: Group) -> Path:

@@ -161,7 +161,9 @@ def main() -> None:
     if found:
         sys.exit("\n".join(f"release: {each}" for each in found))
     if not chosen.trial:
-        make("check", "test")
+        make("check", "test", "SUITE=all")
+        # The ui suite records it again, and a release must contain the committed one.
+        git("checkout", "--", "docs/ui.webp")
     epoch = os.environ.setdefault("SOURCE_DATE_EPOCH", git("log", "-1", "--format=%ct").strip())
     folder = (chosen.folder or ROOT / "dist" / chosen.version).resolve()
     shutil.rmtree(folder, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""The web page in a real browser, for `make ui-test`: a cluster with the example, and its page."""
+"""The web page in a real browser, for the ui suite: a cluster with the example, and its page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """They are no part of `make test`."""
+    """Only collect these tests when their suite is selected."""
     return not config.getoption("browser", None) or None
 
 

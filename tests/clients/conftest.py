@@ -1,7 +1,7 @@
 """Real clients of Docker's API, used as their users do, with Skep or with Docker's own Swarm; and
 one of Skep's own API, which needs packages for Node.js.
 
-These tests run only if `--against` names a server, as `make client-test` does.
+These tests run only if `--against` names a server, as `make test SUITE=client` does.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """They are no part of `make test`."""
+    """Only collect these tests when their suite is selected."""
     return config.getoption("against", None) is None or None
 
 

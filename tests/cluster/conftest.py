@@ -1,4 +1,4 @@
-"""The cluster of containers that `make cluster-test` starts; these tests need it."""
+"""The cluster of containers that `make test SUITE=cluster` starts; these tests need it."""
 
 from __future__ import annotations
 

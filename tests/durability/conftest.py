@@ -1,4 +1,4 @@
-"""A cluster of the previous release with databases; `make durability-test` runs these tests."""
+"""A cluster of the previous release with databases; the durability suite runs these tests."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ pytestmark = [
     pytest.mark.process,
     in_containers,
     # Releases have tests of their own, which take less time.
-    pytest.mark.skipif(not IS_LONG, reason="`make net-long` has time for it"),
+    pytest.mark.skipif(not IS_LONG, reason="`make test SUITE=net-long` has time for it"),
 ]
 
 API, WEB, IMAGES = "numbers_numbers-api", "numbers_numbers-web", "gallery_iotd"

@@ -1,4 +1,4 @@
-"""Docker's own command and docker-py with a cluster. `make client-test` has all other clients, and
+"""Docker's own command and docker-py with a cluster. The client suite has all other clients, and
 uses each of them at length."""
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The cluster's database with real processes: three managers, killed and suspended under load.
 
-The clients' history must be linearizable, whatever happens. `SKEP_LONG=1` (or `make load-long`)
+The clients' history must be linearizable, whatever happens. `SKEP_LONG=1` (or the load-long suite)
 runs fifty rounds.
 """
 

@@ -1,6 +1,6 @@
 """A machine of a real Docker Swarm becomes a node of Skep's, and its services move.
 
-`make docker-test` runs this, and `make test` doesn't: a Swarm takes its time.
+`make test SUITE=docker` runs this, and CI doesn't: a Swarm takes its time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ pytestmark = [
     needs_namespaces(),
     pytest.mark.skipif(bool(why_not()), reason=why_not()),
     pytest.mark.skipif(podman.IS_WANTED, reason="Podman has no Swarm"),
-    pytest.mark.skipif(not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make docker-test'"),
+    pytest.mark.skipif(
+        not os.environ.get("SKEP_TEST_SWARM"), reason="run by 'make test SUITE=docker'"
+    ),
 ]
 
 # Docker looks for an image without a digest in its registry first; nothing listens here.

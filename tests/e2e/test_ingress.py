@@ -1,6 +1,6 @@
 """The ingress router: services by host name, with certificates, and without a lost request.
 
-`SKEP_LONG=1` (or `make load-long`) sends at least 10,000 requests.
+`SKEP_LONG=1` (or `make test SUITE=load-long`) sends at least 10,000 requests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Updates, drained nodes and killed leaders lose no request: one connection per request, without
 retries, through the published port of every node.
 
-`SKEP_LONG=1` (or `make load-long`) sends at least 10,000 requests in each case.
+`SKEP_LONG=1` (or `make test SUITE=load-long`) sends at least 10,000 requests in each case.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The site's first page, followed by a reader. `make docs-test` follows all others."""
+"""The site's first page, followed by a reader. `make test SUITE=docs` follows all others."""
 
 from __future__ import annotations
 

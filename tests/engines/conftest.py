@@ -1,4 +1,4 @@
-"""A cluster whose nodes have engines of all kinds; `make engines-test` runs these tests."""
+"""A cluster whose nodes have engines of all kinds; `make test SUITE=engines` runs these tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A local cluster for all cases; `make order-test` runs them."""
+"""A local cluster for all cases; `make test SUITE=order` runs them."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Small stacks whose services wait for each other, and what `skep deploy` has to make of them.
 
 Each case is a stack file, whose tasks do what it says. The same plays are for real processes
-(`make order-test`) and for virtual time (`tests/trace/test_order_cases.py`).
+(`make test SUITE=order`) and for virtual time (`tests/trace/test_order_cases.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The documentation, followed by a reader on machines with Debian, for `make docs-test`."""
+"""The documentation, followed by a reader on machines with Debian, for `make test SUITE=docs`."""
 
 from __future__ import annotations
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-PODMAN = "needs Podman in place of Docker: `make podman-test` runs both"
+PODMAN = "needs Podman in place of Docker: `make test SUITE=podman` runs both"
 SOURCE = "needs the source code: `.ci/run` does the same for every change"
 GLUSTER = "needs GlusterFS on three machines: tests/e2e/test_storage.py stores there"
-INSTALLS = "`make package-test` and `make release-test` install, upgrade and remove packages"
+INSTALLS = (
+    "`make test SUITE=package` and `make test SUITE=release` install, upgrade and remove packages"
+)
 DUPLICATES = "needs a copy of a node: tests/e2e/test_duplicate_node.py makes one"
 JOINS = "the tutorial's test does the same on three machines"
 KERNEL = "N and T stand for what `skep node inspect` prints, and bpftool and wg may be missing"
@@ -19,7 +21,7 @@ LEFT_OUT = {
     ("README.md", "make *"): SOURCE,
     ("README.md", "apt install *"): JOINS,
     ("testing.md", "*"): SOURCE,
-    ("releases.md", "make release *"): "`make release-test` runs it without a key",
+    ("releases.md", "make release *"): "`make test SUITE=release` runs it without a key",
     ("containers.md", "systemctl enable --now podman.socket"): PODMAN,
     ("containers.md", "skep node setup-podman"): PODMAN,
     ("containers.md", "systemctl try-restart podman.service"): PODMAN,

@@ -1,4 +1,4 @@
-"""Releases to test, for `make release-test`."""
+"""Releases to test, for `make test SUITE=release`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """They are no part of `make test`."""
+    """Only collect these tests when their suite is selected."""
     return not config.getoption("releases", None) or None
 
 

@@ -3,7 +3,7 @@
 python -m tests.sim.long [--minutes N] [--seed0 N] [--scenario NAME]
                                                     without a scenario: all, and then --ablations
 python -m tests.sim.long --ablations                disables each safeguard, and prints the first
-                                                    seed that notices; `make test` begins there
+                                                    seed that notices; the sim suite starts there
 python -m tests.sim.long --scenario NAME --seed N   runs one seed again
 """
 

@@ -1,6 +1,6 @@
 """The whole cluster with every fault, and the proof that its safeguards are needed.
 
-The seeds are always the same, so that a result depends only on the code; `make sim-long` runs many
+The seeds are fixed, so that a result depends only on the code; the sim-long suite runs many
 new ones. They are spread over two processes. A failure prints the command that shows it again.
 """
 

@@ -1,4 +1,4 @@
-"""The site in a real browser, for `make docs-test`."""
+"""The site in a real browser, for `make test SUITE=docs`."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(config: pytest.Config) -> bool | None:
-    """They are no part of `make test`."""
+    """Only collect these tests when their suite is selected."""
     return not config.getoption("site", None) or None

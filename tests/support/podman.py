@@ -1,6 +1,6 @@
 """Runs a Podman service in place of dockerd, with its own folders, for the tests of Docker's API.
 
-`make podman-test` uses it; see `Dockerd`.
+`make test SUITE=podman` uses it; see `Dockerd`.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ import pytest
 
 from skep.localcluster.namespaces import OWN_NUMBER
 
-# Set by `make podman-test`: "podman" makes the tests use Podman.
+# Set by `make test SUITE=podman`: "podman" makes the tests use Podman.
 IS_WANTED = os.environ.get("SKEP_TEST_ENGINE") == "podman"
 needs_dockerd = pytest.mark.skipif(
     IS_WANTED,
     reason="containers of Podman neither end nor get lost with its service, as those of dockerd do",
 )
-needs_podman = pytest.mark.skipif(not IS_WANTED, reason="is of Podman alone: make podman-test")
+needs_podman = pytest.mark.skipif(
+    not IS_WANTED, reason="is of Podman alone: make test SUITE=podman"
+)
 PROGRAMS = ("podman", "conmon", "runc", "catatonit", "busybox")
 
 

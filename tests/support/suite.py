@@ -31,6 +31,8 @@ _KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 # Debian's folders that are links into /usr; packages of older suites still have files below them.
 _MERGED = ("bin", "lib", "lib32", "lib64", "sbin")
 _NETWORK_TIMEOUT_S = 30
+# The conventional exit status of a skipped test.
+UNAVAILABLE = 77
 
 
 class Unavailable(Exception):
@@ -147,7 +149,7 @@ def _run(suite: str, *command: str) -> str:
 
 def main() -> int:
     """Run a command with packages of a suite. If they can't be downloaded, print a message and
-    succeed; with `--or-installed`, run it with the machine's own."""
+    return UNAVAILABLE; with `--or-installed`, run it with the machine's own."""
     separator = sys.argv.index("--") if "--" in sys.argv else 0
     suite, *packages = sys.argv[1:separator] or [""]
     has_choice = suite == "--or-installed"
@@ -165,7 +167,7 @@ def main() -> int:
             print(f"with the machine's own packages: {error}", flush=True)
             os.execvp(sys.argv[separator + 1], sys.argv[separator + 1 :])
         print(f"skipped: {error}")
-        return 0
+        return UNAVAILABLE
     unpacked = versions(root)
     print(f"{suite}:", ", ".join(f"{name} {unpacked[name]}" for name in packages), flush=True)
     command = with_suite(root, *sys.argv[separator + 1 :])

@@ -1,4 +1,4 @@
-"""A Swarm of one node, and Skep on one machine, each with an engine of its own. `make swarm-test`
+"""A Swarm of one node, and Skep on one machine, each with an engine of its own. The swarm suite
 starts both."""
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.swarm.answers import Both, Difference
 
 
 def pytest_ignore_collect() -> bool | None:
-    """They are no part of `make test`."""
+    """Only collect these tests when their suite is selected."""
     return None if os.environ.get("SKEP_TEST_SWARM") else True
 
 

@@ -1,4 +1,4 @@
-"""What is in Skep's package beside its modules; `make package-test` installs the whole."""
+"""What is in Skep's package beside its modules; `make test SUITE=package` installs the whole."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ BOTH_LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "uvloop": uvloop.new_event_loop,
 }
 # netproxy runs on uvloop. Its option `--loop asyncio` is tested with relayed TCP connections, and
-# with everything else by `make fuzz-long`.
+# with everything else by `make test SUITE=fuzz-long`.
 LOOPS = tuple(BOTH_LOOPS) if os.environ.get("SKEP_FUZZ") == "long" else ("uvloop",)
 
 _numbers = itertools.count(1)

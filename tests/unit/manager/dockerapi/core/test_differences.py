@@ -1,4 +1,4 @@
-"""The table of accepted differences in docs/docker-api.md, which `make swarm-test` goes by."""
+"""The table of accepted differences in docs/docker-api.md, which the swarm suite goes by."""
 
 from __future__ import annotations
 
