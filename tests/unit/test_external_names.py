@@ -236,6 +236,9 @@ def list_literal_names(path: Path) -> Iterator[str]:
             pending += ast.iter_child_nodes(node)
         if isinstance(node, ast.Dict):
             yield from (f"key {key}" for key in map(get_literal, node.keys) if WORD.fullmatch(key))
+        elif isinstance(node, ast.Subscript) and isinstance(node.ctx, ast.Store):
+            if WORD.fullmatch(key := get_literal(node.slice)):
+                yield f"key {key}"
         elif isinstance(node, ast.Call):
             yield from list_call_names(node, path)
 
