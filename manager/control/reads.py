@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
+from skep.domain import stackstatus
 from skep.domain.base import Struct, get_wire_name, replace
 from skep.domain.identity import current_caller
 from skep.domain.messages import control
@@ -173,8 +174,21 @@ class Reads:
     async def _list_services(
         self, request: control.ListServicesRequest
     ) -> control.ListServicesResponse:
+        if not request.include_stacks:
+            return await self._shared_list(request.stack)
+        # Read the stacks first: an update that has ended must not be paired with older services.
+        ref = request.stack
+        stacks = self._rows(Stack) if ref is None else (find(self._tables, Stack, ref),)
+        response = await self._shared_list(ref)
+        groups = stackstatus.group_by_stack(response.services)
+        views = [
+            replace(stackstatus.evaluate(stack, groups.get(stack.id, ())), services=())
+            async for stack in with_pauses(self._env, stacks)
+        ]
+        return replace(response, stacks=tuple(views))
+
+    async def _shared_list(self, stack: str | None) -> control.ListServicesResponse:
         """All who ask while one list is made share the next one: it begins after their calls."""
-        stack = request.stack
         if stack not in self._next_lists:
             making = self._env.spawn("reads/services", self._next_list(stack))
             self._next_lists[stack] = making

@@ -12,10 +12,10 @@ from skep.client.objects import Nodes, Services, Tasks
 from skep.client.stacks import Stacks
 from skep.domain.messages.control import ServiceView
 from skep.domain.rows.objects import Revision, Task
+from skep.domain.stackstatus import is_settled
 from skep.explain.jobs import explain_any
 from skep.explain.services import Scene
 from skep.explain.stack_diagnosis import StackStory, explain
-from skep.explain.stacks import is_well
 
 
 async def scene(caller: Caller, ref: str, at: str = "") -> Scene:
@@ -53,7 +53,7 @@ async def of_stack(caller: Caller, ref: str, at: str = "") -> StackStory:
                 tasks=tasks.get(view.service.id, ()),
                 nodes=nodes,
                 # Those of a service without problems wouldn't be named.
-                revisions=() if is_well(view) else await _revisions(services, view),
+                revisions=() if is_settled(view) else await _revisions(services, view),
                 others=conflicts.findings(lost, view.service.name),
                 now_ns=caller.clock.wall(),
                 at=at,

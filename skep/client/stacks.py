@@ -6,7 +6,7 @@ import dataclasses
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import PurePath
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from skep.client.calls import Part
 from skep.client.errors import (
@@ -18,22 +18,26 @@ from skep.client.errors import (
     Unavailable,
     Unsupported,
 )
-from skep.client.objects import Nodes, Services
+from skep.client.objects import Nodes
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiting
-from skep.domain.base import SECOND_NS, replace
+from skep.domain import stackstatus
+from skep.domain.base import SECOND_NS, Struct, replace
 from skep.domain.messages.control import (
     DeployStackRequest,
     DeployStackResponse,
     GetClusterRequest,
     GetClusterResponse,
     GetRequest,
+    ListServicesRequest,
+    ListServicesResponse,
     ListStackRevisionsRequest,
     ListStackRevisionsResponse,
     ListStacksRequest,
     ListStacksResponse,
     RemoveResponse,
     ResolveImage,
+    StackView,
 )
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.releases import with_release
@@ -42,7 +46,6 @@ from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
 from skep.errors import Rejected
-from skep.explain.stacks import WholeStack
 
 if TYPE_CHECKING:
     from skep.explain.stack_diagnosis import StackStory
@@ -55,7 +58,8 @@ POLL_INTERVAL_S = 0.2
 # How long previews live by default: over a weekend.
 PREVIEW_S = 3 * 86400.0
 
-Progress = Callable[[WholeStack], Awaitable[None] | None]
+S = TypeVar("S", bound=Struct)
+Progress = Callable[[StackView], Awaitable[None] | None]
 
 
 class Stacks(Part):
@@ -224,6 +228,7 @@ class Stacks(Part):
         secrets: Sequence[SecretSpec] = (),
         is_prune: bool = False,
         resolve_image: ResolveImage = ResolveImage.ALWAYS,
+        is_rollback: bool = False,
         lifetime_s: float | None = None,
         preview: PreviewSpec | None = None,
     ) -> PlanStackResponse:
@@ -233,6 +238,7 @@ class Stacks(Part):
             spec=spec,
             is_prune=is_prune,
             resolve_image=resolve_image,
+            is_rollback=is_rollback,
             lifetime_ns=None if lifetime_s is None else int(lifetime_s * SECOND_NS),
             preview=preview,
         )
@@ -295,13 +301,53 @@ class Stacks(Part):
 
     async def whole(
         self, ref: str, *, is_stale: bool = False, deadline_s: float | None = None
-    ) -> WholeStack:
-        """A stack with its services, and how it is. Raises NotFound."""
-        request = GetRequest(ref=ref, is_stale=is_stale)
-        stack = await self._caller.call("GetStack", request, Stack, deadline_s=deadline_s)
-        services = Services(self._caller)
-        views = await services.list(stack=stack.id, is_stale=is_stale, deadline_s=deadline_s)
-        return WholeStack(stack, views)
+    ) -> StackView:
+        """Return a stack with its services, status, verdict and warnings.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
+        return (await self.overview(ref, is_stale=is_stale, deadline_s=deadline_s)).stacks[0]
+
+    async def overview(
+        self, ref: str | None = None, *, is_stale: bool = False, deadline_s: float | None = None
+    ) -> ListServicesResponse:
+        """Return the views of stacks and of services from one read.
+
+        Args:
+            ref: Name or ID of a stack. Defaults to all stacks and all services, including services
+                that belong to no stack.
+            is_stale: Allow any manager to respond, possibly with outdated data.
+            deadline_s: Overrides the client's deadline for the call.
+
+        Raises:
+            NotFound: The stack does not exist.
+        """
+
+        async def call(method: str, request: Struct, kind: type[S]) -> S:
+            return await self._caller.call(method, request, kind, deadline_s=deadline_s)
+
+        request = ListServicesRequest(stack=ref, is_stale=is_stale, include_stacks=True)
+        response = await call("ListServices", request, ListServicesResponse)
+        if response.stacks:
+            groups = stackstatus.group_by_stack(response.services)
+            views = (
+                replace(view, services=tuple(groups.get(view.stack.id, ())))
+                for view in response.stacks
+            )
+            return replace(response, stacks=tuple(views))
+        # Either there are no stacks, or the manager is from Skep 0.2.0 and sends no views.
+        if ref is None:
+            listing = ListStacksRequest(is_stale=is_stale)
+            stacks = (await call("ListStacks", listing, ListStacksResponse)).stacks
+        else:
+            stacks = (await call("GetStack", GetRequest(ref=ref, is_stale=is_stale), Stack),)
+        if stacks:
+            # As on the manager, the services must be at least as recent as their stacks.
+            response = await call("ListServices", request, ListServicesResponse)
+        groups = stackstatus.group_by_stack(response.services)
+        views = (stackstatus.evaluate(stack, groups.get(stack.id, ())) for stack in stacks)
+        return replace(response, stacks=tuple(views))
 
     async def why(self, ref: str, *, at: str = "") -> StackStory:
         """Explain why a stack isn't as specified: which services are the cause, which only wait for
@@ -319,23 +365,46 @@ class Stacks(Part):
         timeout_s: float,
         stable_s: float = 0.0,
         progress: Progress | None = None,
-    ) -> WholeStack:
-        """Wait until a stack runs as it was last deployed, all services together, and stays so for
-        `stable_s`. `progress` is called with the stack each time it is read, and awaited where it
-        is a coroutine. Raises as `Cluster.wait_converged`."""
+        revision: int | None = None,
+    ) -> StackView:
+        """Wait for the manager's verdict on a stack's latest deploy.
+
+        Args:
+            ref: Name or ID of the stack.
+            timeout_s: How long to wait. A timeout does not cancel the update.
+            stable_s: How long the stack must stay successful.
+            progress: Called with each view that is read, and awaited if it is a coroutine.
+            revision: The revision that a deploy returned. By default, later deploys are followed.
+
+        Returns:
+            The last view. Its `warnings` list the problems that did not fail the deploy. If
+            `revision` completed just before another deploy, the view describes that later deploy.
+
+        Raises:
+            RolledBack: The update failed, and the previous revision is running again.
+            UpdatePaused: The update or its rollback failed and is paused.
+            GivenUp: A first deploy or a job failed, or failed tasks are no longer restarted.
+            Superseded: The stack was removed, or `revision` was replaced before it completed.
+            NotConverged: There was no verdict within `timeout_s`.
+            NotFound: The stack does not exist.
+        """
         clock = self._caller.clock
-        waiting, ends = StackWaiting(stable_s), clock.now() + timeout_s
-        while (left_s := ends - clock.now()) > 0:
+        waiting, ends = StackWaiting(stable_s, revision), clock.now() + timeout_s
+        while (left_s := ends - clock.now()) > 0 or waiting.view is None:
             try:
-                whole = await self.whole(ref, deadline_s=left_s)
+                view = await self.whole(ref, deadline_s=max(left_s, POLL_INTERVAL_S))
             except (Unavailable, OutcomeUnknown):
-                if waiting.whole is None:
+                if waiting.view is None:
                     raise
                 continue
-            if progress is not None and (waited := progress(whole)) is not None:
+            except NotFound:
+                if waiting.view is None:
+                    raise
+                raise waiting.removed(waiting.view.stack.name) from None
+            if progress is not None and (waited := progress(view)) is not None:
                 await waited
-            if waiting.is_over(whole, clock.now()):
-                return whole
+            if waiting.is_over(view, clock.now()):
+                return view
             await clock.sleep(min(POLL_INTERVAL_S, max(0.0, ends - clock.now())))
         raise waiting.timed_out(timeout_s)
 

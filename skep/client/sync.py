@@ -176,6 +176,7 @@ class Stacks(Blocking[stacks.Stacks]):
     rollback = blocking(stacks.Stacks.rollback)
     list_downgrades = blocking(stacks.Stacks.list_downgrades)
     whole = blocking(stacks.Stacks.whole)
+    overview = blocking(stacks.Stacks.overview)
     why = blocking(stacks.Stacks.why)
     wait = blocking(stacks.Stacks.wait, callback="progress")
     remove = blocking(stacks.Stacks.remove)

@@ -1,51 +1,152 @@
-"""Whether a stack runs as asked, all its services together."""
+"""Waits for a stack's verdict, and turns a failure into the matching error."""
 
 from __future__ import annotations
 
-from skep.client.convergence import HOLD_S, Waiting
-from skep.client.errors import ClientError, NotConverged
-from skep.client.stackupdates import failure, late
-from skep.domain.rows.problems import Phase
-from skep.explain.stacks import WholeStack, is_given_up
+from skep.client.convergence import (
+    HOLD_S,
+    PATIENCE_LEAST_S,
+    counts_text,
+    has_crashed,
+    outcome_of,
+    rolled_back,
+)
+from skep.client.errors import (
+    GivenUp,
+    NotConverged,
+    RolledBack,
+    Superseded,
+    UpdatePaused,
+    WaitError,
+)
+from skep.domain import stackstatus
+from skep.domain.base import SECOND_NS
+from skep.domain.messages.control import StackVerdict, StackView
+from skep.domain.rows.stacks import Stack
+from skep.domain.spec.service import ServiceSpec
+from skep.explain.stacks import waiting_reasons
+
+# A job may run for as long as it needs, and so does the wait for it.
+JOB_PATIENCE_S = 4 * 3600.0
+
+_ERRORS: dict[StackVerdict, type[WaitError]] = {
+    StackVerdict.ROLLED_BACK: RolledBack,
+    StackVerdict.PAUSED: UpdatePaused,
+    StackVerdict.FAILED: GivenUp,
+}
 
 
 class StackWaiting:
-    """One wait for a stack, and the stack as last seen. Its update decides while there is one, and
-    its services after that."""
+    """The state of one wait for a stack. It only decides how long a verdict must persist.
 
-    def __init__(self, stable_s: float) -> None:
-        self.whole: WholeStack | None = None
+    Args:
+        stable_s: How long the stack must stay successful.
+        revision: The revision to wait for, or None to follow later deploys.
+    """
+
+    def __init__(self, stable_s: float, revision: int | None = None) -> None:
+        self.view: StackView | None = None
         self._stable_s = stable_s
-        self._services: Waiting | None = None
-        self._failed_since: float | None = None
+        self._revision = revision
+        self._verdict_since = 0.0
+        self._crashed: set[str] = set()
 
-    def is_over(self, whole: WholeStack, now: float) -> bool:
-        """Whether the stack, as seen now, runs as asked. Raises the error that its update ended
-        with otherwise."""
-        self.whole = whole
-        update = whole.stack.update
-        if update is not None and update.state.is_active:
-            self._services = self._failed_since = None
-            return False
-        if update is not None and (update.state.is_paused or is_given_up(update)):
-            if self._failed_since is None:
-                self._failed_since = now
-            if now - self._failed_since >= HOLD_S:
-                raise failure(whole.stack, update, tuple(whole.services))
-            return False
-        self._failed_since = None
-        if self._services is None:
-            revisions = {view.service.id: whole.asked_revision(view) for view in whole.services}
-            self._services = Waiting(revisions, self._stable_s)
-        # Those that the stack no longer names may take long to end.
-        views = tuple(view for view in whole.services if view.phase is not Phase.REMOVING)
-        return self._services.is_over(views, now)
+    def is_over(self, view: StackView, now: float) -> bool:
+        """Return whether the wait has succeeded. Raises WaitError if it has failed."""
+        if self.view is None or self.view.verdict is not view.verdict:
+            self._verdict_since = now
+        self.view = view
+        stack, update, held_s = view.stack, view.stack.update, now - self._verdict_since
+        if view.verdict is StackVerdict.REMOVED:
+            raise self.removed(stack.name)
+        if self._revision is not None and stackstatus.is_superseded(stack, self._revision):
+            if stack.complete_revision == self._revision:
+                return True
+            raise Superseded(
+                f"{stack.name}: revision {self._revision}, which was waited for, was replaced by "
+                f"revision {stack.revision} meanwhile",
+                view.services,
+            )
+        if view.verdict is StackVerdict.SUCCEEDED:
+            return held_s >= self._required_stable_s(view)
+        if update is not None and stackstatus.has_failed(update):
+            message = f"{stack.name}: {update.message}"
+            raise _ERRORS[view.verdict](message, view.services, view.select([update.failed]))
+        if update is None or not update.state.is_active:
+            causes = view.select(view.causes)
+            self._crashed |= {cause.service.id for cause in causes if has_crashed(cause)}
+        if view.verdict is not StackVerdict.PENDING and held_s >= HOLD_S:
+            raise _service_failure(view)
+        return False
 
-    def timed_out(self, timeout_s: float) -> ClientError:
-        """The error for a wait that took too long."""
-        if self._services is not None:
-            return self._services.timed_out(timeout_s)
-        assert self.whole is not None
-        views = tuple(self.whole.services)
-        text = f"not updated after {timeout_s:g} s: {late(self.whole.stack, views)}"
-        return NotConverged(text, views, self.whole.causes)
+    def _required_stable_s(self, view: StackView) -> float:
+        """A crashing task runs for a moment, so it must outlast its service's monitor period."""
+        monitors_s = [
+            service.service.spec.update.monitor_ns / SECOND_NS
+            for service in view.services
+            if service.service.id in self._crashed
+        ]
+        is_running = any(service.running for service in view.services)
+        return max([self._stable_s, *monitors_s]) if is_running else 0.0
+
+    def removed(self, name: str) -> Superseded:
+        """Return the error for a stack that was removed during the wait."""
+        services = () if self.view is None else self.view.services
+        return Superseded(f"{name}: it was removed meanwhile", services)
+
+    def timed_out(self, timeout_s: float) -> WaitError:
+        """Return the error for a wait that took too long."""
+        assert self.view is not None
+        if self.view.verdict in _ERRORS:
+            return _service_failure(self.view)
+        return timeout_error(self.view, timeout_s)
+
+
+def timeout_error(view: StackView, timeout_s: float) -> NotConverged:
+    """Return the error for a stack without a final verdict. It includes the revision's state."""
+    stack, update, causes = view.stack, view.stack.update, view.select(view.causes)
+    waiting = (f"{name} {reason}" for name, reason in waiting_reasons(view).items())
+    pending = ", ".join((*map(counts_text, causes), *waiting)) or "its tasks are being monitored"
+    if update is not None and update.state.is_active:
+        action = "rollback of" if update.state.is_rollback else "update to"
+        message = (
+            f"not updated after {timeout_s:g} s: {pending}; "
+            f"the {action} revision {update.revision} continues in the background"
+        )
+    else:
+        message = f"not converged after {timeout_s:g} s: {pending}"
+        if stack.complete_revision == stack.revision:
+            message += f"; the rollout of revision {stack.revision} had already completed"
+    return NotConverged(message, view.services, causes)
+
+
+def _service_failure(view: StackView) -> WaitError:
+    """Return the error for a verdict that comes from services, not from the stack's update."""
+    tolerated = {warning.service for warning in view.warnings}
+    failed, messages = [], []
+    for service in view.services:
+        verdict = stackstatus.service_verdict(view.stack, service)
+        if verdict not in _ERRORS or service.service.name in tolerated:
+            continue
+        failed.append(service)
+        if verdict is StackVerdict.ROLLED_BACK:
+            messages.append(rolled_back(service.service))
+        elif outcome := outcome_of(service, service.service.revision):
+            messages.append(outcome.message)
+    return _ERRORS[view.verdict](", ".join(messages), view.services, tuple(failed))
+
+
+def patience_s(stack: Stack, services_s: float) -> float:
+    """How long an update may take, if its slowest service takes `services_s`: those that wait for
+    others take their turns. Managers decide first whether a service is late."""
+    has_jobs = any(spec.mode.is_job for spec in stack.spec.services)
+    turns = len({each.service for each in stack.spec.dependencies}) + 1
+    deadlines_s = [deadline_s(spec) for spec in stack.spec.services if not spec.mode.is_job]
+    services_s = max(services_s, PATIENCE_LEAST_S + max(deadlines_s, default=0.0))
+    return max(turns * services_s, JOB_PATIENCE_S if has_jobs else 0.0)
+
+
+def deadline_s(spec: ServiceSpec) -> float:
+    """The time in which a new service must be healthy."""
+    health = spec.task.run.health
+    start_ns = 0 if health is None else health.start_bound_ns
+    return (start_ns + spec.update.healthy_deadline_ns) / SECOND_NS

@@ -6,10 +6,12 @@ from collections.abc import Iterable
 
 import msgspec
 
+from skep.domain.messages.control import StackView
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.stackstatus import is_automatic_rollback, is_settled
 from skep.explain.services import Finding, Story, lines, with_context
-from skep.explain.stacks import WholeStack, failure, is_given_up, is_well, joined
+from skep.explain.stacks import failure, joined, waiting_reasons
 from skep.explain.text import span
 
 
@@ -25,15 +27,16 @@ class StackStory(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def explain(
-    whole: WholeStack, stories: Iterable[Story], now_ns: int = 0, at: str = ""
+    whole: StackView, stories: Iterable[Story], now_ns: int = 0, at: str = ""
 ) -> StackStory:
     """Explains a stack by the `stories` of its services. `now_ns` is the wall time at which they
     were read, and `at` is what commands need to reach this cluster."""
     stack = whole.stack
     findings = [] if stack.update is None else _update(stack, stack.update, now_ns)
-    is_back = stack.update is not None and is_given_up(stack.update)
+    is_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
-    findings += [Finding(about=name, what=what) for name, what in sorted(whole.waiting.items())]
+    waiting = sorted(waiting_reasons(whole).items())
+    findings += [Finding(about=name, what=what) for name, what in waiting]
     shown = [
         each
         for each in stories
@@ -48,8 +51,7 @@ def explain(
     ]
     summary = f"{stack.name}: revision {stack.revision}, {_counts(whole)}"
     if whole.waiting and whole.causes:
-        names = [view.service.name for view in whole.causes]
-        summary += f"; the cause is {' and '.join(names)}"
+        summary += f"; the cause is {' and '.join(whole.causes)}"
     return StackStory(
         stack=stack.name,
         is_well=not findings and not shown,
@@ -65,11 +67,11 @@ def lines_of_stack(story: StackStory) -> list[str]:
     return [*lines(own), *(line for each in story.services for line in lines(each))]
 
 
-def _counts(whole: WholeStack) -> str:
+def _counts(whole: StackView) -> str:
     names = {view.service.name for view in whole.services}
     # Some may have yet to be created.
     total = len(names.union(each.name for each in whole.stack.spec.services))
-    well = sum(map(is_well, whole.services))
+    well = sum(map(is_settled, whole.services))
     return f"{well} of {total} services as specified" if total else "no services"
 
 
@@ -100,7 +102,7 @@ def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Finding]:
                 f"going back from revision {update.revision}{_to(base)} failed as well, {ago}{why}"
             )
             advice = f"deploy a stack that works; its revisions: skep stack history {name}"
-        case UpdateState.ROLLBACK_COMPLETED if is_given_up(update):
+        case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
             what = f"revision {update.revision} was given up {ago}{why}"
             if partial is not None:
                 what += f"; the other services run revision {update.base_revision} again"

@@ -1,147 +1,132 @@
-"""How a stack is as a whole: which of its services are the cause, and which only wait for them."""
+"""Text for a `StackView`. The decisions are made in `skep.domain.stackstatus`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 
-from skep.domain.messages.control import ServiceView
-from skep.domain.rows.problems import Phase
-from skep.domain.rows.stacks import Stack, StackRevision
-from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.messages.control import (
+    ServiceView,
+    StackStatus,
+    StackVerdict,
+    StackView,
+    StackWarningCode,
+)
+from skep.domain.rows.stacks import StackRevision
+from skep.domain.rows.updates import StackUpdate
 from skep.domain.spec.order import Condition
+from skep.domain.stackstatus import desired_revision, is_automatic_rollback
 from skep.explain import state
 from skep.explain.text import listed
 
-# The look of an update that is under way or waits for a person, and its name in lists. Once it is
-# over, the services say how the stack is.
-_UPDATES = {
-    UpdateState.UPDATING: ("busy", "Updating"),
-    UpdateState.PAUSED: ("bad", "Update paused"),
-    UpdateState.ROLLBACK_STARTED: ("busy", "Rolling back"),
-    UpdateState.ROLLBACK_PAUSED: ("bad", "Rollback paused"),
+# The color class and the title of each status.
+_STATUSES = {
+    StackStatus.EMPTY: ("", "No services"),
+    StackStatus.CONVERGED: ("good", "Converged"),
+    StackStatus.DEGRADED: ("busy", "Degraded"),
+    StackStatus.CONVERGING: ("busy", "Converging"),
+    StackStatus.UPDATING: ("busy", "Updating"),
+    StackStatus.PAUSED: ("bad", "Update paused"),
+    StackStatus.ROLLING_BACK: ("busy", "Rolling back"),
+    StackStatus.ROLLBACK_PAUSED: ("bad", "Rollback paused"),
+    StackStatus.ROLLED_BACK: ("busy", "Converged, rolled back"),
+    StackStatus.REMOVING: ("busy", "Removing"),
 }
-_MET = {
+_CONDITIONS = {
     Condition.STARTED: "to start",
     Condition.HEALTHY: "to be healthy",
     Condition.COMPLETED: "to complete",
 }
-_LOOKS = ("bad", "busy")
+_WARNINGS = {
+    StackWarningCode.OPTIONAL_FAILED: "optional dependency {} has failed",
+    StackWarningCode.ORPHAN_FAILED: "{} is no longer in the stack file and has failed",
+    StackWarningCode.JOB_FAILED: "the last run of job {} has failed",
+    StackWarningCode.UNPLACED: "some tasks of {} cannot be placed",
+    StackWarningCode.TASKS_FAILED: "some tasks of {} have failed, within its max_failure_ratio",
+}
 
 
-@dataclass(frozen=True)
-class WholeStack:
-    """A stack with its services. `causes` are those that aren't as specified and wait for no other
-    one; `waiting` has what each of the others waits for."""
+def status_line(view: StackView) -> tuple[str, str]:
+    """Return a stack's color class ("good", "busy", "bad" or "") and its one-line status.
 
-    stack: Stack
-    services: Sequence[ServiceView]
-    causes: tuple[ServiceView, ...] = field(init=False)
-    waiting: dict[str, str] = field(init=False)
-
-    def __post_init__(self) -> None:
-        ill = {view.service.name: view for view in self.services if not is_well(view)}
-        needs: dict[str, list[str]] = {}
-        for each in self.stack.spec.dependencies:
-            is_met = each.on not in ill or (
-                each.condition is Condition.STARTED and ill[each.on].running > 0
-            )
-            if each.service in ill and not is_met:
-                needs.setdefault(each.service, []).append(f"{each.on} {_MET[each.condition]}")
-        waiting = {name: f"waits for {' and '.join(needs[name])}" for name in needs}
-        update = self.stack.update
-        if update is not None and update.state.is_active:
-            # Until their turn comes, they run as before.
-            waiting |= {
-                each.name: each.message or "waits for its turn to be updated"
-                for each in update.services
-                if each.is_waiting
-            }
-        object.__setattr__(self, "waiting", waiting)
-        causes = tuple(view for name, view in ill.items() if name not in waiting)
-        object.__setattr__(self, "causes", causes)
-
-    @property
-    def status(self) -> tuple[str, str]:
-        """The look of the stack ("good", "busy", "bad", or ""), and its state in a line, such as
-        "Update paused: shop_web: 2 of 3 slots failed"."""
-        update = self.stack.update
-        if update is not None and update.state in _UPDATES:
-            look, words = _UPDATES[update.state]
-            return look, joined(words, failure(update) or self._cause)
-        if self.causes:
-            worst = self._worst
-            look, words = state.of_service(worst)
-            return look, joined(words.partition(": ")[0], self._cause)
-        if not self.services:
-            return "", "No services"
-        if update is not None and is_given_up(update):
-            how = "rolled back" if update.partial is None else "partially rolled back"
-            return "busy", joined(f"Converged, {how}", failure(update))
-        back = [
-            view.service.name
-            for view in self.services
-            if view.phase is Phase.ROLLED_BACK
-            and self.asked_revision(view) != view.service.revision
-        ]
-        if back:
-            return "busy", f"Converged, rolled back: {listed(back)}"
-        return "good", "Converged"
-
-    def asked_revision(self, view: ServiceView) -> int:
-        """The revision of a service that the stack's spec asks for: the present one, unless that is
-        an earlier spec to which a failed update went back."""
-        service = view.service
-        wanted = (each.task for each in self.stack.spec.services if each.name == service.name)
-        return service.revision if service.spec.task in wanted else service.asked_revision
-
-    @property
-    def _worst(self) -> ServiceView:
-        looks = [state.of_service(view)[0] for view in self.causes]
-        look = next((each for each in _LOOKS if each in looks), looks[0])
-        return self.causes[looks.index(look)]
-
-    @property
-    def _cause(self) -> str:
-        """Such as "waiting for shop_db.1: no suitable node"."""
-        if not self.causes:
-            return ""
-        worst = self._worst
-        name = worst.service.name
-        why = state.of_service(worst)[1].partition(": ")[2]
-        text = why if why.startswith(name) else joined(name, why)
-        others = [view.service.name for view in self.causes if view is not worst]
-        also = f"; also {listed(others)}" if others else ""
-        return f"{'waiting for ' if self.waiting else ''}{text}{also}"
+    An example of the status is "Update paused: shop_web: 2 of 3 slots failed".
+    """
+    look, title = _STATUSES[view.status]
+    update = view.stack.update
+    match view.status:
+        case StackStatus.EMPTY | StackStatus.CONVERGED | StackStatus.REMOVING:
+            return look, title
+        case StackStatus.DEGRADED:
+            return look, joined(title, "; ".join(warning_lines(view)))
+        case StackStatus.CONVERGING:
+            service_look, title, _ = state.describe_service(_worst_cause(view))
+            is_bad = view.verdict is StackVerdict.FAILED or state.is_failing(_worst_cause(view))
+            return "bad" if is_bad else service_look or look, joined(title, _cause_text(view))
+        case StackStatus.ROLLED_BACK if update is not None and is_automatic_rollback(update):
+            title = title if update.partial is None else "Converged, partially rolled back"
+            return look, joined(title, failure(update))
+        case StackStatus.ROLLED_BACK:
+            names = [
+                service.service.name
+                for service in view.services
+                if desired_revision(view.stack, service) != service.service.revision
+            ]
+            return look, joined(title, listed(names))
+    return look, joined(title, (failure(update) if update else "") or _cause_text(view))
 
 
-def is_well(view: ServiceView) -> bool:
-    """Whether nothing is left to do for a service, or nothing that its stack would wait for."""
-    if view.phase is Phase.REMOVING:
-        return True
-    return state.of_service(view)[0] in ("good", "") or (
-        view.is_converged and view.phase is not Phase.GAVE_UP
-    )
+def warning_lines(view: StackView) -> list[str]:
+    """Return one line for each of a stack's warnings."""
+    services = {service.service.name: service for service in view.services}
+    return [
+        joined(
+            _WARNINGS[warning.code].format(warning.service),
+            state.describe_service(services[warning.service]).reason,
+        )
+        for warning in view.warnings
+    ]
 
 
-def is_given_up(update: StackUpdate) -> bool:
-    """Whether an update has failed, and the revision before it runs again, or is about to."""
-    return update.state.is_rollback and bool(update.failed or update.reason)
+def waiting_reasons(view: StackView) -> dict[str, str]:
+    """Return what each waiting service waits for, by the name of the service."""
+    needs: dict[str, list[str]] = {}
+    for dependency in view.unmet:
+        need = f"{dependency.on} {_CONDITIONS[dependency.condition]}"
+        needs.setdefault(dependency.service, []).append(need)
+    reasons = {name: f"waits for {' and '.join(needs[name])}" for name in needs}
+    update = view.stack.update
+    if update is not None and update.state.is_active:
+        reasons |= {
+            change.name: change.message or "waits for its turn to be updated"
+            for change in update.services
+            if change.is_waiting
+        }
+    return reasons
 
 
-def of_stacks(stacks: Iterable[Stack], services: Iterable[ServiceView]) -> list[WholeStack]:
-    """The stacks with their services, of all that there are."""
-    found: dict[str | None, list[ServiceView]] = {}
-    for view in services:
-        found.setdefault(view.service.stack_id, []).append(view)
-    return [WholeStack(stack, found.get(stack.id, ())) for stack in stacks]
+def _worst_cause(view: StackView) -> ServiceView:
+    causes = view.select(view.causes)
+    return next(filter(state.is_failing, causes), causes[0])
+
+
+def _cause_text(view: StackView) -> str:
+    """Return text such as "waiting for shop_db.1: no suitable node"."""
+    if not view.causes:
+        return ""
+    worst = _worst_cause(view)
+    name, reason = worst.service.name, state.describe_service(worst).reason
+    others = [cause for cause in view.causes if cause != name]
+    also = f"; also {listed(others)}" if others else ""
+    return f"{'waiting for ' if view.waiting else ''}{_with_name(name, reason)}{also}"
 
 
 def failure(update: StackUpdate) -> str:
-    """Why an update has failed, with the service that it failed with."""
-    if not update.failed or update.reason.startswith(update.failed):
-        return update.reason
-    return joined(update.failed, update.reason)
+    """Return why an update has failed, including the name of the service that caused it."""
+    return _with_name(update.failed, update.reason) if update.failed else update.reason
+
+
+def _with_name(name: str, reason: str) -> str:
+    """Prefix a reason with a service's name, unless that would repeat the name."""
+    return reason if reason.startswith(name) else joined(name, reason)
 
 
 def downgrade_warning(names: Sequence[str]) -> str:

@@ -46,19 +46,38 @@ _WITH_REASON = (
 )
 
 
+class Description(NamedTuple):
+    """The parts of a service's status line."""
+
+    look: str
+    """The color class; see `Words`."""
+    title: str
+    reason: str
+
+
+def describe_service(view: ServiceView) -> Description:
+    """Return the color class, the title and the reason of a service's status."""
+    look, title, _ = PHASES[view.phase]
+    if view.phase is Phase.REMOVING:
+        return Description(look, title, "")
+    reasons, update = problems(view), view.service.update
+    if view.phase in _WITH_REASON and update is not None and update.reason:
+        reasons = (update.reason, *reasons)
+    if view.phase is Phase.GAVE_UP and not reasons:
+        return Description("", "Ended", "")  # Its tasks ran once, as they should.
+    return Description("bad" if is_failing(view) else look, title, "; ".join(reasons))
+
+
+def is_failing(view: ServiceView) -> bool:
+    """Return whether a service is displayed as failing."""
+    has_problems = view.phase in (Phase.STARTING, Phase.GAVE_UP) and bool(view.problems)
+    return has_problems or view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED)
+
+
 def of_service(view: ServiceView) -> tuple[str, str]:
     """The look of a service, and its state, such as "Update paused: 2 of 3 slots failed"."""
-    look, words, _ = PHASES[view.phase]
-    if view.phase is Phase.REMOVING:
-        return look, words
-    why, update = problems(view), view.service.update
-    if view.phase in _WITH_REASON and update is not None and update.reason:
-        why = (update.reason, *why)
-    if view.phase is Phase.GAVE_UP and not why:
-        return "", "Ended"  # Its tasks ran once, as they should.
-    if view.phase is Phase.STARTING and why:
-        look = "bad"
-    return look, f"{words}: {'; '.join(why)}" if why else words
+    look, title, reason = describe_service(view)
+    return look, f"{title}: {reason}" if reason else title
 
 
 def problems(view: ServiceView) -> tuple[str, ...]:

@@ -9,7 +9,6 @@ from typing import Any
 from skep.client import Cluster, NotFound, PermissionDenied
 from skep.domain.messages.showing import ShowRequest
 from skep.domain.rows.objects import Task
-from skep.explain.stacks import of_stacks
 from skep.listing import files, filters, networks, nodes, services, stacks, tasks
 from skep.listing.docker import inspect_config, inspect_network, inspect_secret, inspect_service
 from skep.listing.fields import listing
@@ -131,9 +130,8 @@ async def _whole_nodes(cluster: Cluster, request: ShowRequest) -> list[Any]:
 
 
 async def _stacks(cluster: Cluster, request: ShowRequest) -> Listing:
-    found = await cluster.stacks.list(is_stale=request.is_stale)
-    views = await cluster.services.list(is_stale=request.is_stale) if found else ()
-    return listing(of_stacks(found, views), stacks.FIELDS, key="name")
+    overview = await cluster.stacks.overview(is_stale=request.is_stale)
+    return listing(overview.stacks, stacks.FIELDS, key="name")
 
 
 async def _networks(cluster: Cluster, request: ShowRequest) -> Listing:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 from skep.domain.base import SECOND_NS
-from skep.explain.stacks import WholeStack
+from skep.domain.messages.control import StackStatus, StackView
+from skep.explain.stacks import status_line, warning_lines
 from skep.explain.text import printable, seconds, span
 from skep.listing.fields import Field, Fields
 
@@ -15,20 +16,22 @@ def _left(at_s: float | None) -> str:
     return "" if at_s is None else f"in {span(int(at_s * SECOND_NS) - time.time_ns())}"
 
 
-FIELDS: Fields[WholeStack] = (
-    Field("name", "NAME", lambda whole: whole.stack.name),
-    Field("services", "SERVICES", lambda whole: len(whole.stack.spec.services)),
-    Field("revision", "REVISION", lambda whole: whole.stack.revision),
+FIELDS: Fields[StackView] = (
+    Field("name", "NAME", lambda view: view.stack.name),
+    Field("services", "SERVICES", lambda view: len(view.stack.spec.services)),
+    Field("revision", "REVISION", lambda view: view.stack.revision),
     Field(
         "status",
         "STATUS",
-        lambda whole: whole.status[1],
+        lambda view: status_line(view)[1],
         printable,
-        look=lambda whole: whole.status[0],
+        look=lambda view: status_line(view)[0],
     ),
-    Field("expires", "EXPIRES", lambda whole: seconds(whole.stack.expires_ns), _left),
-    Field("is_well", "", lambda whole: whole.status[0] == "good"),
+    Field("expires", "EXPIRES", lambda view: seconds(view.stack.expires_ns), _left),
+    Field("is_well", "", lambda view: view.status is StackStatus.CONVERGED),
+    Field("verdict", "", lambda view: view.verdict.value),
+    Field("warnings", "", warning_lines),
     # Docker has had Kubernetes here as well.
-    Field("", "ORCHESTRATOR", lambda whole: "Swarm", is_hidden=True),
-    Field("id", "", lambda whole: whole.stack.id),
+    Field("", "ORCHESTRATOR", lambda view: "Swarm", is_hidden=True),
+    Field("id", "", lambda view: view.stack.id),
 )

@@ -213,16 +213,21 @@ class Follower:
     async def _read_progress(self) -> None:
         """Read the progress of services that have changed, and of those that are under way; now and
         then of all, since problems of nodes' ports are no changes."""
-        clock, services = self._env.clock, self._cluster.services
+        clock, services, stacks = self._env.clock, self._cluster.services, self._cluster.stacks
         wanted = self.picture.take_unread()
         if len(wanted) > SINGLE_READS or clock.now() > self._all_read_at + QUIET_PERIOD_S:
-            self.picture.progress(await services.list(deadline_s=READ_DEADLINE_S))
+            overview = await stacks.overview(deadline_s=READ_DEADLINE_S)
+            self.picture.progress(overview.services, overview.stacks)
             self._all_read_at = clock.now()
         else:
             for each in wanted:
                 with contextlib.suppress(client.NotFound):
-                    view = await services.get(each, deadline_s=READ_DEADLINE_S)
-                    self.picture.progress((view,))
+                    if self.picture.is_stack(each):
+                        overview = await stacks.overview(each, deadline_s=READ_DEADLINE_S)
+                        self.picture.progress(overview.services, overview.stacks)
+                    else:
+                        view = await services.get(each, deadline_s=READ_DEADLINE_S)
+                        self.picture.progress((view,))
         if self.picture.is_changed:
             self._changed.set()
         await clock.sleep(PROGRESS_PERIOD_S)

@@ -30,8 +30,6 @@ from skep.ui.users import allowed_with
 TASKS_SHOWN = 200
 # Configs may be larger than a page can show.
 CONTENT_SHOWN_BYTES = 64 * 1024
-# The looks of tasks beside whose program others can run.
-_WITH_PROGRAM = ("running", "unhealthy")
 
 
 class PastTask(Struct, frozen=True, kw_only=True):
@@ -120,7 +118,7 @@ def _task(task: Task, nodes: dict[str, str], rights: Rights) -> PastTask:
         since=viewmodels.seconds(ended_ns),
         error=status.error or status.message,
         exit_code=status.exit_code,
-        has_terminal=look in _WITH_PROGRAM and task.revision in rights.program_revisions,
+        has_terminal=viewmodels.has_process(task) and task.revision in rights.program_revisions,
     )
 
 

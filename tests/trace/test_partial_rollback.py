@@ -30,9 +30,10 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
+from skep.domain.stackstatus import evaluate
 from skep.errors import CallError
 from skep.explain.stack_diagnosis import explain
-from skep.explain.stacks import WholeStack
+from skep.explain.stacks import status_line
 from skep.manager.resources.core import files
 from skep.manager.resources.core.stack_revisions import revisions_of
 from skep.manager.resources.core.status import service_view
@@ -393,8 +394,8 @@ def test_a_failed_database_is_reported_down_and_the_rest_rolls_back(running: Sta
     assert update(running).message.endswith("; db is down")
     assert (partial(running).failed, partial(running).rollback_to) == (("db",), 1)
     tables = running.store.tables
-    whole = WholeStack(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
-    assert whole.status[0] == "bad"
+    whole = evaluate(running.stack(), [service_view(tables, row) for row in tables.all(Service)])
+    assert status_line(whole)[0] == "bad"
     finding = explain(whole, ()).findings[1]
     assert finding.what.endswith("db is down")
     assert finding.advice.endswith("skep stack rollback shop --to 1")

@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from skep.domain import stackstatus
 from skep.domain.base import SECOND_NS, StackId, replace
 from skep.domain.checks.files import check_stack_name
+from skep.domain.messages.control import StackVerdict
 from skep.domain.rows.objects import Network, Service
 from skep.domain.rows.stacks import Stack, StackRevision, stack_revision_id
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.stacklabel import STACK_LABEL, labelled_stack
-from skep.explain.stacks import WholeStack
 from skep.manager.resources.core.stack_revisions import add_revision, revisions_of
 from skep.manager.resources.core.status import service_view
 from skep.manager.rpc.errors import failed_precondition
@@ -60,8 +61,8 @@ def with_completion(view: View, stack: Stack) -> Stack:
     if stack.update is not None or stack.complete_revision == stack.revision:
         return stack
     views = [service_view(view, service) for service in _services(view, stack)]
-    look, _ = WholeStack(stack, views).status
-    return replace(stack, complete_revision=stack.revision) if look == "good" else stack
+    is_complete = views and stackstatus.evaluate(stack, views).verdict is StackVerdict.SUCCEEDED
+    return replace(stack, complete_revision=stack.revision) if is_complete else stack
 
 
 def write_spec(tx: Transaction, name: str, spec: ServiceSpec, new_id: NewId) -> StackId:

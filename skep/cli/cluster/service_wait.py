@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, get_args
 
@@ -17,7 +17,6 @@ from skep.cli.views import convergence
 from skep.client import Cluster
 from skep.client.cluster import last_lines
 from skep.client.convergence import PATIENCE_LEAST_S, LeftoverWait, Refs, counts_text, patience_s
-from skep.domain.base import replace
 from skep.domain.messages.control import ServiceView
 from skep.domain.messages.managers import ManagerRole
 from skep.domain.rows.objects import Task
@@ -47,8 +46,6 @@ _Ending = (
 _ENDINGS: tuple[Any, ...] = get_args(_Ending)
 """How a wait for convergence fails."""
 
-Report = Callable[[tuple[ServiceView, ...]], Awaitable[None]]
-
 
 async def converge(
     cluster: Cluster,
@@ -60,41 +57,6 @@ async def converge(
 ) -> tuple[ServiceView, ...]:
     """Wait for convergence with a line of progress for each service; see `wait_converged`. Raises
     Failure, with the last output of failing tasks and what to do next."""
-
-    def start(report: Report) -> Awaitable[tuple[ServiceView, ...]]:
-        return cluster.wait_converged(
-            refs, timeout_s=limits.total_s, stable_s=stable_s, progress=report
-        )
-
-    return await _shown(cluster, start, limits, stable_s=stable_s, is_quiet=is_quiet)
-
-
-async def until_stack_runs(
-    cluster: Cluster, ref: str, limits: Limits, *, stable_s: float, is_quiet: bool = False
-) -> tuple[ServiceView, ...]:
-    """The same for a stack; see `Stacks.wait`."""
-
-    async def start(report: Report) -> tuple[ServiceView, ...]:
-        whole = await cluster.stacks.wait(
-            ref,
-            timeout_s=limits.total_s,
-            stable_s=stable_s,
-            progress=lambda whole: report(tuple(whole.services)),
-        )
-        return tuple(whole.services)
-
-    return await _shown(cluster, start, limits, stable_s=stable_s, is_quiet=is_quiet)
-
-
-async def _shown(
-    cluster: Cluster,
-    start: Callable[[Report], Awaitable[tuple[ServiceView, ...]]],
-    limits: Limits,
-    *,
-    stable_s: float,
-    is_quiet: bool,
-) -> tuple[ServiceView, ...]:
-    """The services after a wait, which reports them each time that it reads them."""
     progress = Progress(is_quiet=is_quiet)
     leftovers = (
         None if limits.leftover_s is None else LeftoverWait(limits.leftover_s, cluster.clock)
@@ -110,7 +72,9 @@ async def _shown(
         progress.lines(await progress_lines(cluster, views, stable_s))
 
     try:
-        views = await start(report)
+        views = await cluster.wait_converged(
+            refs, timeout_s=limits.total_s, stable_s=stable_s, progress=report
+        )
     except _ENDINGS as error:
         raise await explained(cluster, error) from None
     finally:
@@ -156,42 +120,19 @@ async def limits(
     return Limits(total_s, leftover_s=PATIENCE_LEAST_S)
 
 
-def as_asked(spec: ServiceSpec) -> ServiceSpec:
-    """A spec without what managers add: ids of configs and secrets, the image's digest, and the
-    count of forced updates, which grows when a service is restarted with one that it needs."""
-    run = spec.task.run
-    bare = replace(
-        run,
-        image_digest="",
-        configs=tuple(replace(use, id="") for use in run.configs),
-        secrets=tuple(replace(use, id="") for use in run.secrets),
-    )
-    return replace(spec, task=replace(spec.task, run=bare, force_update=0))
+async def explained(
+    cluster: Cluster, error: client.WaitError, *, restart: bool = True, rollback: bool = True
+) -> Failure:
+    """Return the failure with the last output of failing tasks and the next steps.
 
-
-async def written(cluster: Cluster, specs: Iterable[ServiceSpec]) -> dict[str, int | None]:
-    """The revisions that these specs became, by the service's name, for waiting after a deployment,
-    whose answer doesn't have them."""
-    found: dict[str, int | None] = {}
-    for spec in specs:
-        found[spec.name] = None
-        # An older cluster keeps no revisions, and a rollback creates no jobs.
-        with contextlib.suppress(client.Unsupported, client.NotFound):
-            revisions = await cluster.services.history(spec.name)
-            asked = as_asked(spec)
-            numbers = [row.number for row in revisions if as_asked(row.spec) == asked]
-            found[spec.name] = max(numbers, default=None)
-    return found
-
-
-async def explained(cluster: Cluster, error: client.WaitError) -> Failure:
-    """The failure with its evidence: the last output of failing tasks, and what to do next."""
+    `restart` and `rollback` allow suggesting these commands for a single service.
+    """
     failure = as_failure(error)
     assert failure is not None
     evidence: list[str] = []
     steps: list[convergence.Step] = []
     for view in error.failed[: convergence.TASKS_SHOWN]:
-        steps += convergence.next_steps(error, view)
+        steps += convergence.next_steps(error, view, restart=restart, rollback=rollback)
         if not isinstance(error, client.Superseded):
             # The failure is known without it.
             with contextlib.suppress(client.ClientError):

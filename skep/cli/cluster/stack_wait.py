@@ -1,59 +1,145 @@
-"""Waiting until a deploy of a whole stack is over, with progress on the terminal."""
+"""Waits for the manager's verdict on a stack, and displays the progress and the result."""
 
 from __future__ import annotations
 
 import contextlib
 
 from skep import client
-from skep.cli.cluster.service_wait import Limits, explained, progress_lines, until_stack_runs
+from skep.cli.cluster.service_wait import Limits, explained, progress_lines
 from skep.cli.errors import Failure
 from skep.cli.terminal import output
 from skep.cli.terminal.output import Progress
+from skep.cli.views import convergence
 from skep.client import Cluster, NotFound
-from skep.client.convergence import LeftoverWait
-from skep.client.stackupdates import patience_s, wait_updated
+from skep.client.convergence import has_leftovers
+from skep.client.wait import patience_s, timeout_error
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.control import DeployStackResponse, ServiceView
+from skep.domain.messages.control import DeployStackResponse, StackView
+from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.jobs import RunState
-from skep.domain.spec.order import optional
-from skep.domain.spec.service import ServiceSpec
-from skep.explain.state import problems
+from skep.domain.stackstatus import is_superseded
+from skep.explain.stacks import warning_lines
 from skep.explain.text import ago, printable
 
 
-async def of_deploy(cluster: Cluster, answer: DeployStackResponse, failure: Failure) -> Failure:
-    """The failure of a deploy, with steps that are right for the whole stack."""
-    has_changed = bool(answer.created or answer.updated or answer.removed)
-    base = answer.stack.revision - 1 if has_changed else 0
-    stack = await cluster.stacks.get(answer.stack.id)
-    if stack.update is not None and stack.update.state.is_rollback:
-        failure.evidence += await _done(cluster, answer.stack)
-    return _of_stack(failure, stack, base)
+async def wait(  # noqa: PLR0913 - three are options
+    cluster: Cluster,
+    stack: Stack,
+    limits: Limits,
+    *,
+    stable_s: float,
+    quiet: bool = False,
+    deploy: DeployStackResponse | None = None,
+) -> None:
+    """Wait for the verdict on `deploy`, or on the stack's latest deploy. Raises Failure."""
+    reporter = _Reporter(cluster, limits, stable_s, quiet=quiet)
+    timeout_s = limits.total_s
+    is_updating = stack.update is not None and stack.update.state.is_active
+    if limits.leftover_s is not None and (is_updating or deploy is None):
+        # Without --timeout, outlast the manager's deadlines.
+        timeout_s = patience_s(stack, timeout_s)
+    try:
+        view = await cluster.stacks.wait(
+            stack.id,
+            timeout_s=timeout_s,
+            stable_s=stable_s,
+            progress=reporter.report,
+            revision=None if deploy is None else stack.revision,
+        )
+    except client.WaitError as error:
+        raise await _explain(cluster, error, reporter.stack or stack, deploy) from None
+    finally:
+        reporter.progress.keep()
+    if deploy is not None and is_superseded(view.stack, stack.revision):
+        reporter.progress.done(
+            f"verify: revision {stack.revision} completed; "
+            f"revision {view.stack.revision} has been deployed since"
+        )
+        return
+    tolerated = {warning.service for warning in view.warnings}
+    converged = [
+        service
+        for service in view.services
+        if service.phase is not Phase.REMOVING and service.service.name not in tolerated
+    ]
+    if deploy is not None:
+        positions = {spec.name: index for index, spec in enumerate(stack.spec.services)}
+        converged = [service for service in converged if service.service.name in positions]
+        converged.sort(key=lambda service: positions[service.service.name])
+    is_degraded = bool(tolerated) and not converged
+    summary = f"verify: revision {view.stack.revision} completed with warnings"
+    reporter.progress.done(summary if is_degraded else convergence.verified(converged))
+    for line in convergence.warnings(converged):
+        output.note(line)
+    for line in warning_lines(view):
+        output.note(printable(f"skep: warning: {line}"))
 
 
-def _of_stack(failure: Failure, stack: Stack, base: int) -> Failure:
-    """The failure with steps for the stack. One that was taken back has its earlier specs again;
-    one that wasn't can be, to its last complete revision or else to `base`, unless that is 0."""
+class _Reporter:
+    """Displays a stack's progress, and ends a wait that nothing on the manager would end."""
+
+    def __init__(self, cluster: Cluster, limits: Limits, stable_s: float, *, quiet: bool) -> None:
+        self.progress = Progress(is_quiet=quiet)
+        self.stack: Stack | None = None
+        self._cluster = cluster
+        self._stuck_limit_s = limits.leftover_s
+        self._stable_s = stable_s
+        self._quiet = quiet
+        self._started = self._unstuck_at = cluster.clock.now()
+
+    async def report(self, view: StackView) -> None:
+        """Display one view. Raises NotConverged if the stack has been stuck for too long."""
+        self.stack, update, now = view.stack, view.stack.update, self._cluster.clock.now()
+        active = update if update is not None and update.state.is_active else None
+        if not self._quiet:
+            changes = () if active is None else active.services
+            waiting = {change.name: change.message for change in changes if change.message}
+            moving = (service for service in view.services if service.service.name not in waiting)
+            lines = await progress_lines(self._cluster, moving, 0.0 if active else self._stable_s)
+            lines += [printable(f"{name}: {reason}") for name, reason in waiting.items()]
+            self.progress.lines(lines)
+        # An active update has deadlines on the manager, which alone decides its outcome.
+        if active or not view.causes or not all(map(has_leftovers, view.select(view.causes))):
+            self._unstuck_at = now
+        elif self._stuck_limit_s is not None and now - self._unstuck_at >= self._stuck_limit_s:
+            raise timeout_error(view, round(now - self._started))
+
+
+async def _explain(
+    cluster: Cluster, error: client.WaitError, stack: Stack, deploy: DeployStackResponse | None
+) -> Failure:
+    """Return the failure with its evidence and with next steps for the whole stack."""
     update = stack.update
-    if update is not None and update.partial is not None:
-        back = f"skep stack rollback {stack.name} --to {update.partial.rollback_to}"
-        names = ", ".join(update.partial.services)
-        effect = f"rolls back {names}, if the earlier version can read the data"
-        # Changing a single service would leave it different from the stack's spec.
-        hidden = ("service restart", "service rollback")
-        steps = [step for step in failure.steps if not any(word in step[0] for word in hidden)]
-        steps.insert(0 if update.partial.failed else len(steps), (back, effect))
-        failure.steps = tuple(steps)
-    elif update is not None and update.state.is_rollback:
-        failure.steps = tuple(step for step in failure.steps if "service restart" not in step[0])
-    elif base:
-        if update is not None and update.base_revision is not None:
-            base = update.base_revision
-        back = f"skep stack rollback {stack.name} --to {base}"
-        failure.steps += ((back, "takes back this deploy, all services together"),)
+    partial = None if update is None else update.partial
+    is_rollback = update is not None and update.state.is_rollback
+    # Changing a single service would make it differ from the stack's spec.
+    failure = await explained(
+        cluster, error, restart=partial is None and not is_rollback, rollback=partial is None
+    )
+    if deploy is not None and is_rollback:
+        failure.evidence += await _done(cluster, deploy.stack)
+    if partial is not None:
+        step = (
+            f"skep stack rollback {stack.name} --to {partial.rollback_to}",
+            f"rolls back {', '.join(partial.services)}, if the earlier version can read the data",
+        )
+        failure.steps = (step, *failure.steps) if partial.failed else (*failure.steps, step)
+    elif not is_rollback and (target := _rollback_target(stack, deploy)):
+        command = f"skep stack rollback {stack.name} --to {target}"
+        failure.steps += ((command, "takes back this deploy, all services together"),)
     return failure
+
+
+def _rollback_target(stack: Stack, deploy: DeployStackResponse | None) -> int:
+    """Return the revision to suggest for a manual rollback, or 0 if there is none."""
+    update = stack.update
+    base = 0 if update is None else update.base_revision or 0
+    if deploy is None:
+        return 0 if update is None or update.state is UpdateState.COMPLETED else base
+    has_changed = bool(deploy.created or deploy.updated or deploy.removed)
+    return base or deploy.stack.revision - 1 if has_changed else 0
 
 
 async def _done(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
@@ -68,37 +154,6 @@ async def _done(cluster: Cluster, stack: Stack) -> tuple[str, ...]:
     return tuple(found)
 
 
-async def updated(
-    cluster: Cluster, stack: Stack, limits: Limits, *, is_quiet: bool = False
-) -> Stack:
-    """Wait for the end of a stack's update with a line of progress for each service. Raises
-    Failure, with the last output of the task that it failed with."""
-    progress = Progress(is_quiet=is_quiet)
-    is_given = limits.leftover_s is None
-    leftovers = (
-        None if limits.leftover_s is None else LeftoverWait(limits.leftover_s, cluster.clock)
-    )
-
-    async def report(stack: Stack, views: tuple[ServiceView, ...]) -> None:
-        changes = () if stack.update is None else stack.update.services
-        waiting = {change.name: change.message for change in changes if change.message}
-        if not is_quiet:
-            moving = tuple(view for view in views if view.service.name not in waiting)
-            lines = await progress_lines(cluster, moving)
-            lines += [printable(f"{name}: {why}") for name, why in waiting.items()]
-            progress.lines(lines)
-        if leftovers is not None and not waiting:
-            leftovers.check(views)
-
-    total_s = limits.total_s if is_given else patience_s(stack, limits.total_s)
-    try:
-        return await wait_updated(cluster, stack, timeout_s=total_s, progress=report)
-    except client.WaitError as error:
-        raise await explained(cluster, error) from None
-    finally:
-        progress.keep()
-
-
 async def ends(cluster: Cluster, answer: DeployStackResponse) -> dict[str, str]:
     """When the jobs that a deploy hasn't changed were completed, in words to follow their names."""
     found = {}
@@ -109,34 +164,3 @@ async def ends(cluster: Cluster, answer: DeployStackResponse) -> dict[str, str]:
                 when = ago(run.ended_ns / SECOND_NS)
                 found[spec.name] = f", which was completed {when}, and isn't run again"
     return found
-
-
-async def needed(cluster: Cluster, deployed: DeployStackResponse) -> list[ServiceSpec]:
-    """The services that must run once a deploy is over. Warns of those that have failed, and that
-    others can do without."""
-    stack = deployed.stack
-    found, others = [], optional(stack.spec.dependencies)
-    for spec in stack.spec.services:
-        if spec.name in deployed.jobs_kept:
-            continue  # A rollback neither runs nor recreates a job.
-        view = await cluster.services.get(spec.name) if spec.name in others else None
-        if view is None or view.is_converged:
-            found.append(spec)
-            continue
-        why = "; ".join(problems(view)) or "it isn't healthy"
-        text = f"skep: warning: {spec.name} has failed, and others can do without it: {why}"
-        output.note(printable(text))
-    return found
-
-
-async def running(
-    cluster: Cluster, stack: Stack, limits: Limits, *, stable_s: float, is_quiet: bool = False
-) -> None:
-    """Wait until a stack runs as it was last deployed; see `Stacks.wait`. Raises Failure."""
-    try:
-        await until_stack_runs(cluster, stack.id, limits, stable_s=stable_s, is_quiet=is_quiet)
-    except Failure as failure:
-        stack = await cluster.stacks.get(stack.id)
-        if stack.update is None or stack.update.state is UpdateState.COMPLETED:
-            raise
-        raise _of_stack(failure, stack, stack.update.base_revision or 0) from None

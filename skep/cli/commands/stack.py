@@ -178,19 +178,12 @@ async def report_and_wait(
         # A new service has nothing to replace, but the rest of the stack may.
         changed = [each for each in services if each.name in answer.updated]
         limits = await service_wait.limits(cluster, options.timeout, changed)
-        is_quiet = options.quiet
         # Managers of earlier releases don't watch new services.
         is_watched = answer.stack.update is not None or not answer.created
         stable_s = 0.0 if is_watched else NEW_SERVICE_S
-        try:
-            await stack_wait.updated(cluster, answer.stack, limits, is_quiet=is_quiet)
-            needed = await stack_wait.needed(cluster, answer)
-            wanted = await service_wait.written(cluster, needed)
-            await service_wait.converge(
-                cluster, wanted, limits, stable_s=stable_s, is_quiet=is_quiet
-            )
-        except Failure as failure:
-            raise await stack_wait.of_deploy(cluster, answer, failure) from None
+        await stack_wait.wait(
+            cluster, answer.stack, limits, stable_s=stable_s, quiet=options.quiet, deploy=answer
+        )
         if answer.removed:
             gone = {name: name for name in answer.removed}
             await service_wait.until_removed(cluster, gone, limits.total_s)

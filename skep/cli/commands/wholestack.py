@@ -19,13 +19,8 @@ async def wait(cluster: Cluster, options: StackWaitOptions) -> None:
     """Wait until a stack runs as it was last deployed."""
     from skep.cli.cluster import service_wait, stack_wait
     from skep.cli.commands.stack import NEW_SERVICE_S
-    from skep.client.stackupdates import patience_s
 
     whole = await cluster.stacks.whole(options.ref)
     specs = [view.service.spec for view in whole.services]
     limits = await service_wait.limits(cluster, options.timeout, specs)
-    if options.timeout is None:
-        limits = service_wait.Limits(patience_s(whole.stack, limits.total_s), limits.leftover_s)
-    await stack_wait.running(
-        cluster, whole.stack, limits, stable_s=NEW_SERVICE_S, is_quiet=options.quiet
-    )
+    await stack_wait.wait(cluster, whole.stack, limits, stable_s=NEW_SERVICE_S, quiet=options.quiet)

@@ -179,11 +179,15 @@ def evidence(
     return found
 
 
-def next_steps(error: ClientError, view: ServiceView) -> list[Step]:
+def next_steps(
+    error: ClientError, view: ServiceView, *, restart: bool = True, rollback: bool = True
+) -> list[Step]:
     """Commands that help with an error, the likeliest first; no logs where there are none."""
     causes = remedies.causes(view)
     has_output = all(map(remedies.has_output, causes))
-    steps = _next_steps(error, view.service, has_output=has_output)
+    steps = _next_steps(
+        error, view.service, has_output=has_output, restart=restart, rollback=rollback
+    )
     mend = _mend(view.service, causes)
     return [mend, *steps] if mend is not None else steps
 
@@ -207,7 +211,9 @@ def _mend(service: Service, causes: Sequence[Cause]) -> Step | None:
     return None
 
 
-def _next_steps(error: ClientError, service: Service, *, has_output: bool) -> list[Step]:
+def _next_steps(
+    error: ClientError, service: Service, *, has_output: bool, restart: bool, rollback: bool
+) -> list[Step]:
     name = service.name
     why = (f"skep service why {name}", "explains it, slot by slot")
     logs = [(f"skep service logs {name}", "shows what its tasks have written")] * has_output
@@ -220,9 +226,9 @@ def _next_steps(error: ClientError, service: Service, *, has_output: bool) -> li
     if isinstance(error, UpdatePaused) and update is not None:
         resume = (f"skep service update {name}", "resumes it")
         back = (f"skep service rollback {name}", "goes back to what ran before")
-        return [back, resume, *logs, why]
+        return [*[back] * rollback, resume, *logs, why]
     if isinstance(error, GivenUp):
-        return [*logs, why, (f"skep service restart {name}", "tries again")]
+        return [*logs, why, *[(f"skep service restart {name}", "tries again")] * restart]
     if isinstance(error, Superseded):
         return [(f"skep service history {name}", "lists the specs it has had")]
     return [why, (f"skep service ps {name}", "lists its tasks"), *logs]

@@ -9,6 +9,7 @@ and does nothing twice. An update carries the `version` the client read; a misma
 from __future__ import annotations
 
 import enum
+from collections.abc import Collection
 
 from skep.domain.base import NodeId, Pairs, ServiceId, Struct
 from skep.domain.messages.endpoints import Diagnosis
@@ -17,6 +18,7 @@ from skep.domain.rows.nodes import Availability, Node
 from skep.domain.rows.objects import Cluster, Config, Network, ProcessUse, Revision, Service, Task
 from skep.domain.rows.problems import Phase, Problem
 from skep.domain.rows.stacks import Stack, StackRevision
+from skep.domain.spec.order import Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import NetworkSpec, ServiceSpec, StackSpec
 
@@ -201,6 +203,8 @@ class ListServicesRequest(Struct, frozen=True, kw_only=True):
 
     stack: str | None = None
     is_stale: bool = False
+    include_stacks: bool = False
+    """Also return the view of that stack, or of all stacks. Skep 0.2.0 ignores this."""
 
 
 class ServiceView(Struct, frozen=True, kw_only=True):
@@ -222,11 +226,87 @@ class ServiceView(Struct, frozen=True, kw_only=True):
     phase: Phase = Phase.STARTING
 
 
+class StackStatus(enum.Enum):
+    """The current state of a stack.
+
+    CONVERGING means that a required service is not as specified while no update is in progress.
+    DEGRADED is CONVERGED with warnings.
+    """
+
+    EMPTY = "empty"
+    CONVERGED = "converged"
+    DEGRADED = "degraded"
+    CONVERGING = "converging"
+    UPDATING = "updating"
+    PAUSED = "paused"
+    ROLLING_BACK = "rolling_back"
+    ROLLBACK_PAUSED = "rollback_paused"
+    ROLLED_BACK = "rolled_back"
+    REMOVING = "removing"
+
+
+class StackVerdict(enum.Enum):
+    """The outcome of a stack's latest deploy. It determines how a wait for the stack ends."""
+
+    PENDING = "pending"
+    SUCCEEDED = "succeeded"
+    ROLLED_BACK = "rolled_back"
+    PAUSED = "paused"
+    FAILED = "failed"
+    REMOVED = "removed"
+
+
+class StackWarningCode(enum.Enum):
+    """A kind of problem that does not fail a stack.
+
+    OPTIONAL_FAILED is for a `required: false` dependency, and ORPHAN_FAILED for a service that is
+    no longer in the stack's spec. JOB_FAILED is for a run that no deploy waited for. With UNPLACED
+    and TASKS_FAILED, other tasks of the service are running.
+    """
+
+    OPTIONAL_FAILED = "optional_failed"
+    ORPHAN_FAILED = "orphan_failed"
+    JOB_FAILED = "job_failed"
+    UNPLACED = "unplaced"
+    TASKS_FAILED = "tasks_failed"
+
+
+class StackWarning(Struct, frozen=True, kw_only=True):
+    """A problem of one service that does not fail its stack. The service's view has the details."""
+
+    code: StackWarningCode
+    service: str
+
+
+class StackView(Struct, frozen=True, kw_only=True):
+    """A stack and its status, as computed by the manager."""
+
+    stack: Stack
+    status: StackStatus
+    verdict: StackVerdict
+    warnings: tuple[StackWarning, ...] = ()
+    causes: tuple[str, ...] = ()
+    """The required services that are not as specified and are not waiting for another service."""
+    waiting: tuple[str, ...] = ()
+    """The services that are waiting for other services."""
+    unmet: tuple[Dependency, ...] = ()
+    """The dependencies that keep services from converging."""
+    services: tuple[ServiceView, ...] = ()
+    """The stack's services. Omitted in a `ListServicesResponse`, which already lists them."""
+
+    def select(self, names: Collection[str]) -> tuple[ServiceView, ...]:
+        """Return the stack's services with these names."""
+        wanted = set(names)
+        return tuple(view for view in self.services if view.service.name in wanted)
+
+
 class ListServicesResponse(Struct, frozen=True, kw_only=True):
     """Services by name."""
 
     services: tuple[ServiceView, ...] = ()
     version: int = 0
+    stacks: tuple[StackView, ...] = ()
+    """Stacks by name, if the request has `include_stacks`."""
 
 
 class ListTasksRequest(Struct, frozen=True, kw_only=True):

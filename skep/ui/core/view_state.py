@@ -14,14 +14,20 @@ from zlib import crc32
 import msgspec
 
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.control import (
+    ServiceView,
+    StackVerdict,
+    StackView,
+    WatchAction,
+    WatchEvent,
+)
 from skep.domain.messages.managers import ListManagersResponse, ManagerView
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
+from skep.domain.rows.states import FAILURES
 from skep.explain.changes import AnyRow, Sight
-from skep.explain.stacks import WholeStack
 from skep.ui.core import viewmodels
 from skep.ui.core.metrics import Usage
 from skep.ui.core.viewmodels import Shown, ShownCluster, ShownEvent
@@ -84,7 +90,7 @@ class Picture:
         self._rows: dict[str, AnyRow] = {}
         self._tasks: dict[str, dict[str, Task]] = {}
         self._views: dict[str, ServiceView] = {}
-        self._members: dict[str, dict[str, None]] = {}
+        self._stack_views: dict[str, StackView] = {}
         self._managers: dict[str, ManagerView] = {}
         self._colours = Palette()
         self._cluster = ShownCluster(id="cluster")
@@ -128,22 +134,41 @@ class Picture:
         else:
             self._write(row)
 
-    def progress(self, views: Sequence[ServiceView]) -> None:
-        """Take in the progress of some services."""
+    def progress(self, views: Sequence[ServiceView], stacks: Sequence[StackView] = ()) -> None:
+        """Take in the progress of some services and stacks."""
+        for stack_view in stacks:
+            if stack_view.stack.id in self._rows:
+                self._stack_views[stack_view.stack.id] = stack_view
+                self._due.add(stack_view.stack.id)
         for view in views:
             known = self._rows.get(view.service.id)
             if isinstance(known, Service):
                 self._views[view.service.id] = view
                 if view.service.version > known.version:
                     self._write(view.service)
-                self._due |= {view.service.id, view.service.stack_id or view.service.id}
+                self._due.add(view.service.id)
 
     def take_unread(self) -> set[str]:
-        """The services whose progress has to be read again: those that have changed since the last
-        call, and those that aren't as specified."""
+        """Return the IDs of the stacks and standalone services that have changed since the last
+        call or are still converging. A service that belongs to a stack is read with its stack."""
         found, self._unread = self._unread, set()
         found |= {each for each, view in self._views.items() if _is_under_way(view)}
-        return found & self._rows.keys()
+        found |= {
+            stack_id
+            for stack_id, view in self._stack_views.items()
+            if view.verdict is StackVerdict.PENDING
+        }
+        return {self._read_with(row_id) for row_id in found & self._rows.keys()}
+
+    def is_stack(self, row_id: str) -> bool:
+        """Return whether an ID is that of a known stack."""
+        return isinstance(self._rows.get(row_id), Stack)
+
+    def _read_with(self, row_id: str) -> str:
+        """Return the ID of a service's stack, or `row_id` if it has none."""
+        row = self._rows[row_id]
+        stack_id = row.stack_id if isinstance(row, Service) else None
+        return stack_id if stack_id is not None and self.is_stack(stack_id) else row_id
 
     def managers(self, found: ListManagersResponse) -> None:
         """Take in the state of the managers."""
@@ -219,9 +244,8 @@ class Picture:
         elif isinstance(row, Service):
             self._unread.add(row.id)
             self._colours.take(row.id, row.name)
-            if row.stack_id is not None:
-                self._members.setdefault(row.stack_id, {})[row.id] = None
-                self._due.add(row.stack_id)
+        elif isinstance(row, Stack):
+            self._unread.add(row.id)
 
     def _remove(self, row: AnyRow) -> None:
         if self._rows.pop(row.id, None) is None:
@@ -238,12 +262,9 @@ class Picture:
             self._views.pop(row.id, None)
             self._colours.give_back(row.id)
             if row.stack_id is not None:
-                self._due.add(row.stack_id)
-                # A stack is removed before its services.
-                members = self._members.get(row.stack_id, {})
-                members.pop(row.id, None)
-                if not members:
-                    self._members.pop(row.stack_id, None)
+                self._unread.add(row.stack_id)
+        elif isinstance(row, Stack):
+            self._stack_views.pop(row.id, None)
 
     def _compose(self, row_id: str, now_ns: int) -> None:
         """Make the document of an object again."""
@@ -259,15 +280,12 @@ class Picture:
         elif isinstance(row, Service):
             self._show(self._service(row))
         elif isinstance(row, Stack):
-            views = (self._views.get(each) for each in self._members.get(row.id, ()))
-            whole = WholeStack(row, [view for view in views if view is not None])
-            self._show(viewmodels.of_stack(whole))
+            self._show(viewmodels.of_stack(row, self._stack_views.get(row.id)))
         elif (other := viewmodels.of_other(row, self._stack_of(row))) is not None:
             self._show(other)
 
     def _compose_task(self, task: Task, now_ns: int) -> None:
-        look = viewmodels.look_of(task)
-        if look == "failed" and task.node_id is not None:
+        if task.status.state in FAILURES and task.node_id is not None:
             until = (task.ended_ns or task.updated_ns) + FAILED_SHOWN_NS
             if until > now_ns:
                 self._replace_failed(task)
@@ -289,7 +307,7 @@ class Picture:
 
     def _service(self, service: Service) -> Shown:
         live = [task for task in self._tasks.get(service.id, {}).values() if not task.is_terminal]
-        running = {task.run_slot for task in live if viewmodels.look_of(task) == "running"}
+        running = {task.run_slot for task in live if viewmodels.is_serving(task)}
         view = self._views.get(service.id) or ServiceView(
             service=service, desired=service.spec.replicas if service.spec.mode.is_counted else 0
         )

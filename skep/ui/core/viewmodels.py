@@ -8,16 +8,17 @@ from __future__ import annotations
 import msgspec
 
 from skep.domain.base import SECOND_NS
-from skep.domain.messages.control import ServiceView
+from skep.domain.messages.control import ServiceView, StackView
 from skep.domain.messages.files import SecretView
 from skep.domain.messages.managers import ManagerView
 from skep.domain.rows.nodes import Node, NodeRole
 from skep.domain.rows.objects import Config, Network, Task
+from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import FAILURES, STARTING, DesiredState
 from skep.domain.spec.service import PortMode
 from skep.explain import state
 from skep.explain.changes import AnyRow, Change
-from skep.explain.stacks import WholeStack
+from skep.explain.stacks import status_line
 
 
 class Shown(
@@ -153,6 +154,8 @@ class ShownStack(Shown, frozen=True, kw_only=True, tag="stack"):
 
     look: str
     words: str
+    verdict: str = ""
+    """The value of the manager's `StackVerdict`."""
     revision: int = 1
     services: int = 0
     updated: float = 0
@@ -187,6 +190,17 @@ class ShownEvent(Shown, frozen=True, kw_only=True, tag="event"):
     is_bad: bool = False
     service: str = ""
     node: str = ""
+
+
+def has_process(task: Task) -> bool:
+    """Return whether a task is running on a reachable node and is not being stopped."""
+    is_started = not task.is_terminal and task.status.state not in STARTING
+    return is_started and task.lost_ns is None and task.is_wanted
+
+
+def is_serving(task: Task) -> bool:
+    """Return whether a task is running and healthy."""
+    return has_process(task) and task.status.is_healthy
 
 
 def look_of(task: Task) -> str:
@@ -303,16 +317,17 @@ def _update(view: ServiceView, tasks: list[Task]) -> ShownUpdate | None:
     )
 
 
-def of_stack(whole: WholeStack) -> ShownStack:
-    """A stack with the progress of its services."""
-    row, (look, words) = whole.stack, whole.status
+def of_stack(row: Stack, view: StackView | None) -> ShownStack:
+    """Return the document for a stack. It has no status until the manager's `view` is read."""
+    look, words = ("", "") if view is None else status_line(view)
     return ShownStack(
         id=row.id,
         name=row.name,
         look=look,
         words=words,
         revision=row.revision,
-        services=len(whole.services),
+        verdict="" if view is None else view.verdict.value,
+        services=len(row.spec.services if view is None else view.services),
         updated=seconds(row.updated_ns),
         expires=seconds(row.expires_ns or 0),
     )

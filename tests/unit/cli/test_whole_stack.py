@@ -9,7 +9,13 @@ import pytest
 
 from skep import client
 from skep.domain.base import ServiceId, StackId, TaskId, replace
-from skep.domain.messages.control import DeployStackRequest, ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.control import (
+    DeployStackRequest,
+    ServiceView,
+    StackView,
+    WatchAction,
+    WatchEvent,
+)
 from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
@@ -19,10 +25,11 @@ from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState, Up
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.stackstatus import desired_revision, evaluate
 from skep.explain.changes import Sight
 from skep.explain.services import Story
 from skep.explain.stack_diagnosis import explain, lines_of_stack
-from skep.explain.stacks import WholeStack
+from skep.explain.stacks import status_line, waiting_reasons
 from tests.support.problems import problem
 from tests.unit.cli.shell import Shell
 
@@ -53,11 +60,11 @@ def whole(
     *views: ServiceView,
     update: StackUpdate | None = None,
     depends: tuple[Dependency, ...] = (),
-) -> WholeStack:
+) -> StackView:
     specs = tuple(each.service.spec for each in views)
     spec = StackSpec(name="shop", services=specs, dependencies=depends)
     row = Stack(id=StackId("shop-id"), name="shop", spec=spec, revision=4, update=update)
-    return WholeStack(row, views)
+    return evaluate(row, views)
 
 
 def updating(state: UpdateState, **more: Any) -> StackUpdate:
@@ -124,25 +131,25 @@ FAILED = {"failed": "shop_web", "reason": "shop_web.1: task: non-zero exit (1)",
         ),
     ],
 )
-def test_the_state_of_a_stack_is_a_line(of: WholeStack, status: tuple[str, str]) -> None:
-    assert of.status == status
+def test_the_state_of_a_stack_is_a_line(of: StackView, status: tuple[str, str]) -> None:
+    assert status_line(of) == status
 
 
 def test_dependencies_tell_the_cause_from_those_that_wait() -> None:
     web, worker = view("shop_web", Phase.STARTING), view("shop_worker", Phase.STARTING)
     after_start = Dependency(service="shop_worker", on="shop_db")
     found = whole(web, worker, BROKEN_DB, depends=(WAITS, after_start))
-    assert [each.service.name for each in found.causes] == ["shop_db"]
-    assert found.waiting == {
+    assert list(found.causes) == ["shop_db"]
+    assert waiting_reasons(found) == {
         "shop_web": "waits for shop_db to be healthy",
         "shop_worker": "waits for shop_db to start",
     }
     # It has started, if nothing else: the worker has a problem of its own.
     half = replace(BROKEN_DB, desired=2, running=1)
     found = whole(web, worker, half, depends=(WAITS, after_start))
-    assert [each.service.name for each in found.causes] == ["shop_worker", "shop_db"]
+    assert list(found.causes) == ["shop_worker", "shop_db"]
     # Who has what he needs waits for nothing.
-    assert whole(WEB, BROKEN_DB, depends=(WAITS,)).waiting == {}
+    assert whole(WEB, BROKEN_DB, depends=(WAITS,)).waiting == ()
 
 
 def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> None:
@@ -155,13 +162,13 @@ def test_a_service_that_went_back_is_not_as_asked_unless_the_stack_did_too() -> 
     )
     back = view("shop_web", Phase.ROLLED_BACK, revision=3, update=update)
     found = whole(back, DB)
-    assert found.status == ("good", "Converged")
-    assert found.asked_revision(back) == 3
+    assert status_line(found) == ("good", "Converged")
+    assert desired_revision(found.stack, back) == 3
     asked = replace(back.service.spec.task, force_update=1)
     spec = replace(found.stack.spec, services=(replace(back.service.spec, task=asked),))
-    found = WholeStack(replace(found.stack, spec=spec), (back, DB))
-    assert found.status == ("busy", "Converged, rolled back: shop_web")
-    assert found.asked_revision(back) == 2
+    found = evaluate(replace(found.stack, spec=spec), (back, DB))
+    assert status_line(found) == ("busy", "Converged, rolled back: shop_web")
+    assert desired_revision(found.stack, back) == 2
 
 
 def story(name: str, *, is_well: bool = True) -> Story:

@@ -10,6 +10,7 @@ from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
+from skep.domain.stackstatus import evaluate
 from skep.ui.core.view_state import FAILED_SHOWN_NS, Picture
 from skep.ui.core.viewmodels import ShownService, ShownStack, ShownTask
 
@@ -127,7 +128,7 @@ def test_a_stack_is_as_its_services_are() -> None:
         view = ServiceView(
             service=service, desired=1, is_converged=phase is Phase.CONVERGED, phase=phase
         )
-        shown.progress([view])
+        shown.progress([view], [evaluate(row, [view])])
         stacks = [each for each in shown.changes(NOW).put if isinstance(each, ShownStack)]
         return (stacks[0].look, stacks[0].words, stacks[0].services) if stacks else None
 

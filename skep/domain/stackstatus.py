@@ -1,0 +1,223 @@
+"""The rules that turn a stack and the status of its services into a `StackView`.
+
+Managers apply them, and every front end displays the result. A client applies them itself only if
+the manager is from Skep 0.2.0, which does not send views.
+
+The stored update decides the verdict while it is active and after it has failed. Once it has
+completed, whatever the updater tolerated is a warning, so that a command never reports a failure
+for a revision that the manager has recorded as complete. Only an outage of a required service
+keeps such a stack from succeeding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from skep.domain.messages.control import (
+    ServiceView,
+    StackStatus,
+    StackVerdict,
+    StackView,
+    StackWarning,
+    StackWarningCode,
+)
+from skep.domain.rows.problems import Phase, ProblemCode
+from skep.domain.rows.stacks import Stack
+from skep.domain.rows.updates import StackUpdate, UpdateState
+from skep.domain.spec.order import Condition, Dependency, optional
+
+_UPDATE_STATUSES = {
+    UpdateState.UPDATING: StackStatus.UPDATING,
+    UpdateState.PAUSED: StackStatus.PAUSED,
+    UpdateState.ROLLBACK_STARTED: StackStatus.ROLLING_BACK,
+    UpdateState.ROLLBACK_PAUSED: StackStatus.ROLLBACK_PAUSED,
+}
+# The first verdict that any required service has is the stack's.
+_PRECEDENCE = (
+    StackVerdict.ROLLED_BACK,
+    StackVerdict.PAUSED,
+    StackVerdict.FAILED,
+    StackVerdict.PENDING,
+)
+
+
+def evaluate(stack: Stack, services: Sequence[ServiceView]) -> StackView:
+    """Compute the status, verdict and warnings of a stack from its services."""
+    update = stack.update
+    warnings = tuple(_find_warnings(stack, services))
+    tolerated = {warning.service for warning in warnings}
+    required = [view for view in services if view.service.name not in tolerated]
+    unsettled = {view.service.name: view for view in required if not is_settled(view)}
+    unmet = _find_unmet_dependencies(stack, unsettled)
+    waiting = {dependency.service for dependency in unmet}
+    if update is not None and update.state.is_active:
+        waiting |= {change.name for change in update.services if change.is_waiting}
+    causes = tuple(name for name in unsettled if name not in waiting)
+    verdict = _decide_verdict(stack, services, required)
+    if stack.is_removing:
+        status = StackStatus.REMOVING
+    elif update is not None and update.state in _UPDATE_STATUSES:
+        status = _UPDATE_STATUSES[update.state]
+    elif causes:
+        status = StackStatus.CONVERGING
+    elif not services:
+        status = StackStatus.EMPTY
+    elif verdict is not StackVerdict.SUCCEEDED:
+        status = StackStatus.ROLLED_BACK
+    else:
+        status = StackStatus.DEGRADED if warnings else StackStatus.CONVERGED
+    return StackView(
+        stack=stack,
+        services=tuple(services),
+        status=status,
+        verdict=verdict,
+        warnings=warnings,
+        causes=causes,
+        waiting=tuple(sorted(waiting)),
+        unmet=unmet,
+    )
+
+
+def group_by_stack(services: Iterable[ServiceView]) -> dict[str | None, list[ServiceView]]:
+    """Group services by the ID of their stack."""
+    groups: dict[str | None, list[ServiceView]] = {}
+    for view in services:
+        groups.setdefault(view.service.stack_id, []).append(view)
+    return groups
+
+
+def is_settled(view: ServiceView) -> bool:
+    """Return whether a service leaves its stack nothing to wait for."""
+    return view.phase is Phase.REMOVING or (view.is_converged and view.phase is not Phase.GAVE_UP)
+
+
+def is_automatic_rollback(update: StackUpdate) -> bool:
+    """Return whether an update has failed and has been, or is being, rolled back."""
+    return update.state.is_rollback and bool(update.failed or update.reason)
+
+
+def has_failed(update: StackUpdate) -> bool:
+    """Return whether an update has ended in a failure."""
+    is_over = not update.state.is_active
+    return update.state.is_paused or (is_over and is_automatic_rollback(update))
+
+
+def is_superseded(stack: Stack, revision: int) -> bool:
+    """Return whether a later deploy has replaced `revision`. Its own rollback does not count."""
+    update = stack.update
+    is_rolled_back = update is not None and update.state.is_rollback and update.revision == revision
+    return stack.revision != revision and not is_rolled_back
+
+
+def desired_revision(stack: Stack, view: ServiceView) -> int:
+    """Return the revision of a service that its stack's spec calls for.
+
+    This is the current revision, unless the service was rolled back and the stack was not.
+    """
+    service = view.service
+    if service.asked_revision == service.revision:
+        return service.revision
+    tasks = (spec.task for spec in stack.spec.services if spec.name == service.name)
+    return service.revision if service.spec.task in tasks else service.asked_revision
+
+
+def service_verdict(stack: Stack, view: ServiceView) -> StackVerdict:
+    """Return the verdict that a stack would have if this were its only service."""
+    if view.phase is Phase.REMOVING:
+        return StackVerdict.SUCCEEDED
+    if view.phase in (Phase.UPDATING, Phase.ROLLING_BACK):
+        return StackVerdict.PENDING
+    if desired_revision(stack, view) != view.service.revision:
+        return StackVerdict.ROLLED_BACK
+    if view.phase in (Phase.PAUSED, Phase.ROLLBACK_PAUSED):
+        return StackVerdict.PAUSED
+    if view.phase is Phase.GAVE_UP:
+        return StackVerdict.FAILED
+    return StackVerdict.SUCCEEDED if view.is_converged else StackVerdict.PENDING
+
+
+def _decide_verdict(
+    stack: Stack, services: Sequence[ServiceView], required: Sequence[ServiceView]
+) -> StackVerdict:
+    update = stack.update
+    if stack.is_removing:
+        return StackVerdict.REMOVED
+    if update is not None and update.state.is_active:
+        return StackVerdict.PENDING
+    if update is not None and has_failed(update):
+        return _classify_failure(update, services)
+    verdicts = {service_verdict(stack, view) for view in required}
+    return next((verdict for verdict in _PRECEDENCE if verdict in verdicts), StackVerdict.SUCCEEDED)
+
+
+def _classify_failure(update: StackUpdate, services: Sequence[ServiceView]) -> StackVerdict:
+    # A first deploy can be neither resumed nor rolled back.
+    if update.base_revision is None or any(
+        view.service.spec.mode.is_job or view.phase is Phase.GAVE_UP
+        for view in services
+        if view.service.name == update.failed
+    ):
+        return StackVerdict.FAILED
+    # ROLLED_BACK promises a working stack, which a failed service on its new version rules out.
+    is_restored = update.state.is_rollback and not (update.partial and update.partial.failed)
+    return StackVerdict.ROLLED_BACK if is_restored else StackVerdict.PAUSED
+
+
+def _find_warnings(stack: Stack, services: Sequence[ServiceView]) -> Iterable[StackWarning]:
+    update = stack.update
+    if update is not None and (update.state.is_active or has_failed(update)):
+        return
+    optional_names = optional(stack.spec.dependencies)
+    listed_names = {spec.name for spec in stack.spec.services}
+    for view in services:
+        name = view.service.name
+        if service_verdict(stack, view) is StackVerdict.SUCCEEDED:
+            code = None
+        elif name in optional_names and _is_failing(view):
+            code = StackWarningCode.OPTIONAL_FAILED
+        elif update is not None and name not in listed_names and _is_failing(view):
+            code = StackWarningCode.ORPHAN_FAILED
+        else:
+            code = _find_tolerated_problem(view, is_complete=update is not None)
+        if code is not None:
+            yield StackWarning(code=code, service=name)
+
+
+def _is_failing(view: ServiceView) -> bool:
+    """Return whether a service that has not succeeded has a problem, rather than work to finish."""
+    if view.phase is Phase.STARTING:
+        return bool(view.problems) or view.running < view.desired
+    return view.phase not in (Phase.UPDATING, Phase.RUNNING, Phase.WAITING)
+
+
+def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWarningCode | None:
+    """Return the warning for a required service that the updater accepts in its current state."""
+    service, update = view.service, view.service.update
+    if service.spec.mode.is_job:
+        # The failure of a run that a deploy has started is stored in the stack's update.
+        is_tolerated = view.phase is Phase.GAVE_UP and (is_complete or view.is_converged)
+        return StackWarningCode.JOB_FAILED if is_tolerated else None
+    codes = {problem.cause.code for problem in view.problems} - {ProblemCode.PROCESSES_KILLED}
+    if view.phase not in (Phase.STARTING, Phase.GAVE_UP) or not view.running or not codes:
+        return None
+    if codes == {ProblemCode.NO_NODE}:
+        return StackWarningCode.UNPLACED
+    is_within_ratio = (
+        update is not None
+        and update.state is UpdateState.COMPLETED
+        and update.revision == service.revision
+        and view.desired - len(update.failed_slots) <= view.running < view.desired
+    )
+    return StackWarningCode.TASKS_FAILED if is_within_ratio else None
+
+
+def _find_unmet_dependencies(
+    stack: Stack, unsettled: Mapping[str, ServiceView]
+) -> tuple[Dependency, ...]:
+    return tuple(
+        dependency
+        for dependency in stack.spec.dependencies
+        if dependency.service in unsettled
+        and dependency.on in unsettled
+        and not (dependency.condition is Condition.STARTED and unsettled[dependency.on].running)
+    )
