@@ -11,7 +11,7 @@ from skep.domain.rows.objects import Service
 from skep.domain.spec.routing import routing_of
 from skep.domain.spec.rules import shown
 from skep.domain.spec.service import ServiceSpec
-from skep.explain.services import Finding
+from skep.explain.services import Observation
 from skep.stackfile import ReadStack
 
 
@@ -45,10 +45,10 @@ async def warnings(cluster: Cluster, specs: Iterable[ServiceSpec]) -> list[str]:
     ]
 
 
-def findings(lost: Lost, name: str) -> list[Finding]:
+def findings(lost: Lost, name: str) -> list[Observation]:
     """The same for `skep service why`: the requests that this service loses."""
     return [
-        Finding(
+        Observation(
             about=requests,
             what=f"these requests go to {winner}, which comes first",
             advice=f"use another host name, or remove this one from {winner}",

@@ -11,7 +11,7 @@ from skep.domain.messages.control import ServiceView
 from skep.domain.messages.history import HistoryOf
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
-from skep.explain.services import Finding
+from skep.explain.services import Observation
 from skep.explain.slowness import RELEASES, Past, findings
 
 QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
@@ -19,7 +19,7 @@ QUARTER_S, HOUR_S, DAY_S = 900, 3600, 86400
 
 async def findings_of(
     history: History, view: ServiceView, tasks: Iterable[Task], nodes: Iterable[Node]
-) -> list[Finding]:
+) -> list[Observation]:
     """Reads the findings about a service that runs; none if managers keep no history."""
     if not view.running:
         return []

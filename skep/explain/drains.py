@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Task
+from skep.explain.advice import Advice, command
 from skep.explain.text import clock, printable
 
 NAMED_LIMIT = 3
@@ -22,6 +23,8 @@ def jobs_text(node: Node, tasks: Iterable[Task]) -> str:
     return printable(f"waits for jobs until {clock(node.jobs_end_ns)}: {named}{more}")
 
 
-def end_jobs(node: Node) -> str:
+def end_jobs(node: Node) -> Advice:
     """Advice for those who can't wait."""
-    return f"to stop them now: skep node update {node.name} --availability drain --job-deadline 0"
+    return "to stop them now: " + command(
+        f"skep node update {node.name} --availability drain --job-deadline 0"
+    )

@@ -7,7 +7,8 @@ from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import Gap, JobStatus, Run, RunState
 from skep.explain import slots, state
-from skep.explain.services import Finding, Scene, Story, explain, grouped, with_context
+from skep.explain.advice import command, restart_command
+from skep.explain.services import Observation, Scene, Story, explain, grouped, with_context
 from skep.explain.text import clock, short_id, span
 
 
@@ -83,7 +84,7 @@ def _run_text(scene: Scene, run: Run) -> str:
     return f"{state_text(run)}, {ended} ago"
 
 
-def _before(scene: Scene, job: JobStatus) -> list[Finding]:
+def _before(scene: Scene, job: JobStatus) -> list[Observation]:
     """The runs that the next one waits for, since the job must never run twice at a time."""
     begun = [run for run in job.active if not run.is_waiting]
     findings = []
@@ -94,8 +95,8 @@ def _before(scene: Scene, job: JobStatus) -> list[Finding]:
             f"has been running for {span(scene.now_ns - run.started_ns)}; the next run begins when "
             "it has ended, since this job must never run twice at a time"
         )
-        advice = f"to stop it now, unfinished: skep service restart -d {ids}" if ids else ""
-        findings.append(Finding(about=f"run {run.number}", what=what, advice=advice))
+        advice = "to stop it now, unfinished: " + restart_command(ids, detach=True) if ids else ""
+        findings.append(Observation(about=f"run {run.number}", what=what, advice=advice))
         findings += _slots(scene, run)
     if begun:
         return findings
@@ -106,7 +107,7 @@ def _before(scene: Scene, job: JobStatus) -> list[Finding]:
     )
 
 
-def _slots(scene: Scene, run: Run) -> list[Finding]:
+def _slots(scene: Scene, run: Run) -> list[Observation]:
     """Problems of each slot that has not completed."""
     if run.state is RunState.REPLACED:
         return []
@@ -121,15 +122,17 @@ def _slots(scene: Scene, run: Run) -> list[Finding]:
     )
 
 
-def _gaps(scene: Scene, job: JobStatus) -> list[Finding]:
+def _gaps(scene: Scene, job: JobStatus) -> list[Observation]:
     """The newest planned times without a run, unless one has begun since."""
     newest = job.runs[-1].number if job.runs else 0
-    advice = f"to run it now: skep job run {scene.name}"
+    advice = "to run it now: " + command(f"skep job run {scene.name}", "start", scene.name)
     if job.active:
         # A second run beside it would be refused.
-        advice = f"to end run {newest} and begin again: skep service update --force {scene.name}"
+        advice = f"to end run {newest} and begin again: " + command(
+            f"skep service update --force {scene.name}"
+        )
     return [
-        Finding(
+        Observation(
             about="schedule",
             what=f"{gap.reason.value} {planned_text(gap)}: {gap.message}",
             advice=advice,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, ProblemCode
 from skep.explain import remedies
+from skep.explain.advice import Advice
 from skep.explain.text import span
 
 
@@ -14,7 +15,7 @@ def killed_text(count: int) -> str:
     return f"the kernel killed {what} for memory"
 
 
-def verdict(task: Task, service: Service, now_ns: int) -> tuple[str, str] | None:
+def verdict(task: Task, service: Service, now_ns: int) -> tuple[str, Advice | str] | None:
     """The problem of a task that otherwise serves, and what to do; None without one lately."""
     status = task.status
     if not status.memory_killed_ns:

@@ -13,6 +13,7 @@ from skep.domain.messages.endpoints import SERVICE_PORTS, service_ports
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Service
 from skep.domain.rows.problems import Cause, ProblemCode
+from skep.explain.advice import Advice, as_advice, command, logs_command
 from skep.explain.text import printable
 
 PORT_HIGHEST = 65535
@@ -81,17 +82,17 @@ def has_output(cause: Cause | None) -> bool:
     return cause is None or cause.code in _BEGAN
 
 
-def look(service: str, cause: Cause | None) -> str:
-    """Advice to change a service, or to look at its output; "" if there is none."""
+def look(service: str, cause: Cause | None) -> Advice:
+    """Advice to change a service, or to look at its output; empty if there is none."""
     found = remedy([cause])
     if found is not None:
-        return f"{found.advice}: skep service update {service} {found.flags}"
-    return f"its output: skep service logs {service}" if has_output(cause) else ""
+        return f"{found.advice}: " + command(f"skep service update {service} {found.flags}")
+    return "its output: " + logs_command(service) if has_output(cause) else Advice()
 
 
-def mend(service: str, cause: Cause | None) -> str:
+def mend(service: str, cause: Cause | None) -> Advice:
     """Advice to change the spec of a failed update."""
-    return look(service, cause) if remedy([cause]) else "update it to a spec that works"
+    return look(service, cause) if remedy([cause]) else as_advice("update it to a spec that works")
 
 
 def causes(view: ServiceView) -> list[Cause]:
@@ -101,15 +102,16 @@ def causes(view: ServiceView) -> list[Cause]:
     return [*(problem.cause for problem in view.problems), *failed]
 
 
-def other_program(node: Node, cause: Cause) -> str:
+def other_program(node: Node, cause: Cause) -> Advice:
     """Advice about a port that a program of the node has, or had, as the beginning of a sentence:
     netproxy never takes it on its own."""
     if cause.code is not ProblemCode.PORT_HELD:
-        return "if another program holds it, stop that one, or "
+        return as_advice("if another program holds it, stop that one, or ")
     ports = ",".join(map(str, sorted({*service_ports(node), *_ports(cause)})))
     return (
         "if that program gives up the port for good, let services have it: "
-        f"skep node update {node.name} --label-add {SERVICE_PORTS}={ports}; or "
+        + command(f"skep node update {node.name} --label-add {SERVICE_PORTS}={ports}")
+        + "; or "
     )
 
 
@@ -117,7 +119,7 @@ def _ports(cause: Cause) -> list[int]:
     return [int(port) for port in re.findall("[0-9]{1,5}", lookup(cause.facts, "ports") or "")]
 
 
-def republish(service: Service, cause: Cause) -> str:
+def republish(service: Service, cause: Cause) -> Advice | str:
     """An example of publishing another port than the one with a problem; "" if no port has a fixed
     number."""
     own = {port.published: port for port in service.spec.ports if port.published is not None}
@@ -128,8 +130,8 @@ def republish(service: Service, cause: Cause) -> str:
     is_free = published < PORT_HIGHEST and published + 1 not in OWN_PORTS
     other = published + 1 if is_free else published - 1
     end = f"{own[published].target}/{own[published].protocol.value}"
-    return (
-        f", such as {other}: skep service update {service.name} --publish-rm {published}:{end} "
+    return f", such as {other}: " + command(
+        f"skep service update {service.name} --publish-rm {published}:{end} "
         f"--publish-add {other}:{end}"
     )
 

@@ -6,7 +6,6 @@ involved.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -22,13 +21,28 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import FailureAction, ServiceMode, UpdateOrder
 from skep.explain import remedies, slots, state
+from skep.explain.advice import (
+    Action,
+    Advice,
+    as_advice,
+    command,
+    join,
+    logs_command,
+    rollback_command,
+)
 from skep.explain.text import counted, listed, span
 
 # More of them are rarely read, and rarely different.
 FINDINGS_LIMIT = 12
 
-# Commands in advice end before a semicolon.
-_COMMAND = re.compile("skep [a-z]+ [^;]+")
+
+@dataclass(frozen=True)
+class Observation:
+    """A `Finding` before its advice is rendered for a particular cluster."""
+
+    about: str
+    what: str
+    advice: Advice | str = ""
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,6 +51,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     about: str
     what: str
     advice: str = ""
+    actions: tuple[Action, ...] = ()
+    """The commands in `advice` that have an equivalent in the web UI."""
 
 
 class Story(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,7 +73,7 @@ class Scene:
     tasks: Sequence[Task]
     nodes: Sequence[Node]
     revisions: Sequence[Revision] = ()
-    others: Sequence[Finding] = ()
+    others: Sequence[Observation] = ()
     now_ns: int = 0
     at: str = ""
     name: str = field(init=False)
@@ -85,7 +101,7 @@ def explain(scene: Scene) -> Story:
     findings = [*_slots(scene), *_update(scene), *_ports(scene), *_nodes(scene), *scene.others]
     is_nowhere = service.spec.mode is ServiceMode.GLOBAL and not scene.view.desired
     if not findings and (is_nowhere or not scene.view.is_converged):
-        findings = [Finding(about="service", what=what) for what in state.problems(scene.view)]
+        findings = [Observation(about="service", what=what) for what in state.problems(scene.view)]
     is_well = scene.view.is_converged and not findings
     summary = _summary(scene, is_well=is_well)
     if is_well and (last := slots.last_failure(scene.by_age(), scene.now_ns)):
@@ -98,22 +114,30 @@ def explain(scene: Scene) -> Story:
     )
 
 
-def with_context(findings: Iterable[Finding], at: str) -> tuple[Finding, ...]:
-    """The findings, with commands in them that act on this cluster; see `Scene`."""
-    return tuple(
-        msgspec.structs.replace(each, advice=_COMMAND.sub(lambda found: found[0] + at, each.advice))
-        for each in findings
-    )
+def with_context(observations: Iterable[Observation], at: str) -> tuple[Finding, ...]:
+    """Render observations, with commands that act on this cluster; see `Scene`."""
+    findings = []
+    for observation in observations:
+        advice = as_advice(observation.advice)
+        findings.append(
+            Finding(
+                about=observation.about,
+                what=observation.what,
+                advice=advice.render(at),
+                actions=advice.actions,
+            )
+        )
+    return tuple(findings)
 
 
-def grouped(verdicts: Iterable[tuple[str, slots.Verdict | None]]) -> list[Finding]:
+def grouped(verdicts: Iterable[tuple[str, slots.Verdict | None]]) -> list[Observation]:
     """A finding for each verdict, about all slots that have it."""
     names: dict[slots.Verdict, list[str]] = {}
     for name, verdict in verdicts:
         if verdict is not None:
             names.setdefault(verdict, []).append(name)
     return [
-        Finding(about=listed(about), what=what, advice=advice)
+        Observation(about=listed(about), what=what, advice=advice)
         for (what, advice), about in names.items()
     ]
 
@@ -160,21 +184,21 @@ def _removing(scene: Scene) -> Story:
     what = f"{counted(len(left), 'task')} still to stop"
     if names:
         what += f" on {', '.join(names)}"
-    finding = Finding(
+    finding = Observation(
         about="removal", what=what, advice="nothing to do: it is removed once they have stopped"
     )
     return Story(
         service=scene.name,
         is_well=False,
         summary=f"{scene.name}: is being removed",
-        findings=(finding,),
+        findings=with_context([finding], scene.at),
     )
 
 
 # -------------------------------------------------------------------------------- slots
 
 
-def _slots(scene: Scene) -> list[Finding]:
+def _slots(scene: Scene) -> list[Observation]:
     """The problems of slots; slots with the same problem share a finding."""
     histories: dict[int, list[Task]] = {}
     for task in scene.by_age():
@@ -187,7 +211,7 @@ def _slots(scene: Scene) -> list[Finding]:
     missing = scene.view.desired - len(histories)
     if missing > 0:
         found.append(
-            Finding(
+            Observation(
                 about="slots",
                 what=f"{counted(missing, 'task')} not made yet",
                 advice="if this doesn't change, check the managers' logs",
@@ -195,7 +219,9 @@ def _slots(scene: Scene) -> list[Finding]:
         )
     if len(found) > FINDINGS_LIMIT:
         more = len(found) - FINDINGS_LIMIT
-        rest = Finding(about="…", what=f"and {more} more", advice=f"skep service ps {scene.name}")
+        rest = Observation(
+            about="…", what=f"and {more} more", advice=command(f"skep service ps {scene.name}")
+        )
         found = [*found[:FINDINGS_LIMIT], rest]
     return found
 
@@ -226,7 +252,7 @@ def _node_name(scene: Scene, task: Task) -> str:
 # ------------------------------------------------------------------------------- update
 
 
-def _update(scene: Scene) -> list[Finding]:
+def _update(scene: Scene) -> list[Observation]:
     update = scene.service.update
     if update is None or update.state is UpdateState.COMPLETED:
         return []
@@ -241,10 +267,10 @@ def _update(scene: Scene) -> list[Finding]:
         UpdateState.ROLLBACK_COMPLETED: _rolled_back,
     }
     what, advice = words[update.state](scene, update)
-    return [Finding(about="update", what=what, advice=advice)]
+    return [Observation(about="update", what=what, advice=advice)]
 
 
-def _updating(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
+def _updating(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     policy = update.policy
     task_revision = scene.service.task_revision
     new = [
@@ -268,21 +294,24 @@ def _updating(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
         FailureAction.ROLLBACK: f"{allowed}, it goes back to {_named(scene, update.base_revision)}",
     }
     outcome = then[policy.failure_action or FailureAction.PAUSE]
-    return what, f"{outcome}; to go back now: skep service rollback {scene.name}"
+    return what, f"{outcome}; to go back now: " + rollback_command(scene.name)
 
 
-def _paused(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
+def _paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
         f"to {_named(scene, update.revision)} paused {_ago(scene, update)}{_failed(scene, update)}"
         f"{_because(update)}; it waits for an operator"
     )
-    return what, (
-        f"to resume: skep service update {scene.name}; to undo: skep service rollback "
-        f"{scene.name}; or {remedies.mend(scene.name, update.cause)}"
+    return what, join(
+        (
+            "to resume: " + command(f"skep service update {scene.name}"),
+            "to undo: " + rollback_command(scene.name),
+            "or " + remedies.mend(scene.name, update.cause),
+        )
     )
 
 
-def _rolling_back(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
+def _rolling_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
         f"{_named(scene, update.revision)} was given up; going back to "
         f"{_named(scene, update.base_revision)} for {span(scene.now_ns - update.started_ns)}"
@@ -290,30 +319,32 @@ def _rolling_back(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
     )
     if not remedies.has_output(update.cause):
         return what, "nothing to do"
-    return what, f"nothing to do; the failed release's output: skep service logs {scene.name}"
+    return what, "nothing to do; the failed release's output: " + logs_command(scene.name)
 
 
-def _rollback_paused(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
+def _rollback_paused(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
         f"going back from revision {update.revision} to {update.base_revision} failed as well, "
         f"and paused {_ago(scene, update)}{_failed(scene, update)}{_because(update)}"
     )
-    return what, (
-        f"update it to a spec that works: skep service update {scene.name} ...; its revisions: "
-        f"skep service history {scene.name}"
+    return what, join(
+        (
+            "update it to a spec that works: " + command(f"skep service update {scene.name} ..."),
+            "its revisions: " + command(f"skep service history {scene.name}"),
+        )
     )
 
 
-def _rolled_back(scene: Scene, update: UpdateStatus) -> tuple[str, str]:
+def _rolled_back(scene: Scene, update: UpdateStatus) -> tuple[str, Advice | str]:
     what = (
         f"{_named(scene, update.revision)}, the last one requested, was given up "
         f"{_ago(scene, update)}{_because(update)}; the spec of "
         f"{_named(scene, update.base_revision)} runs again"
     )
-    advice = f"{remedies.mend(scene.name, update.cause)}; its revisions: "
-    advice += f"skep service history {scene.name}"
+    advice = remedies.mend(scene.name, update.cause) + "; its revisions: "
+    advice += command(f"skep service history {scene.name}")
     if remedies.has_output(update.cause):
-        advice += f"; its output: skep service logs {scene.name}"
+        advice += "; its output: " + logs_command(scene.name)
     return what, advice
 
 
@@ -345,31 +376,33 @@ def _because(update: UpdateStatus) -> str:
 # ---------------------------------------------------------------------- ports and nodes
 
 
-def _ports(scene: Scene) -> list[Finding]:
+def _ports(scene: Scene) -> list[Observation]:
     """Ports that netproxies couldn't apply, or that have no published number."""
     found = []
     nodes = {node.name: node for node in scene.nodes}
     for problem in scene.view.problems:
         cause, name = problem.cause, lookup(problem.cause.facts, "node")
         if cause.code in (ProblemCode.PORT, ProblemCode.PORT_HELD) and name in nodes:
-            advice = "for details: skep network doctor"
+            advice = "for details: " + command("skep network doctor")
             if lookup(cause.facts, "ports"):
                 advice = remedies.other_program(nodes[name], cause)
                 advice += "publish another port" + remedies.republish(scene.service, cause)
-            found.append(Finding(about=f"port on {name}", what=problem.text, advice=advice))
+            found.append(Observation(about=f"port on {name}", what=problem.text, advice=advice))
     for port in scene.service.shown_ports:
         if port.published is None:
-            found.append(Finding(about=f"port {port.target}", what="it has no published port yet"))
+            found.append(
+                Observation(about=f"port {port.target}", what="it has no published port yet")
+            )
     return found
 
 
-def _disk_warnings(scene: Scene) -> list[Finding]:
+def _disk_warnings(scene: Scene) -> list[Observation]:
     """Nearly full disks of nodes that run the service, or of any node while it needs one. They
     don't make a service unhealthy."""
     is_short = any(t.is_wanted and t.status.state is TaskState.PENDING for t in scene.tasks)
     node_ids = {task.node_id for task in scene.tasks if task.is_wanted}
     return [
-        Finding(
+        Observation(
             about=f"node {node.name}",
             what=node.description.disk_warning,
             advice="free some space there, or enlarge the disk; Skep never deletes volumes",
@@ -381,7 +414,7 @@ def _disk_warnings(scene: Scene) -> list[Finding]:
     ]
 
 
-def _nodes(scene: Scene) -> list[Finding]:
+def _nodes(scene: Scene) -> list[Observation]:
     """Nodes that are down, drained or paused, if they have tasks of the service or it needs a
     node."""
     found = []
@@ -398,17 +431,22 @@ def _nodes(scene: Scene) -> list[Finding]:
             how = "down" if node.state is NodeState.DOWN else "not connected yet"
             reason = f": it was {node.message}" if node.message else ""
             what = f"{how} since {ago}{reason}; {tasks}"
-            advice = "start it, or remove it: skep node rm " + node.name
+            advice = "start it, or remove it: " + command(f"skep node rm {node.name}")
         elif node.description.disk_problem:
             what = f"{wire_text.without_advice(node.description.disk_problem)}; {tasks}"
-            advice = "free some space there: until then its tasks neither start nor stop"
+            advice = as_advice("free some space there: until then its tasks neither start nor stop")
         elif node.availability is Availability.DRAIN and (held or is_short):
             what = f"drained; {tasks}"
-            advice = f"to use it again: skep node update {node.name} --availability active"
+            advice = _activate(node)
         elif node.availability is Availability.PAUSE and is_short:
             what = "paused: it takes no new tasks"
-            advice = f"to use it again: skep node update {node.name} --availability active"
+            advice = _activate(node)
         else:
             continue
-        found.append(Finding(about=f"node {node.name}", what=what, advice=advice))
+        found.append(Observation(about=f"node {node.name}", what=what, advice=advice))
     return found
+
+
+def _activate(node: Node) -> Advice:
+    line = f"skep node update {node.name} --availability active"
+    return "to use it again: " + command(line, "availability", node.name, availability="active")

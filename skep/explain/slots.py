@@ -14,9 +14,19 @@ from skep.domain.rows.states import FAILURES, STARTING, DesiredState, TaskState
 from skep.domain.spec.service import RestartCondition, UpdateOrder
 from skep.domain.storage import has_writable_storage
 from skep.explain import drains, memory, remedies
+from skep.explain.advice import (
+    Advice,
+    command,
+    join,
+    logs_command,
+    restart_command,
+    rollback_command,
+)
 from skep.explain.text import clock, counted, short_id, span, times
 
-Verdict = tuple[str, str]
+_NODE_LABELS = "node.labels."
+
+Verdict = tuple[str, Advice | str]
 """The problem, and what to do about it."""
 
 
@@ -51,8 +61,8 @@ def verdict(
             is_start_first = service.spec.update.order is UpdateOrder.START_FIRST
             if is_start_first and "resources" in _refusals(task):
                 option = "--update-order stop-first"
-                advice += (
-                    f"; or stop the old task first: skep service update {service.name} {option}"
+                advice += "; or stop the old task first: " + command(
+                    f"skep service update {service.name} {option}"
                 )
         return what, advice
     if state in STARTING:
@@ -134,7 +144,7 @@ def _running(
         return (
             f"{_task(task, nodes)} is unhealthy: its health check fails (it runs for {ago}); it is "
             "being replaced",
-            f"its output: skep service logs {service.name}",
+            "its output: " + logs_command(service.name),
         )
     if node.availability is Availability.DRAIN and task.is_at_work and node.jobs_end_ns:
         what = f"its node {node.name} is drained; it may end there until {clock(node.jobs_end_ns)}"
@@ -148,7 +158,7 @@ def _running(
     if update is not None and not update.state.is_paused and task.slot in update.failed_slots:
         return (
             f"runs the spec of revision {task.revision}: the update failed in this slot",
-            f"its output: skep service logs {service.name}",
+            "its output: " + logs_command(service.name),
         )
     if update is not None and update.state.is_paused:
         return f"runs the spec of revision {task.revision}; the update is paused", ""
@@ -225,7 +235,7 @@ def _starting(
         return (
             f"{_task(task, nodes)} has been ready for {since}, and starts when the service that "
             "had its storage before has stopped",
-            "'skep service ls' lists that service until then",
+            "'" + command("skep service ls") + "' lists that service until then",
         )
     cause = task.status.cause
     may_start = cause is None or cause.code is not ProblemCode.PORT_HELD
@@ -256,8 +266,8 @@ def _ended(history: Sequence[Task], service: Service, now_ns: int, *, is_newest:
     policy = service.spec.restart
     steps = [remedies.look(service.name, task.status.cause)]
     if not remedies.never_began(task.status.cause):
-        steps.insert(0, f"to run it once more: skep service restart {service.name}")
-    again = "; ".join(filter(None, steps))
+        steps.insert(0, "to run it once more: " + restart_command(service.name))
+    again = join(steps)
     if task.status.state is TaskState.COMPLETE:
         what = f"done: it ended {_when(task, now_ns)} ({_end(task)})"
     else:
@@ -287,19 +297,17 @@ def _and_failures(what: str, history: Sequence[Task], service: Service, now_ns: 
         often += f"{shown} within {span(now_ns - first_ns)}"
     end, cause = _end(failed[-1]), failed[-1].status.cause
     # A job may take hours, and the command would wait for its end.
-    detached = "-d " if service.spec.mode.is_job else ""
-    again = (
-        f"after correcting that, to retry at once: skep service restart {detached}{service.name}"
-    )
-    steps = [remedies.look(service.name, cause) or again]
+    restart = restart_command(service.name, detach=service.spec.mode.is_job)
+    again = "after correcting that, to retry at once: " + restart
+    steps: list[Advice | str] = [remedies.look(service.name, cause) or again]
     if remedies.has_output(cause):
         steps += remedies.name_server(service)
     if service.previous_revision is not None and not _ever_ran(history, revision):
         back = f"back to revision {service.previous_revision}"
-        steps.append(f"{back}: skep service rollback {service.name}")
+        steps.append(f"{back}: " + rollback_command(service.name))
     if wire_text.without_attempts(end) not in what:
         often += f", last: {end}"
-    return f"{what}; {often}", "; ".join(steps)
+    return f"{what}; {often}", join(steps)
 
 
 def _ever_ran(history: Sequence[Task], revision: int) -> bool:
@@ -314,7 +322,7 @@ def _unplaced(task: Task, service: Service, nodes: Mapping[NodeId, Node], now_ns
     refusals = _refusals(task)
     advice = [words for name, words in _advice(service, nodes).items() if name in refusals]
     whose = "a" if task.pinned_node_id is None else "its"
-    return f"waits for {whose} node for {since}: {reason}", "; ".join(advice)
+    return f"waits for {whose} node for {since}: {reason}", join(advice)
 
 
 def _refusals(task: Task) -> Collection[str]:
@@ -323,7 +331,7 @@ def _refusals(task: Task) -> Collection[str]:
     return dict(cause.facts) if cause and cause.code is ProblemCode.NO_NODE else ()
 
 
-def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, str]:
+def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, Advice | str]:
     """Advice against each filter of the scheduler."""
     task = service.spec.task
     reserved = []
@@ -339,7 +347,7 @@ def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, str]:
         "scale down, or add a node",
         "engine": f"no other node has the engine '{task.engine}'",
         "encryption": "install wireguard-go where the kernel has no WireGuard; each node says what "
-        "it lacks: skep node inspect NODE --pretty",
+        "it lacks: " + command("skep node inspect NODE --pretty"),
         "constraints": _unmet(task.placement.constraints, nodes.values()),
         "max replicas": f"at most {most} may run on one node: allow more, or add a node",
         "platform": f"its platforms: {', '.join(platforms)}",
@@ -348,7 +356,7 @@ def _advice(service: Service, nodes: Mapping[NodeId, Node]) -> dict[str, str]:
     }
 
 
-def _unmet(constraints: Sequence[str], nodes: Iterable[Node]) -> str:
+def _unmet(constraints: Sequence[str], nodes: Iterable[Node]) -> Advice:
     """Advice about constraints, by name about those that no node with an engine meets."""
     able = [node for node in nodes if node.description.engines]
     parsed = [(text, parse_constraint(text)) for text in constraints]
@@ -357,7 +365,14 @@ def _unmet(constraints: Sequence[str], nodes: Iterable[Node]) -> str:
         what = f"no node meets {' and '.join(impossible)}: change the constraints"
     else:
         what = f"its constraints are {' and '.join(constraints) or 'none'}: change them"
-    return f"{what}, or a node's labels: skep node update NODE --label-add KEY=VALUE"
+    line = "skep node update NODE --label-add KEY=VALUE"
+    what += ", or a node's labels: "
+    for text, constraint in parsed:
+        is_named = text in impossible or not (able and impossible)
+        if is_named and constraint.is_equal and constraint.key.startswith(_NODE_LABELS):
+            key = constraint.key.removeprefix(_NODE_LABELS)
+            return what + command(line, "label", key=key, value=constraint.value)
+    return what + command(line)
 
 
 def _size(size_bytes: int) -> str:

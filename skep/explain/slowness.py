@@ -12,8 +12,9 @@ from typing import NamedTuple
 from skep.domain import wire_text
 from skep.domain.messages.history import Curve, GetHistoryResponse, Mark
 from skep.domain.rows.nodes import Node
+from skep.explain.advice import command, restart_command, rollback_command
 from skep.explain.curves import amount, by_name, present
-from skep.explain.services import Finding
+from skep.explain.services import Observation
 from skep.explain.text import listed
 
 RELEASES = ("release", "rollback")
@@ -37,7 +38,7 @@ class Past(NamedTuple):
     nodes: GetHistoryResponse = NOTHING
 
 
-def findings(name: str, past: Past, nodes: Mapping[str, Node]) -> list[Finding]:
+def findings(name: str, past: Past, nodes: Mapping[str, Node]) -> list[Observation]:
     """Reasons why a service is slow, or greedy, as far as its history shows them. `nodes` are
     those of its tasks, by the tasks' names."""
     found = [
@@ -52,7 +53,7 @@ def findings(name: str, past: Past, nodes: Mapping[str, Node]) -> list[Finding]:
 
 def _since(
     name: str, curve: Curve, marks: Iterable[Mark], answer: GetHistoryResponse
-) -> Finding | None:
+) -> Observation | None:
     """The release with which a curve has risen."""
     if curve.measure not in LEAST:
         return None
@@ -80,10 +81,10 @@ def _since(
     else:
         what = f"99 % of the answers take up to {shown} since {revision}, and {past} before"
         about = curve.name
-    return Finding(about=about, what=what, advice=f"to go back: skep service rollback {name}")
+    return Observation(about=about, what=what, advice="to go back: " + rollback_command(name))
 
 
-def _held_back(name: str, tasks: GetHistoryResponse) -> Finding | None:
+def _held_back(name: str, tasks: GetHistoryResponse) -> Observation | None:
     shares = {
         slot: share
         for slot, measures in by_name(tasks.curves).items()
@@ -92,14 +93,14 @@ def _held_back(name: str, tasks: GetHistoryResponse) -> Finding | None:
     if not shares:
         return None
     worst = max(shares.values())
-    return Finding(
+    return Observation(
         about=listed(sorted(shares)),
         what=f"its limit of processors keeps it waiting, up to {worst:.0%} of the time",
-        advice=f"to allow more: skep service update --limit-cpu N {name}",
+        advice="to allow more: " + command(f"skep service update --limit-cpu N {name}"),
     )
 
 
-def _greedy(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> Finding | None:
+def _greedy(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> Observation | None:
     """A replica that works much harder than the others."""
     used = {
         # Of all points, or the finding would come and go.
@@ -115,18 +116,18 @@ def _greedy(tasks: GetHistoryResponse, nodes: Mapping[str, Node]) -> Finding | N
         return None
     where = f" on node {nodes[name].name}" if name in nodes else ""
     what = f"uses {amount('cpu', most)} processors{where}, and the others {amount('cpu', others)}"
-    return Finding(about=name, what=what, advice=f"to replace it: skep service restart {name}")
+    return Observation(about=name, what=what, advice="to replace it: " + restart_command(name))
 
 
-def _busy(answer: GetHistoryResponse, nodes: Iterable[Node]) -> Iterable[Finding]:
+def _busy(answer: GetHistoryResponse, nodes: Iterable[Node]) -> Iterable[Observation]:
     used = by_name(answer.curves)
     for node in nodes:
         cpus = node.description.cpu_nano / 1e9
         busy = present(used.get(node.name, {}).get("cpu", ())) or 0.0
         if cpus and busy >= BUSY * cpus:
             what = f"{amount('cpu', busy)} of its {cpus:g} processors are in use"
-            advice = "skep top --sort cpu shows by what"
-            yield Finding(about=f"node {node.name}", what=what, advice=advice)
+            advice = command("skep top --sort cpu", "usage", node.name) + " shows by what"
+            yield Observation(about=f"node {node.name}", what=what, advice=advice)
 
 
 def _known(points: Sequence[float]) -> list[float]:

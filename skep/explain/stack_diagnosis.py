@@ -10,7 +10,8 @@ from skep.domain.messages.control import StackView
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.updates import StackUpdate, UpdateState
 from skep.domain.stackstatus import is_automatic_rollback, is_settled
-from skep.explain.services import Finding, Story, lines, with_context
+from skep.explain.advice import Advice, as_advice, command, join, logs_command
+from skep.explain.services import Finding, Observation, Story, lines, with_context
 from skep.explain.stacks import failure, joined, waiting_reasons
 from skep.explain.text import span
 
@@ -36,7 +37,7 @@ def explain(
     is_back = stack.update is not None and is_automatic_rollback(stack.update)
     retained = stack.update.partial.services if stack.update and stack.update.partial else ()
     waiting = sorted(waiting_reasons(whole).items())
-    findings += [Finding(about=name, what=what) for name, what in waiting]
+    findings += [Observation(about=name, what=what) for name, what in waiting]
     shown = [
         each
         for each in stories
@@ -75,46 +76,51 @@ def _counts(whole: StackView) -> str:
     return f"{well} of {total} services as specified" if total else "no services"
 
 
-def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Finding]:
+def _update(stack: Stack, update: StackUpdate, now_ns: int) -> list[Observation]:
     """How far the update is, or why it was given up, and what a person can do."""
     name, why = stack.name, joined("", failure(update))
     ago = f"{span(now_ns - (update.ended_ns or update.started_ns))} ago"
     lasts = span(now_ns - update.started_ns)
     partial = update.partial
     base = update.base_revision if partial is None else partial.rollback_to
-    back = f"; to go back: skep stack rollback {name} --to {base}" if base else ""
-    differs = f"what has changed: skep stack diff {name}"
-    output = f"; its output: skep service logs {update.failed}" if update.failed else ""
+    line = f"skep stack rollback {name} --to {base}"
+    rollback = command(line, "rollback-stack", name, revision=str(base))
+    back = "to go back: " + rollback if base else Advice()
+    differs = "what has changed: " + command(f"skep stack diff {name}")
+    output = "its output: " + logs_command(update.failed) if update.failed else Advice()
+    redeploy = "deploy the stack again, with what was wrong corrected"
     match update.state:
         case UpdateState.UPDATING:
             what = f"to revision {update.revision} for {lasts}"
-            advice = back.removeprefix("; ")
+            advice = back
         case UpdateState.PAUSED:
             what = f"to revision {update.revision} paused {ago}{why}; it waits for a person"
-            advice = f"deploy the stack again, with what was wrong corrected{back}{output}"
+            advice = join((redeploy, back, output))
         case UpdateState.ROLLBACK_STARTED:
             what = (
                 f"revision {update.revision} was given up{why}; going back{_to(base)} for {lasts}"
             )
-            advice = "nothing to do"
+            advice = as_advice("nothing to do")
         case UpdateState.ROLLBACK_PAUSED:
             what = (
                 f"going back from revision {update.revision}{_to(base)} failed as well, {ago}{why}"
             )
-            advice = f"deploy a stack that works; its revisions: skep stack history {name}"
+            advice = "deploy a stack that works; its revisions: " + command(
+                f"skep stack history {name}"
+            )
         case UpdateState.ROLLBACK_COMPLETED if is_automatic_rollback(update):
             what = f"revision {update.revision} was given up {ago}{why}"
             if partial is not None:
                 what += f"; the other services run revision {update.base_revision} again"
             elif base:
                 what += f"; revision {base} runs again"
-            advice = f"deploy the stack again, with what was wrong corrected; {differs}{output}"
+            advice = join((redeploy, differs, output))
         case _:
             return []
-    findings = [Finding(about="update", what=what, advice=advice)]
+    findings = [Observation(about="update", what=what, advice=advice)]
     if partial is not None:
-        advice = f"if the earlier version can read the data: skep stack rollback {name} --to {base}"
-        findings.append(Finding(about="storage", what=partial.message, advice=advice))
+        advice = "if the earlier version can read the data: " + rollback
+        findings.append(Observation(about="storage", what=partial.message, advice=advice))
     return findings
 
 

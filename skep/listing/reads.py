@@ -50,7 +50,7 @@ async def _nodes(cluster: Cluster, request: ShowRequest) -> Listing:
             from skep.explain import drains
 
             if text := drains.jobs_text(node, await cluster.tasks.list(node=node.id)):
-                notes.append(f"{node.name} {text}; {drains.end_jobs(node)}")
+                notes.append(f"{node.name} {text}; {drains.end_jobs(node).render()}")
     outdated = await _outdated(cluster) if request.has_certificates else None
     managers = await cluster.managers.snapshot()
     warnings = [nodes.duplicate_warning(node) for node in kept if node.duplicates]

@@ -43,7 +43,7 @@ async def _note_jobs(cluster: Cluster, nodes: Sequence[Node]) -> None:
         if node.jobs_end_ns is not None:
             tasks = await cluster.tasks.list(node=node.id)
             if text := drains.jobs_text(node, tasks):
-                output.note(f"{node.name} {text}; {drains.end_jobs(node)}")
+                output.note(f"{node.name} {text}; {drains.end_jobs(node).render()}")
 
 
 @session.on_cluster

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from skep.domain.base import replace
 from skep.domain.messages.history import Curve, GetHistoryResponse, Mark
-from skep.explain.services import Finding
+from skep.explain.advice import Action
+from skep.explain.services import Finding, with_context
 from skep.explain.slowness import Past, findings
 from tests.unit.manager.build import node
 
@@ -36,10 +37,11 @@ def test_the_release_with_which_answers_became_slow_is_named() -> None:
     slow = ("shop.example.org", "p99", [0.04] * 10 + [0.9] * 10)
     service = answer(marks=[release(0, 6), release(9, 7)])
     [found] = findings("web", Past(service=service, hosts=answer(slow)), {})
-    assert found == Finding(
+    assert with_context([found], "")[0] == Finding(
         about="shop.example.org",
         what="99 % of the answers take up to 900 ms since revision 7, and 40 ms before",
         advice="to go back: skep service rollback web",
+        actions=(Action(name="rollback", ref="web"),),
     )
     # A peak, a change that nobody notices, and one without a release are none.
     for points in ([0.04] * 10 + [0.9] * 3 + [0.04] * 7, [0.01] * 10 + [0.03] * 10):

@@ -26,6 +26,7 @@ from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.stackstatus import desired_revision, evaluate
+from skep.explain.advice import Action
 from skep.explain.changes import Sight
 from skep.explain.services import Story
 from skep.explain.stack_diagnosis import explain, lines_of_stack
@@ -256,6 +257,8 @@ def test_advice_acts_on_this_cluster() -> None:
     paused = whole(WEB, update=updating(UpdateState.PAUSED))
     (finding,) = explain(paused, [], NOW, " --context test").findings
     assert finding.advice.endswith("skep stack rollback shop --to 3 --context test")
+    rollback = Action(name="rollback-stack", ref="shop", arguments=(("revision", "3"),))
+    assert finding.actions == (rollback,)
 
 
 def test_events_report_a_stack_s_update() -> None:

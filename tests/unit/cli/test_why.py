@@ -31,6 +31,7 @@ from skep.domain.spec.service import (
     UpdatePolicy,
 )
 from skep.domain.wire_text import PORT_IN_USE, PORT_KEPT
+from skep.explain.advice import as_advice
 from skep.explain.services import Scene, explain, lines
 from skep.explain.slots import verdict
 from skep.manager.resources.core.status import with_phase
@@ -385,7 +386,8 @@ def test_a_replacement_without_room_beside_the_old_task() -> None:
         service = replace(WEB, spec=spec)
         found = verdict([task(age_s=200), pending(reason)], service, {W1.id: W1}, NOW)
         assert found is not None
-        assert ("skep service update web --update-order stop-first" in found[1]) is is_advised
+        advice = as_advice(found[1]).render()
+        assert ("skep service update web --update-order stop-first" in advice) is is_advised
 
 
 def test_a_lost_task_of_another_release_is_not_kept() -> None:
@@ -483,7 +485,11 @@ def test_constraints_that_no_node_meets_are_named() -> None:
     service, nodes = replace(WEB, spec=spec), {W1.id: replace(W1, description=run)}
     found = verdict([pending(reason)], service, nodes, NOW)
     assert found is not None
-    assert found[1].startswith("no node meets node.labels.disk == ssd: change the constraints, or")
+    assert (
+        as_advice(found[1])
+        .render()
+        .startswith("no node meets node.labels.disk == ssd: change the constraints, or")
+    )
 
 
 def test_a_health_check_that_has_not_succeeded_yet() -> None:

@@ -1,0 +1,86 @@
+"""Advice text that keeps track of the commands it suggests, so that nothing has to parse it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import msgspec
+
+
+class Action(msgspec.Struct, frozen=True, kw_only=True):
+    """A suggested command in structured form, for which the web UI offers a button or a link."""
+
+    name: str
+    """The name of a change in `skep.ui.changes`, or of a link: "logs" or "usage"."""
+    ref: str = ""
+    """The service, task, stack or node to act on."""
+    arguments: tuple[tuple[str, str], ...] = ()
+
+
+@dataclass(frozen=True)
+class Command:
+    """A `skep` command line within advice."""
+
+    line: str
+    action: Action | None = None
+
+
+@dataclass(frozen=True)
+class Advice:
+    """A sequence of prose and commands. Use `+` to combine it with strings and other advice."""
+
+    parts: tuple[str | Command, ...] = ()
+
+    def __add__(self, other: Advice | str) -> Advice:
+        return Advice((*self.parts, *as_advice(other).parts))
+
+    def __radd__(self, other: str) -> Advice:
+        return as_advice(other) + self
+
+    def __bool__(self) -> bool:
+        return bool(self.parts)
+
+    def render(self, flags: str = "") -> str:
+        """Return the text, with `flags` such as " --context test" appended to each command."""
+        return "".join(part if isinstance(part, str) else part.line + flags for part in self.parts)
+
+    @property
+    def actions(self) -> tuple[Action, ...]:
+        """The actions of the commands that have one."""
+        commands = (part for part in self.parts if isinstance(part, Command))
+        return tuple(part.action for part in commands if part.action is not None)
+
+
+def as_advice(advice: Advice | str) -> Advice:
+    """Convert plain text to advice."""
+    return advice if isinstance(advice, Advice) else Advice((advice,) if advice else ())
+
+
+def join(steps: Iterable[Advice | str]) -> Advice:
+    """Join the nonempty steps with semicolons."""
+    joined = Advice()
+    for step in filter(None, steps):
+        joined = joined + "; " + step if joined else as_advice(step)
+    return joined
+
+
+def command(line: str, action: str = "", ref: str = "", **arguments: str) -> Advice:
+    """Return advice that consists of one command, and optionally its equivalent `Action`."""
+    equivalent = Action(name=action, ref=ref, arguments=tuple(arguments.items()))
+    return Advice((Command(line, equivalent if action else None),))
+
+
+def logs_command(service: str) -> Advice:
+    """Return the command that shows a service's logs."""
+    return command(f"skep service logs {service}", "logs", service)
+
+
+def rollback_command(service: str) -> Advice:
+    """Return the command that rolls a service back."""
+    return command(f"skep service rollback {service}", "rollback", service)
+
+
+def restart_command(ref: str, *, detach: bool = False) -> Advice:
+    """Return the command that restarts a service or tasks."""
+    return command(f"skep service restart {'-d ' if detach else ''}{ref}", "restart-service", ref)
