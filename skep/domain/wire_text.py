@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import re
 
-from skep.domain.rows.problems import Cause, ProblemCode
-
 # ------------------------------------------------------------------------- task status messages
 
 NEVER_STARTED_MESSAGE = "never started"
@@ -67,13 +65,14 @@ PORT_KEPT = "kept free for a program of this node that had it before"
 _PORT = re.compile(rf"\bport (\d{{1,5}})\b(?:: ({PORT_IN_USE}|{PORT_KEPT}))?")
 
 
-def port_cause(error: str) -> Cause:
-    """Return the cause of a netproxy error, which names each affected port as "port N"."""
+def parse_port_error(error: str) -> tuple[list[str], bool]:
+    """Return the ports in a netproxy error, and whether another process holds them.
+
+    The error names each affected port as "port N". If any are held, only those are returned.
+    """
     matches = _PORT.findall(error)
     held = [number for number, reason in matches if reason]
-    ports = ",".join(sorted(held or [number for number, _ in matches], key=int))
-    code = ProblemCode.PORT_HELD if held else ProblemCode.PORT
-    return Cause(code=code, facts=(("ports", ports),) if ports else ())
+    return sorted(held or [number for number, _ in matches], key=int), bool(held)
 
 
 def split_subject(message: str) -> tuple[str, str]:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 
 from skep.domain.base import replace
-from skep.domain.rows.problems import Cause, Problem, ProblemCode
-from skep.domain.wire_text import port_cause
+from skep.domain.rows.problems import Cause, Problem, ProblemCode, port_cause
 from skep.explain.state import problem_text
 from skep.manager.scheduler.core.filters import FILTERS
 from skep.worker.engine.core import causes

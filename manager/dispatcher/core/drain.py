@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import NetproxyProgress
 from skep.domain.rows.objects import Service
-from skep.domain.rows.problems import Problem
+from skep.domain.rows.problems import Problem, port_cause
 from skep.domain.spec.service import PortMode
-from skep.domain.wire_text import ALL_PORTS, port_cause, split_subject
+from skep.domain.wire_text import ALL_PORTS, split_subject
 from skep.manager.dispatcher.core.nodes import node_name
 from skep.manager.store.core.tables import View
 

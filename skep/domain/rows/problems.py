@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 
 from skep.domain.base import Pairs, Struct
+from skep.domain.wire_text import parse_port_error
 
 
 class Phase(enum.Enum):
@@ -63,6 +64,13 @@ class Cause(Struct, frozen=True, kw_only=True):
 
     code: ProblemCode = ProblemCode.OTHER
     facts: Pairs = ()
+
+
+def port_cause(error: str) -> Cause:
+    """Return the cause of a netproxy's error about ports."""
+    ports, is_held = parse_port_error(error)
+    code = ProblemCode.PORT_HELD if is_held else ProblemCode.PORT
+    return Cause(code=code, facts=(("ports", ",".join(ports)),) if ports else ())
 
 
 class Problem(Struct, frozen=True, kw_only=True):

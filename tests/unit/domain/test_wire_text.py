@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from skep.domain import wire_text
-from skep.domain.rows.problems import Cause, ProblemCode
+from skep.domain.rows.problems import Cause, ProblemCode, port_cause
 
 
 def test_task_status_messages() -> None:
@@ -35,7 +35,7 @@ def test_task_errors() -> None:
     ],
 )
 def test_port_errors(error: str, code: ProblemCode, ports: str) -> None:
-    assert wire_text.port_cause(error) == Cause(code=code, facts=(("ports", ports),))
+    assert port_cause(error) == Cause(code=code, facts=(("ports", ports),))
 
 
 def test_subjects() -> None:

@@ -8,8 +8,7 @@ from __future__ import annotations
 import re
 
 from skep.domain.base import pairs
-from skep.domain.rows.problems import Cause, ProblemCode
-from skep.domain.wire_text import port_cause
+from skep.domain.rows.problems import Cause, ProblemCode, port_cause
 
 # Follows the quoted name of the executable.
 NOT_ON_NODE = "is no program on this node"
