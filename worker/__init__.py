@@ -1,1 +1,1 @@
-"""The worker: the agent that runs what is assigned to its node, and the engines it runs it with."""
+"""The worker: the node agent and the engines that run its tasks."""

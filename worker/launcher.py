@@ -1,11 +1,13 @@
-"""Starts the programs of tasks for the node's agent: `python -m skep.worker.launcher`.
+"""Starts task processes on behalf of the agent: `python -m skep.worker.launcher`.
 
-The agent's unit is restricted, and these programs must not be; see
-`skep.worker.engine.process.adapters.programs`. Its stdin is the socket at which agents ask. Only
-root can open it, for whom systemd would start the same programs.
+The agent's systemd unit is sandboxed, and task processes must not inherit those restrictions; see
+`skep.worker.engine.process.adapters.programs`. The launcher's stdin is the listening socket that
+agents connect to. Only root can open it, and root could start the same commands through systemd
+anyway.
 
-Each program has a process here that waits for it. That process outlives this one, so that no exit
-code is lost when the launcher restarts."""
+Each command gets a forked helper that waits for it. The helper outlives the launcher, so no exit
+code is lost when the launcher restarts.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +26,11 @@ from skep.worker.engine.process.adapters import programs
 
 
 def main() -> None:
-    """Serve until a signal ends it."""
+    """Serve requests until terminated by a signal."""
     listening = socket.socket(fileno=os.dup(0))
-    with open(os.devnull) as nothing:
-        os.dup2(nothing.fileno(), 0)
-    # The kernel reaps the processes that answer.
+    with open(os.devnull) as devnull:
+        os.dup2(devnull.fileno(), 0)
+    # Let the kernel reap the forked helpers.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     write_log()
     # Children send their rejections here, since only this process can count them all.
@@ -46,16 +48,18 @@ def main() -> None:
                 listening.close()
                 rejections.close()
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                # The agent may end at any moment.
+                # The agent may exit at any time.
                 with contextlib.suppress(EOFError, ConnectionError):
                     serve(connection, reporting)
-                # Python's own end would take twice as long as all before.
+                # Normal interpreter shutdown would take twice as long as all the work before it.
                 os._exit(0)
 
 
 def serve(connection: socket.socket, reporting: socket.socket) -> None:
-    """Start one program, and say how it ends if the agent wants to know. A malformed request gets
-    EINVAL, and the reason is sent to `reporting`."""
+    """Start one command, and report its exit status if the agent is still waiting for it.
+
+    A malformed request gets EINVAL, and the reason is sent to `reporting`.
+    """
     try:
         program, files = programs.receive(connection)
     except Rejected as error:
@@ -68,19 +72,20 @@ def serve(connection: socket.socket, reporting: socket.socket) -> None:
     except OSError as error:
         programs.send_error(connection, error.errno or errno.EIO)
         return
-    for each in files:
-        os.close(each)
+    for fd in files:
+        os.close(fd)
     pidfd = os.pidfd_open(pid)
     programs.send_started(connection, pid, pidfd)
-    either = select.poll()
-    either.register(pidfd, select.POLLIN)
-    either.register(connection, select.POLLIN)
-    either.poll()
-    # It stays a zombie, so that the agent can signal its group until it closes the connection.
-    ended = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
-    if ended is not None:
-        is_exit = ended.si_code == os.CLD_EXITED
-        programs.send_exit(connection, ended.si_status if is_exit else -ended.si_status)
+    poller = select.poll()
+    poller.register(pidfd, select.POLLIN)
+    poller.register(connection, select.POLLIN)
+    poller.poll()
+    # Leave the process a zombie, so that the agent can signal its group until it closes the
+    # connection.
+    result = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+    if result is not None:
+        is_exit = result.si_code == os.CLD_EXITED
+        programs.send_exit(connection, result.si_status if is_exit else -result.si_status)
         connection.recv(1)
 
 

@@ -1,8 +1,8 @@
-"""The worker's agent as a process: `python -m skep.worker.main --config agent.json`.
+"""Run the worker agent: `python -m skep.worker.main --config agent.json`.
 
-SIGTERM and SIGINT end it and leave tasks running, which the next process adopts. The exit code is 0
-after a signal, 1 after an error that a restart may solve, and 2 for an invalid configuration, or a
-node that was removed from its cluster.
+On SIGTERM or SIGINT the agent exits and leaves its tasks running for the next agent to adopt. The
+exit code is 0 after a signal, 1 after an error that a restart may fix, and 2 if the configuration
+is invalid or the node was removed from its cluster.
 """
 
 from __future__ import annotations
@@ -84,58 +84,69 @@ from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
 
 log = logging.getLogger("skep.worker")
 
-# No request waits for an agent, and four looks a second were an eighth of an idle one's work.
+# No request blocks on an agent, and four checks per second accounted for an eighth of an idle
+# agent's work.
 STALLS_PERIOD_S = 1.0
 
 
 class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """agent.json. `managers` are control addresses, `metrics` is the address of metrics or "".
-    `netproxy` is the address of the node's netproxy ("unix:/path"), `plane` its data plane.
-    `docker` is the address of the node's Docker engine ("unix:///var/run/docker.sock"), or "" for a
-    node without containers. Their files are in `containers_dir`, by default beside the tasks'
-    folder. Unused images that this agent has pulled are removed after `image_unused_s`, and
-    leftovers while a disk is fuller than `disk_percent`; 0 disables either. `identity` is the
-    folder of the node's identity; see `skep.identity.adapters.credentials`. Plain processes run as
-    `process_user` unless their service names a user; "" is the agent's own. With `follows_role` the
-    agent starts and stops the machine's manager as the node's role changes. `shared_dir` is a
-    folder that all nodes share, and that has a folder `volumes`; by default, the storage that the
-    cluster provides is mounted beside the agent's folder. Without `confine_storage`, its GlusterFS
-    runs as a service of the machine, which other nodes can take over."""
+    """The contents of agent.json."""
 
     name: str
     node_id: str
     cluster_id: str
     address: str
     managers: tuple[str, ...]
+    """Control addresses of the managers."""
     data_dir: str
     tasks_dir: str
     metrics: str = ""
+    """Listen address for metrics, or "" to disable them."""
     netproxy: str = ""
+    """Address of the node's netproxy ("unix:/path")."""
     plane: str = "relay"
+    """The netproxy's data plane."""
     docker: str = ""
+    """Address of the Docker engine ("unix:///var/run/docker.sock"), or "" for a node without
+    containers.
+    """
     containers_dir: str = ""
+    """Directory for containers' files. Defaults to a sibling of `tasks_dir`."""
     image_unused_s: Annotated[float, msgspec.Meta(ge=0)] = CleanupPolicy().unused_s
+    """Images that this agent pulled are removed after being unused for this long. 0 disables
+    this.
+    """
     disk_percent: Annotated[int, msgspec.Meta(ge=0, le=100)] = DEFAULT_DISK_PERCENT
+    """Unused data is removed while disk usage exceeds this percentage. 0 disables this."""
     role: NodeRole = NodeRole.WORKER
     identity: str
+    """Directory that holds the node's identity; see `skep.identity.adapters.credentials`."""
     process_user: str = ""
+    """User that processes run as, unless their service specifies one. "" means the agent's user."""
     follows_role: bool = False
+    """Whether the agent starts and stops the local manager when the node's role changes."""
     shared_dir: str = ""
+    """Directory that all nodes share, with a `volumes` subdirectory. Defaults to the mount point of
+    the built-in storage.
+    """
     confine_storage: bool = True
-    mesh: str = ""  # Without effect. Older files have it.
+    """Whether GlusterFS runs in a sandbox. If not, it runs as a host service that other nodes can
+    take over.
+    """
+    mesh: str = ""  # Ignored. Accepted for compatibility with older files.
 
 
 def main() -> None:
     """Run until a signal arrives."""
     parser = argparse.ArgumentParser(prog="skep-worker", description=__doc__)
     parser.add_argument("--config", required=True, type=Path, help="agent.json")
-    parser.add_argument("--launcher", default="", help="the socket of skep-launcher")
+    parser.add_argument("--launcher", default="", help="socket of skep-launcher")
     arguments = parser.parse_args()
     write_log()
     try:
         config = msgspec.json.decode(arguments.config.read_bytes(), type=ConfigFile)
         if not config.managers:
-            raise Rejected("managers: at least one control address is needed")
+            raise Rejected("managers: at least one control address is required")
         credentials = open_identity(Path(config.identity))
         disk = RealDisk(Path(config.data_dir))
         with asyncio.Runner() as runner:
@@ -154,7 +165,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     stop = asyncio.Event()
     failures: list[BaseException] = []
 
-    def escalated(error: BaseException) -> None:
+    def on_escalate(error: BaseException) -> None:
         failures.append(error)
         stop.set()
 
@@ -163,29 +174,29 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     managers = ManagerCalls(env, lambda: _managers(disk, config))
     images = _images(env, config, managers, credentials)
     engines.use_images(images)
-    own_storage = Path(config.data_dir).parent / "storage"
+    storage_dir = Path(config.data_dir).parent / "storage"
     pool = PoolKeeper(
         env,
         Gluster(
             NodeId(config.node_id),
-            own_storage,
+            storage_dir,
             Path(shared_folder(config)),
             Path(config.identity),
-            _create_confined(config, own_storage, launcher),
+            _create_confined(config, storage_dir, launcher),
         ),
-        lambda why: agent.fail_sharing(why),
+        lambda reason: agent.fail_sharing(reason),
         lambda key: membership.certify_storage(key),
     )
     storage = StorageWatch(env, engines.storage.why_not_ready, pool)
     base = _description(config, (*engines.process.notes, *await images.start()))
     describer = NodeDescriber(env, base, config.netproxy, engines.docker, storage)
-    describer.records = (*engines.records, own_storage)
+    describer.records = (*engines.records, storage_dir)
     describer.on_netproxy = engines.network.check
     membership = Membership(
         env, credentials, lambda: _managers(disk, config), follows_role=config.follows_role
     )
 
-    def directed(directive: NodeDirective) -> None:
+    def on_directive(directive: NodeDirective) -> None:
         membership.directed(directive)
         pool.directed(directive)
         removals.directed(directive)
@@ -197,10 +208,10 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
     )
     usages = _usages(engines)
     reclaimer = _reclaimer(env, config, engines, images, lambda: agent.view.core)
-    equipment = replace(
+    runtime = replace(
         engines.equipment,
         guard=Guards(Path(config.data_dir)).keep,
-        directed=directed,
+        directed=on_directive,
         install=partial(begin_installation, Path(config.data_dir, "upgrade")),
         volumes=volumes.begin,
         tasks=TaskJobs(env, lambda: agent.tasks, usages, engines.docker).begin,
@@ -217,7 +228,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         router=router_folder(config.netproxy),
         fingerprint=read_fingerprint(Path(config.data_dir)),
     )
-    agent = Agent(env, agent_config, equipment, escalated)
+    agent = Agent(env, agent_config, runtime, on_escalate)
     _serve_metrics(config, credentials, agent, usages, reclaimer)
     telemetry.watch_records(lambda: quarantine.count(describer.records))
     stalls = telemetry.watch_loop(env, STALLS_PERIOD_S)
@@ -227,25 +238,25 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
         env.spawn("storage/pool", agent.run_once_confirmed(pool.run))
     for name, work in (
         ("identity", credentials.follow(env)),
-        ("identity/renewal", membership.renew(escalated)),
+        ("identity/renewal", membership.renew(on_escalate)),
         ("volumes/removals", removals.run()),
         ("images", agent.run_once_confirmed(images.run)),
         ("memory", MemoryWatch(env, agent).run()),
         ("history", agent.run_once_confirmed(_recorder(env, config, managers, agent, engines).run)),
     ):
         env.spawn(name, work)
-    following = describer.follow(agent.describe, reclaimer)
+    watchers = describer.follow(agent.describe, reclaimer)
     log.info("worker=%s state=started managers=%s", config.name, ",".join(config.managers))
     _freeze_heap()
 
     await stop.wait()
-    is_removed = any(isinstance(each, NodeRemoved) for each in failures)
-    log.info("worker=%s state=stopping tasks=%s", config.name, "end" if is_removed else "run on")
-    for each in (stalls, *following):
-        each.cancel()
+    is_removed = any(isinstance(error, NodeRemoved) for error in failures)
+    log.info("worker=%s state=stopping tasks=%s", config.name, "end" if is_removed else "continue")
+    for task in (stalls, *watchers):
+        task.cancel()
     await agent.stop()
     if is_removed:
-        # The cluster has replaced them, and can't reach them any more.
+        # The cluster has replaced these tasks and can no longer reach them.
         await end_tasks(engines, saved_assignments(disk, config.cluster_id, config.node_id))
     await images.close()
     await engines.close()
@@ -253,7 +264,7 @@ async def _run(config: ConfigFile, disk: RealDisk, credentials: Credentials, lau
 
 
 def _freeze_heap() -> None:
-    """Exclude the objects of the start from garbage collection."""
+    """Exclude objects created during startup from garbage collection."""
     gc.collect()
     gc.freeze()
 
@@ -266,7 +277,7 @@ def _stop_on_signals(stop: asyncio.Event) -> None:
 def _images(
     env: Env, config: ConfigFile, managers: ManagerCalls, credentials: Credentials
 ) -> NodeImages:
-    """The cluster's own images on this node."""
+    """Create the node's image store."""
     settings = ImageSettings(
         folder=str(Path(config.data_dir).parent / "images"),
         host=config.address,
@@ -283,7 +294,7 @@ def _reclaimer(
     images: NodeImages,
     core: Callable[[], AgentCore | None],
 ) -> Reclaimer:
-    """Monitors the node's disks, and removes leftovers under pressure."""
+    """Create the reclaimer, which monitors the node's disks and frees space under pressure."""
     tasks: dict[str, TaskLeftovers] = {PROCESS: engines.process.leftovers}
     cleaner = None if engines.docker is None else engines.docker.cleaner
     if engines.docker is not None:
@@ -302,9 +313,9 @@ def _reclaimer(
 def _recorder(
     env: Env, config: ConfigFile, managers: ManagerCalls, agent: Agent, engines: Engines
 ) -> Recorder:
-    """Takes readings for the history."""
-    folder, traffic = Path(config.tasks_dir), engines.network.traffic
-    meter = Meter(env, lambda: agent.tasks, partial(_usages, engines), folder, traffic)
+    """Create the recorder, which samples resource usage for the time-series store."""
+    directory, traffic = Path(config.tasks_dir), engines.network.traffic
+    meter = Meter(env, lambda: agent.tasks, partial(_usages, engines), directory, traffic)
     return Recorder(env, managers, meter.read)
 
 
@@ -330,15 +341,17 @@ def _serve_metrics(
 def _exit_code(config: ConfigFile, failures: list[BaseException]) -> int:
     for failure in failures:
         if isinstance(failure, NodeRemoved):
-            again = "to have this machine join again: skep leave, then skep join"
-            print(f"skep-worker: {failure}; {again}", file=sys.stderr)
+            hint = "to rejoin the cluster, run skep leave and then skep join"
+            print(f"skep-worker: {failure}; {hint}", file=sys.stderr)
             return 2
         log.error("worker=%s state=failed why=%s", config.name, failure)
     return 1 if failures else 0
 
 
 def _managers(disk: RealDisk, config: ConfigFile) -> tuple[str, ...]:
-    """The addresses that the cluster reported last, then the configured ones."""
+    """Return the manager addresses that the cluster last reported, followed by the configured
+    addresses.
+    """
     reported = manager_addresses.load(disk, ClusterId(config.cluster_id))
     return tuple(dict.fromkeys((*reported, *config.managers)))
 
@@ -350,8 +363,11 @@ def _create_confined(config: ConfigFile, directory: Path, launcher: str) -> Conf
 
 
 def shared_folder(config: ConfigFile) -> str:
-    """Where shared volumes are. What the cluster provides is mounted where nothing is ever deleted
-    as a whole: the files would go with it."""
+    """Return the directory that holds shared volumes.
+
+    The built-in storage is mounted outside any directory that is ever deleted recursively, which
+    would delete the volumes' data too.
+    """
     return config.shared_dir or str(MOUNTS / config.node_id)
 
 
@@ -372,7 +388,9 @@ def _engine_settings(config: ConfigFile, launcher: str) -> EngineSettings:
 
 
 def _description(config: ConfigFile, notes: Pairs) -> NodeDescription:
-    """The node's description, without what its netproxy and its Docker engine add."""
+    """Return the node description, without the parts that the netproxy and the Docker engine
+    add.
+    """
     return NodeDescription(
         hostname=config.name,
         address=config.address,

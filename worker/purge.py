@@ -1,6 +1,7 @@
-"""Ends a node's tasks when no agent is running any more: `python -m skep.worker.purge`.
+"""Stop and remove a node's tasks while no agent is running: `python -m skep.worker.purge`.
 
-Agents leave tasks running when they stop. So this runs when a whole node is stopped or removed.
+Agents leave tasks running when they exit, so this command is used when a whole node is stopped or
+removed.
 """
 
 from __future__ import annotations
@@ -29,20 +30,22 @@ Assignments = Mapping[TaskId, Assignment]
 
 
 def main() -> None:
-    """Stop and remove all tasks of a node, by the newest stop policies that its agent has saved."""
+    """Stop and remove all tasks of a node, using the latest stop policies that its agent saved."""
     parser = argparse.ArgumentParser(prog="skep-purge", description=__doc__)
-    parser.add_argument("tasks", type=Path, help="the node's folder of tasks")
-    parser.add_argument("node_id", help="the node's id")
-    parser.add_argument("cluster_id", help="the cluster's id")
-    parser.add_argument("agent", type=Path, help="the folder of the node's agent")
-    parser.add_argument("--docker", default="", help="its Docker engine: unix:///run/docker.sock")
-    parser.add_argument("--containers", default="", help="the folder of its containers' files")
+    parser.add_argument("tasks", type=Path, help="task directory of the node")
+    parser.add_argument("node_id", help="node ID")
+    parser.add_argument("cluster_id", help="cluster ID")
+    parser.add_argument("agent", type=Path, help="state directory of the agent")
+    parser.add_argument(
+        "--docker", default="", help="Docker engine address, such as unix:///run/docker.sock"
+    )
+    parser.add_argument("--containers", default="", help="directory for containers' files")
     arguments = parser.parse_args()
     logging.basicConfig(level=logging.WARNING, stream=sys.stderr, format="%(message)s")
     if not arguments.tasks.is_dir():
         return
     try:
-        # Its lock excludes agents and other purges.
+        # Opening the disk takes a lock that excludes agents and other purges.
         disk = RealDisk(arguments.agent)
         assignments = saved_assignments(disk, arguments.cluster_id, arguments.node_id)
         settings = EngineSettings(
@@ -59,7 +62,10 @@ def main() -> None:
 
 
 def saved_assignments(disk: Disk, cluster_id: str, node_id: str) -> Assignments:
-    """The saved assignments. Without them, tasks are stopped as they were prepared to be."""
+    """Return the saved assignments, or {} if they cannot be loaded.
+
+    A task without an assignment is stopped with the policy it was prepared with.
+    """
     try:
         return StateStore.open(disk, ClusterId(cluster_id), NodeId(node_id)).state.assignments
     except Rejected as error:
@@ -72,25 +78,25 @@ async def _purge(env: Env, settings: EngineSettings, assignments: Assignments) -
     try:
         await end_tasks(engines, assignments)
     finally:
-        # Warnings about open connections would hide the error.
+        # Otherwise, warnings about open connections would obscure the error.
         await engines.close()
 
 
 async def end_tasks(engines: Engines, assignments: Assignments) -> None:
-    """Stop and remove all tasks, with their secrets. No agent may work with these engines."""
-    every = engines.equipment.engines.values()
-    await asyncio.gather(*(_purge_engine(engine, assignments) for engine in every))
+    """Stop and remove all tasks and their secrets. No agent may be using these engines."""
+    all_engines = engines.equipment.engines.values()
+    await asyncio.gather(*(_purge_engine(engine, assignments) for engine in all_engines))
     if engines.docker is not None:
         engines.docker.let_go_of_memory()
 
 
 async def _purge_engine(engine: Engine, assignments: Assignments) -> None:
-    async def end(task: ExistingTask) -> None:
+    async def purge_task(task: ExistingTask) -> None:
         known = assignments.get(task.task_id)
         await engine.stop(task.task_id, None if known is None else policy_of(known))
         await engine.remove(task.task_id, *retained_volumes(known, task.volumes))
 
-    await asyncio.gather(*map(end, await engine.existing()))
+    await asyncio.gather(*map(purge_task, await engine.existing()))
 
 
 if __name__ == "__main__":

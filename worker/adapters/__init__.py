@@ -1,1 +1,1 @@
-"""Where the agent touches the machine it runs on."""
+"""Adapters between the agent and its host."""

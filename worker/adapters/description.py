@@ -1,15 +1,16 @@
-"""The node's description, kept up to date with its netproxy, its Docker engine and its storage.
+"""Keeps the node description in sync with the netproxy, the Docker engine and storage.
 
-The netproxy starts at the same moment as the agent, which waits for it a little, so that the first
-registration is complete. A node without a netproxy registers all the same, with a note. A netproxy
-that doesn't answer later on changes nothing.
+The netproxy starts at the same time as the agent, so the agent waits briefly for it to make the
+first registration complete. A node without a netproxy still registers, with an attribute that
+reports the problem. If the netproxy stops responding later, the description does not change.
 
-A Docker engine that is away for a moment, as during an update, changes nothing either, since its
-calls are retried. One that stays away is removed from the description, so that managers place its
-tasks elsewhere, until it answers again.
+A short Docker outage, such as an engine upgrade, does not change it either, because engine calls
+are retried. After a longer outage the engine is removed from the description until it responds
+again, so that managers schedule its tasks elsewhere.
 
-An agent records each step of a task before it takes it. On a full disk it can't, so that managers
-place tasks elsewhere and show why those on the node neither start nor stop.
+The agent persists each step of a task before taking it, which fails on a full disk. The description
+reports this, so that managers schedule tasks elsewhere and can show why the node's tasks neither
+start nor stop.
 """
 
 from __future__ import annotations
@@ -46,24 +47,30 @@ METHOD = "skep.v1.Attach/Facts"
 NETWORK_NOTE = "network.plane"
 MOUNT_TABLE = Path("/proc/self/mountinfo")
 RECORDS_NOTE = "records.unreadable"
-# Records are read at the start; people delete the unreadable ones at any time.
+# Records are read at startup, but users can delete the quarantined files at any time.
 RECORDS_PERIOD_S = 5.0
-# A node whose storage has gone gets no tasks that need it, and they would only wait there.
+# A node that has lost its storage must stop receiving tasks that need it, which would only hang
+# there.
 STORAGE_PERIOD_S = 2.0
-# A file system that is waiting for its servers answers nothing, for ever if they don't return.
+# A file system blocks while it waits for its servers, indefinitely if they never return.
 STORAGE_DEADLINE_S = 5.0
-# A fraction of the silence after which a node counts as lost, since its tasks wait for the agent.
+# A fraction of the timeout after which a node is considered lost, because its tasks wait for the
+# agent.
 PATIENCE_S = 2.0
 PAUSE_S = 0.1
-# One call on a unix socket, for changes that are never urgent.
+# Each poll is one call on a Unix socket, and the changes are never urgent.
 NETWORK_PERIOD_S = 5.0
-# Less than the agent's own retries take, so that a task it gives up isn't placed here again.
+# Shorter than the agent's own retries, so that a task that the agent gives up on is not scheduled
+# here again.
 AWAY_S = 10.0
 DOCKER_PERIOD_S = 2.0
 
 
 class NodeDescriber:
-    """Describes a node by its `base` and the notes of others. `netproxy` is an address, or ""."""
+    """Builder of the node description from `base` and the attributes that components report.
+
+    `netproxy` is the netproxy's address, or "" if there is none.
+    """
 
     def __init__(
         self,
@@ -84,12 +91,14 @@ class NodeDescriber:
         self._record_notes: Pairs = ()
         self._disks = DiskCondition()
         self.records: Sequence[Path] = ()
-        """The folders in which unreadable records may lie aside."""
+        """Directories that may contain quarantined records."""
         self.on_netproxy: Callable[[], None] = lambda: None
-        """Called when the netproxy has other notes, perhaps since it could not read its records."""
+        """Called when the netproxy's attributes change, for example because it could not read its
+        records.
+        """
 
     async def begin(self) -> NodeDescription:
-        """The first description."""
+        """Return the initial description."""
         self._network_notes = await network_notes(self._env, self._netproxy)
         if self._docker is not None:
             self._docker_notes = await docker_notes(self._docker)
@@ -99,7 +108,7 @@ class NodeDescriber:
     def follow(
         self, on_change: Callable[[NodeDescription], None], reclaimer: Reclaimer
     ) -> list[asyncio.Task[None]]:
-        """Call `on_change` with each further description. Starts the `reclaimer`."""
+        """Start `reclaimer` and the watchers, and call `on_change` with each new description."""
 
         def network_changed(notes: Pairs) -> None:
             self._network_notes = notes
@@ -118,7 +127,7 @@ class NodeDescriber:
             self._disks = condition
             on_change(self._description())
 
-        async def follow_records() -> None:
+        async def watch_records() -> None:
             while True:
                 before = self._record_notes
                 self._record_notes = quarantine.notes(RECORDS_NOTE, self.records)
@@ -128,16 +137,16 @@ class NodeDescriber:
 
         network = follow_network(self._env, self._netproxy, self._network_notes, network_changed)
         storage = self._storage.follow(self._storage_notes, storage_changed)
-        following = [
+        watchers = [
             self._env.spawn("description/network", network),
             self._env.spawn("description/storage", storage),
             *reclaimer.start(disk_changed),
-            self._env.spawn("description/records", follow_records()),
+            self._env.spawn("description/records", watch_records()),
         ]
         if self._docker is not None:
             docker = follow_docker(self._env, self._docker, self._docker_notes, docker_changed)
-            following.append(self._env.spawn("description/docker", docker))
-        return following
+            watchers.append(self._env.spawn("description/docker", docker))
+        return watchers
 
     def _description(self) -> NodeDescription:
         docker = self._docker_notes
@@ -158,9 +167,11 @@ class NodeDescriber:
 
 
 class StorageWatch:
-    """Asks whether shared volumes can be used on this node. `why_not_ready` returns why they can't,
-    or ""; it may block for ever, which is a reason as well. The `pool` is what the cluster
-    provides."""
+    """Monitor of whether shared volumes are usable on this node.
+
+    `why_not_ready` returns the reason why they are unusable, or "". It may block indefinitely,
+    which also counts as not ready. `pool` is the cluster's built-in storage.
+    """
 
     def __init__(self, env: Env, why_not_ready: Callable[[], str], pool: PoolKeeper) -> None:
         self._env = env
@@ -170,23 +181,23 @@ class StorageWatch:
         self._asking: asyncio.Task[str] | None = None
 
     async def notes(self) -> Pairs:
-        """The node's note about it."""
+        """Return the node's storage attributes."""
         if self._asking is None:
-            ask = self._work.in_thread(self._why_not_ready)
-            self._asking = self._work.keep("storage/ready", ask)
+            check = self._work.in_thread(self._why_not_ready)
+            self._asking = self._work.keep("storage/ready", check)
         try:
             await self._env.clock.within(STORAGE_DEADLINE_S, asyncio.wait((self._asking,)))
         except TimeoutError:
-            why = f"it has not answered for {STORAGE_DEADLINE_S:g} s"
+            reason = f"no response within {STORAGE_DEADLINE_S:g} s"
         else:
-            asked, self._asking = self._asking, None
-            why = asked.result()
-            why = why and (self._pool.why_not_ready or why)
-        said = f"{NOT_READY}: {why}" if why else "ready"
-        return (*self._pool.notes, *mount_notes(), (STORAGE_NOTE + SHARED, said))
+            finished, self._asking = self._asking, None
+            reason = finished.result()
+            reason = reason and (self._pool.why_not_ready or reason)
+        state = f"{NOT_READY}: {reason}" if reason else "ready"
+        return (*self._pool.notes, *mount_notes(), (STORAGE_NOTE + SHARED, state))
 
     async def follow(self, sent: Pairs, on_change: Callable[[Pairs], None]) -> None:
-        """Call `on_change` when the notes differ from those `sent` last."""
+        """Call `on_change` whenever the attributes change, starting from `previous`."""
         while True:
             await self._env.clock.sleep(self._env.until_tick(STORAGE_PERIOD_S))
             notes = await self.notes()
@@ -197,39 +208,43 @@ class StorageWatch:
 
 
 def mount_notes() -> Pairs:
-    """The note about network file systems; () if the node has none. Reading the mount table does
-    not wait for their servers."""
+    """Return the attribute that lists network file systems, or () if the node has none.
+
+    Reading the mount table does not block on their servers.
+    """
     mounts = describe_mounts(MOUNT_TABLE.read_text(errors="replace"))
     return ((MOUNTS_NOTE, mounts),) if mounts else ()
 
 
 async def network_notes(env: Env, address: str) -> Pairs:
-    """The notes of the netproxy at `address` ("unix:/path"); () without an address, and for a
-    release that has none."""
+    """Return the attributes of the netproxy at `address` ("unix:/path").
+
+    The result is () if `address` is empty or the netproxy's version does not report attributes.
+    """
     if not address:
         return ()
-    gives_up_at = env.now() + PATIENCE_S
-    why = ""
-    while (left_s := gives_up_at - env.now()) > 0:
+    deadline = env.now() + PATIENCE_S
+    last_error = ""
+    while (remaining_s := deadline - env.now()) > 0:
         channel = env.transport.channel(address)
         try:
-            return await _ask_netproxy(channel, left_s)
+            return await _ask_netproxy(channel, remaining_s)
         except (CallError, Rejected) as error:
-            why = str(error)
+            last_error = str(error)
         finally:
             await channel.close()
         await env.clock.sleep(PAUSE_S)
-    log.warning("notes=incomplete why=%r", why)
-    text = f"not known: netproxy did not answer in {PATIENCE_S:g} s after the start"
+    log.warning("notes=incomplete why=%r", last_error)
+    text = f"not known: netproxy did not respond within {PATIENCE_S:g} s of startup"
     return ((NETWORK_NOTE, text),)
 
 
 async def follow_network(
     env: Env, address: str, sent: Pairs, on_change: Callable[[Pairs], None]
 ) -> None:
-    """Call `on_change` when the netproxy's notes differ from those `sent` last."""
+    """Call `on_change` whenever the netproxy's attributes change, starting from `previous`."""
     while address:
-        # A connection costs several times as much as a call, and is kept until one fails.
+        # Connecting costs several times as much as a call, so reuse the channel until a call fails.
         channel = env.transport.channel(address)
         try:
             while True:
@@ -256,7 +271,10 @@ async def _ask_netproxy(channel: Channel, deadline_s: float) -> Pairs:
 
 
 async def docker_notes(engine: DockerEngine, before: Pairs = ()) -> DockerNotes:
-    """The Docker engine's notes, which say so if it doesn't answer. `before` are its last ones."""
+    """Return the Docker engine's attributes, which report an outage if it does not respond.
+
+    `previous` holds its last known attributes.
+    """
     try:
         return DockerNotes(engines=(DOCKER,), notes=await engine.notes())
     except Retryable as error:
@@ -266,27 +284,27 @@ async def docker_notes(engine: DockerEngine, before: Pairs = ()) -> DockerNotes:
 async def follow_docker(
     env: Env, engine: DockerEngine, sent: DockerNotes, on_change: Callable[[DockerNotes], None]
 ) -> None:
-    """Call `on_change` when the Docker engine's notes differ from those `sent` last."""
-    silent_since: float | None = None
-    asked_at = env.now()
+    """Call `on_change` whenever the Docker engine's attributes change, starting from `previous`."""
+    unreachable_since: float | None = None
+    polled_at = env.now()
     while True:
         await env.clock.sleep(env.until_tick(DOCKER_PERIOD_S))
         if engine.watch.gone_since is not None:
-            now = DockerNotes(notes=away(engine.watch.why, sent.notes))
-        elif sent.engines and silent_since is None and env.now() < asked_at + AWAY_S:
-            # Asking at each tick would be a tenth of an idle agent's work.
+            current = DockerNotes(notes=away(engine.watch.why, sent.notes))
+        elif sent.engines and unreachable_since is None and env.now() < polled_at + AWAY_S:
+            # Polling on every tick would account for a tenth of an idle agent's work.
             continue
         else:
-            # An engine that hangs keeps its connections open, so ask it.
-            asked_at = env.now()
-            now = await docker_notes(engine, sent.notes)
-        if now.engines:
-            silent_since = None
-        elif silent_since is None:
-            silent_since = engine.watch.gone_since or env.now()
-        is_short = silent_since is not None and env.now() - silent_since < AWAY_S
-        if now == sent or (is_short and sent.engines):
+            # A hung engine keeps its connections open, so it has to be polled.
+            polled_at = env.now()
+            current = await docker_notes(engine, sent.notes)
+        if current.engines:
+            unreachable_since = None
+        elif unreachable_since is None:
+            unreachable_since = engine.watch.gone_since or env.now()
+        is_brief_outage = unreachable_since is not None and env.now() - unreachable_since < AWAY_S
+        if current == sent or (is_brief_outage and sent.engines):
             continue
-        log.info("docker=%s notes=changed", "there" if now.engines else "gone")
-        sent = now
-        on_change(now)
+        log.info("docker=%s notes=changed", "there" if current.engines else "gone")
+        sent = current
+        on_change(current)

@@ -1,4 +1,4 @@
-"""The engines of a node: the process engine, and Docker's where the node has one."""
+"""A node's engines: the process engine, and the Docker engine if the node has one."""
 
 from __future__ import annotations
 
@@ -27,40 +27,44 @@ if TYPE_CHECKING:
 
 
 class EngineSettings(Struct, frozen=True, kw_only=True):
-    """The engines' settings. `netproxy` and `docker` are addresses, or "". `containers` is the
-    folder of the Docker engine's own files. Without `cleanup` no images are removed. Processes run
-    as `process_user` unless their service names a user. `shared` is the folder that all nodes
-    share, or "". `launcher` is the socket of the program that starts processes, or "" if this one
-    does."""
+    """Configuration of a node's engines."""
 
     node_id: str
     cluster_id: str
     tasks: str
+    """Directory for the process engine's tasks."""
     containers: str = ""
+    """Directory for the files of Skep's Docker engine adapter."""
     netproxy: str = ""
+    """Address of the netproxy, or "" if there is none."""
     plane: str = "relay"
     docker: str = ""
+    """Address of the Docker daemon, or "" if there is none."""
     process_user: str = ""
+    """User that processes run as, unless their service specifies one."""
     cleanup: CleanupPolicy | None = None
+    """Image cleanup policy. If None, images are never removed."""
     shared: str = ""
+    """Directory that all nodes share, or "" if there is none."""
     launcher: str = ""
+    """Socket of the launcher that starts processes, or "" if the agent starts them itself."""
 
 
 class Engines:
-    """All engines of one node, and what they share. Must be made on a loop."""
+    """All engines of one node and their shared state. Must be created on the event loop."""
 
     def __init__(self, env: Env, settings: EngineSettings) -> None:
         names = ENGINES if settings.docker else (PROCESS,)
         network = self.network = TaskNetwork(env, settings.netproxy, settings.plane, names)
         dependencies = Dependencies()
-        folder = Path(settings.tasks)
-        # The folders with the records of the agent and of its engines.
-        self.records = (Path(env.disk.folder), folder, _containers(settings))
-        self.storage = Storage(DriverPlaces(str(folder.parent), settings.shared))
+        directory = Path(settings.tasks)
+        # Directories that hold the records of the agent and its engines.
+        self.records = (Path(env.disk.folder), directory, _containers(settings))
+        self.storage = Storage(DriverPlaces(str(directory.parent), settings.shared))
         defaults = TaskDefaults(
             settings.process_user, self.storage, settings.launcher, bool(settings.docker)
         )
-        self.process = ProcessEngine(folder, env, settings.node_id, network, defaults)
+        self.process = ProcessEngine(directory, env, settings.node_id, network, defaults)
         self.docker: DockerEngine | None = None
         if settings.docker:
             self.docker = _docker(env, settings, network, dependencies, self.storage)
@@ -77,7 +81,7 @@ class Engines:
         await self.docker.check_task_volumes(task_id)
 
     def use_images(self, images: NodeImages) -> None:
-        """Have the Docker engine get images there."""
+        """Configure the Docker engine to get images from `images`."""
         if self.docker is not None:
             self.docker.images.offers = images
             images.pulled.info = self.docker.images.info
@@ -88,7 +92,7 @@ class Engines:
                 self.docker.cleaner.offers = images
 
     async def close(self) -> None:
-        """Close all engines; running tasks keep running."""
+        """Close all engines. Running tasks are not affected."""
         if self.docker is not None:
             await self.docker.close()
         await self.process.close()
@@ -105,7 +109,8 @@ def _docker(
     dependencies: Dependencies,
     storage: Storage,
 ) -> DockerEngine:
-    # Its client takes 15 MB of memory, which nodes without containers save.
+    # Imported lazily: the Docker client needs 15 MB of memory, which nodes without containers can
+    # save.
     from skep.worker.engine.docker.adapters.api import Api
     from skep.worker.engine.docker.adapters.engine import DockerEngine
     from skep.worker.engine.docker.adapters.files import Places

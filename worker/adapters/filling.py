@@ -1,8 +1,9 @@
-"""Copies an image's files into an empty volume that others may write to at the same time.
+"""Populates an empty volume from an image while other nodes may be writing to it.
 
-The copy runs confined to the volume, like a restore. It is made in a staging directory of this
-node, which is renamed to READY when it is complete. Any node that finds READY moves its entries
-into place before it starts a task. So nothing is overwritten, and no task sees part of a copy."""
+Like a restore, the copy runs confined to the volume. It goes into a per-node staging directory,
+which is renamed to READY once complete. Any node that finds READY moves its entries into place
+before starting a task. As a result, nothing is overwritten and no task sees a partial copy.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +25,8 @@ COPY_DEADLINE_S = 900.0
 STAGING_PREFIX = ".skep-populating-"
 READY = f"{STAGING_PREFIX}ready"
 
-# The arguments are the type, options and device of the volume, and the directory to copy. That is
-# opened first, since it may be below /mnt.
+# Arguments: the volume's type, options and device, and the directory to copy. The directory is
+# opened first because it may be under /mnt.
 _MOUNTING = """
 set -e
 if [ -n "$4" ]; then exec 8<"$4"; fi
@@ -39,10 +40,10 @@ is_empty() {{
   [ ! -d "$ready" ] &&
     [ -z "$(find . -mindepth 1 -maxdepth 1 ! -name '{STAGING_PREFIX}*' -print -quit)" ]
 }}
-# A step may fail because another node has finished first, and has removed this node's copy.
+# A step can fail because another node finished first and removed this node's copy.
 fail_if_empty() {{ if is_empty; then exit 1; fi; }}
 exec 9<.
-# This only saves work: not every file system has locks, and any task can hold this one.
+# The lock is only an optimization: some file systems have no locks, and any task can hold it.
 flock -w 60 9 2>&1 || true
 rm -rf "$staging"
 trap 'rm -rf "$staging"' EXIT
@@ -55,21 +56,21 @@ if is_empty; then
   mv -T "$staging" "$ready" || fail_if_empty
 fi
 if [ -d "$ready" ]; then
-  # Entered once, since another writer may replace it with a link. An entry stays behind if such a
-  # writer has created it meanwhile.
+  # Change into it only once, because another writer may replace it with a symlink. Entries that
+  # another writer has already created are not overwritten.
   (
     cd -P "$ready" && [ "$(pwd -P)" = "/mnt/$ready" ] &&
       find . -mindepth 1 -maxdepth 1 -exec mv -n -t /mnt {{}} +
   ) || true
   find "$ready" -mindepth 1 -maxdepth 1 -printf '%f\\0' | xargs -0r stat --printf= --
 fi
-# A node that is still copying removes the rest of its own.
+# A node that is still copying cleans up the rest of its staging directory itself.
 rm -rf {STAGING_PREFIX}* || true
 """
 
 
 class ConfinedFiller:
-    """Implements `skep.worker.engine.docker.adapters.populate.Filler`. Needs root."""
+    """Implementation of `skep.worker.engine.docker.adapters.populate.Filler`. Requires root."""
 
     def __init__(self, env: Env, node_id: str, launcher: str) -> None:
         self._env = env
@@ -84,30 +85,34 @@ class ConfinedFiller:
             except OSError:
                 return False
         script = _mount_script(subpath) + "ls -AU | head -n 100"
-        output, why = await self._run(name, (script, "sh", *_arguments(volume)), CHECK_DEADLINE_S)
-        return not why and _is_populated(output.splitlines())
+        output, error = await self._run(name, (script, "sh", *_arguments(volume)), CHECK_DEADLINE_S)
+        return not error and _is_populated(output.splitlines())
 
     async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
-        copying = f"staging={self._staging}{_COPYING}"
-        words = (_mount_script(subpath) + CONFINING, copying, *_arguments(volume), directory)
-        return (await self._run(name, words, COPY_DEADLINE_S))[1]
+        copy_script = f"staging={self._staging}{_COPYING}"
+        args = (_mount_script(subpath) + CONFINING, copy_script, *_arguments(volume), directory)
+        return (await self._run(name, args, COPY_DEADLINE_S))[1]
 
     async def _run(self, name: str, words: tuple[str, ...], deadline_s: float) -> tuple[str, str]:
-        """Run a script in its own mount namespace. Returns its output, and why it failed or ""."""
+        """Run a script in a new mount namespace, and return its output and its error ("" on
+        success).
+        """
         argv = ("unshare", "--mount", "--propagation", "private", "--", "sh", "-c", *words)
-        # This action has no input, and is killed when it is closed.
+        # MEASURE takes no input, and its process is killed on close.
         job = VolumeJob(name=name, action=VolumeAction.MEASURE)
-        starting = start_work(self._env, self._work, self._launcher, job, Program(argv=argv))
+        start = start_work(self._env, self._work, self._launcher, job, Program(argv=argv))
         try:
-            running = await self._work.begin(f"volumes/{name}/fill", starting)
+            process = await self._work.begin(f"volumes/{name}/fill", start)
         except OSError as error:
-            raise Retryable(f"volume {name} can't be populated: {error}") from error
+            raise Retryable(f"cannot populate volume {name}: {error}") from error
         try:
-            return await self._env.clock.within(deadline_s, _read_result(running))
+            return await self._env.clock.within(deadline_s, _read_result(process))
         except TimeoutError:
-            raise Retryable(f"volume {name} was not populated within {deadline_s:g} s") from None
+            raise Retryable(
+                f"timed out after {deadline_s:g} s while populating volume {name}"
+            ) from None
         finally:
-            await running.close()
+            await process.close()
 
 
 def _arguments(volume: MountSource) -> tuple[str, str, str]:
@@ -115,9 +120,11 @@ def _arguments(volume: MountSource) -> tuple[str, str, str]:
 
 
 def _mount_script(subpath: str) -> str:
-    below = posixpath.normpath(subpath)
-    # A subpath that is missing or leads through a link is not populated.
-    return _MOUNTING + ("" if below == "." else f"{enter_command('/mnt', below)} || exit 0\n")
+    normalized = posixpath.normpath(subpath)
+    # A subpath that is missing or contains a symlink is not populated.
+    return _MOUNTING + (
+        "" if normalized == "." else f"{enter_command('/mnt', normalized)} || exit 0\n"
+    )
 
 
 def _list_some(directory: str) -> list[str]:

@@ -32,7 +32,7 @@ def read_fingerprint(directory: Path) -> str:
 
 
 def read_claim(directory: Path, address: str) -> MachineClaim | None:
-    """Return the claim of the agent that uses this directory; None if it has saved no lineage."""
+    """Return the claim of the agent that uses `directory`, or None if it has no saved lineage."""
     try:
         saved = decode_lineage((directory / PATH).read_bytes())
         fingerprint = read_fingerprint(directory)

@@ -1,7 +1,8 @@
-"""Installs a package of Skep on this node, for its cluster's administrator.
+"""Installs a Skep package on this node at the request of a cluster administrator.
 
-dpkg restarts the node's processes, including the agent. So it runs in a systemd unit of its own,
-and writes its output to a file."""
+dpkg restarts the node's processes, including the agent, so it runs in a separate systemd unit and
+writes its output to a file.
+"""
 
 from __future__ import annotations
 
@@ -18,22 +19,27 @@ from skep.errors import Rejected
 
 log = logging.getLogger(__name__)
 
-# The package's folder; see deploy/package.
+# Installation directory of the package; see deploy/package.
 PREFIX = "/opt/skep"
 SYSTEMD = Path("/run/systemd/system")
 UNIT = "skep-upgrade"
-# Ten times what it takes today.
+# Ten times the current package size.
 SIZE_LIMIT_BYTES = 400 * 1024 * 1024
-# The part of a failed installation's output that is reported.
+# How much of a failed installation's output is reported.
 ERROR_BYTES = 2000
 
 
 async def begin_installation(folder: Path, package: ReleasePackage) -> Installation:
-    """Prepare for a package. Raises Rejected if Skep isn't installed as one."""
+    """Prepare to receive a package.
+
+    Raises:
+        Rejected: Skep is not installed as a Debian package, or the package does not fit.
+    """
     search = ("dpkg-query", "--search", f"{PREFIX}/bin/skep")
     if not _has_dpkg() or (await _run(*search))[0] != 0:
         raise Rejected(
-            "Skep is not installed there as a Debian package under systemd; upgrade it by hand"
+            "Skep is not installed as a Debian package under systemd on this node; upgrade it "
+            "manually"
         )
     _make_folder(folder, package)
     return Installation(folder, package)
@@ -44,18 +50,20 @@ def _has_dpkg() -> bool:
 
 
 def _make_folder(folder: Path, package: ReleasePackage) -> None:
-    """An empty folder with room for the package. Raises Rejected."""
+    """Create an empty directory for the package. Raises Rejected if the package does not fit."""
     if not 0 < package.size_bytes <= SIZE_LIMIT_BYTES:
-        raise Rejected(f"size_bytes: a package has 1 to {SIZE_LIMIT_BYTES} bytes")
+        raise Rejected(f"size_bytes: must be between 1 and {SIZE_LIMIT_BYTES}")
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(mode=0o700, parents=True)
     if shutil.disk_usage(folder).free < 2 * package.size_bytes:
-        raise Rejected(f"no space is left in {folder} for the package")
+        raise Rejected(f"not enough free space in {folder} for the package")
 
 
 class Installation:
-    """One installation; see `skep.worker.engine.protocol.Execution`. It can be cancelled until the
-    package is complete."""
+    """A package installation, which can be canceled until the upload is complete.
+
+    Implements `skep.worker.engine.protocol.Execution`.
+    """
 
     def __init__(self, folder: Path, package: ReleasePackage) -> None:
         self._package = package
@@ -68,7 +76,7 @@ class Installation:
         self._is_whole = asyncio.Event()
 
     async def send(self, data: bytes) -> None:
-        """Receive a part of the package."""
+        """Receive a chunk of the package."""
         self._received += len(data)
         if self._received > self._package.size_bytes:
             self._is_whole.set()
@@ -77,16 +85,19 @@ class Installation:
             self._file.write(data)
 
     async def end_input(self) -> None:
-        """The package is complete."""
+        """Mark the upload as complete."""
         self._file.close()
         self._is_whole.set()
 
     async def resize(self, size: TerminalSize) -> None:
-        """No effect: there is no terminal."""
+        """Do nothing, because there is no terminal."""
 
     async def receive(self) -> ExecOutput:
-        """First a request for the package, then the installation's result, unless dpkg restarts
-        this process before."""
+        """Return an empty output to request the package, and on the next call the installation's
+        result.
+
+        dpkg may restart this process before the result is returned.
+        """
         if not self._is_ready:
             self._is_ready = True
             return ExecOutput()
@@ -98,18 +109,18 @@ class Installation:
         return ExecOutput(exit_code=0)
 
     async def close(self) -> None:
-        """Receive no more."""
+        """Stop receiving the package."""
         self._file.close()
 
     async def _install(self) -> None:
         package = self._package
         if (self._received, self._digest.hexdigest()) != (package.size_bytes, package.sha256):
-            raise Rejected("the package was damaged on its way; nothing was changed")
+            raise Rejected("the package was corrupted in transit; nothing was changed")
         code, output = await _run(
             "dpkg-deb", "--show", "--showformat", "${Package} ${Version}", str(self._path)
         )
         if code or output != f"skep {package.release}":
-            raise Rejected(f"this is no package of Skep {package.release}, but: {output}")
+            raise Rejected(f"invalid package: expected Skep {package.release}, got: {output}")
         log.info("upgrade to=%s sha256=%s", package.release, package.sha256)
         code, output = await _run(
             *("systemd-run", "--quiet", "--collect", "--wait", f"--unit={UNIT}"),
@@ -123,7 +134,7 @@ class Installation:
 
 
 async def _run(*command: str) -> tuple[int, str]:
-    """A program's exit code and output."""
+    """Run a command and return its exit code and output."""
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=subprocess.DEVNULL,

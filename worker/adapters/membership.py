@@ -1,5 +1,6 @@
-"""Keeps the node's certificate valid, and runs a manager beside the agent while the node's role
-asks for it."""
+"""Renews the node's certificate, and runs a manager alongside the agent if the node's role requires
+one.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +31,11 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 
 
 class Membership:
-    """`managers` returns the managers' addresses. With `follows_role` the agent starts and stops
-    the machine's manager, by `skep.cli.machine.main`."""
+    """The node's certificate and role in the cluster.
+
+    `managers` returns the managers' addresses. If `follows_role` is set, the agent starts and stops
+    the local manager when the node's role changes.
+    """
 
     def __init__(
         self,
@@ -50,7 +54,7 @@ class Membership:
         self._changing: asyncio.Task[None] | None = None
 
     def directed(self, directive: NodeDirective) -> None:
-        """Apply what the cluster wants of the node."""
+        """Apply the leader's directive for this node."""
         self._serial = directive.authority_serial
         if directive.role is None or not self._follows_role:
             return
@@ -59,14 +63,16 @@ class Membership:
             self._changing = self._env.spawn("membership/role", self._change_role())
 
     async def renew(self, removed: Callable[[NodeRemoved], None]) -> None:
-        """Renew the identity while the agent runs. `removed` is called if managers refuse it."""
+        """Keep renewing the node's certificate, and call `on_removed` if the managers reject the
+        node.
+        """
         try:
             await keep_renewed(self._env, self._credentials, self._renewed, lambda: self._serial)
         except CallError as error:
             removed(NodeRemoved(error.message))
 
     async def certify_storage(self, public_key: bytes) -> IssuedIdentity:
-        """Request a certificate for the key of the node's GlusterFS. Raises CallError."""
+        """Request a certificate for the node's GlusterFS key. Raises CallError on failure."""
         return await self._renewed(public_key)
 
     async def _renewed(self, storage_key: bytes = b"") -> IssuedIdentity:
@@ -75,36 +81,38 @@ class Membership:
         transport = self._env.transport
         if self._credentials.note.expires_ns <= self._env.wall():
             transport = GrpcTransport((), self._credentials.for_renewal())
-        last = CallError(Code.UNAVAILABLE, "no manager is known")
+        last_error = CallError(Code.UNAVAILABLE, "no known managers")
         for address in self._managers():
             channel = transport.channel(address)
             try:
-                answer = await channel.call(RENEW, request, deadline_s=RENEW_DEADLINE_S)
-                return codec.decode(IssuedIdentity, answer)
+                response = await channel.call(RENEW, request, deadline_s=RENEW_DEADLINE_S)
+                return codec.decode(IssuedIdentity, response)
             except CallError as error:
                 if REMOVED in error.details:
                     raise
-                last = error
+                last_error = error
             finally:
                 await channel.close()
-        raise last
+        raise last_error
 
     async def _change_role(self) -> None:
-        pause_s = FIRST_PAUSE_S
-        done: NodeRole | None = None
-        while (role := self._role) is not done and role is not None:
+        delay_s = FIRST_PAUSE_S
+        applied: NodeRole | None = None
+        while (role := self._role) is not applied and role is not None:
             problem = await _set_role(role)
             if not problem:
-                done, pause_s = role, FIRST_PAUSE_S
+                applied, delay_s = role, FIRST_PAUSE_S
                 continue
             log.warning("role=%s not applied yet why=%s", role.value, problem)
-            await self._env.clock.sleep(pause_s)
-            pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
+            await self._env.clock.sleep(delay_s)
+            delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
 
 
 async def _set_role(role: NodeRole) -> str:
-    """Set up and start the machine's manager, or stop and remove it, if necessary. Returns an
-    error, or ""."""
+    """Set up and start the local manager, or stop and remove it, as `role` requires.
+
+    Returns an error message, or "" on success.
+    """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-P",

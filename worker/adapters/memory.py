@@ -1,8 +1,9 @@
-"""Looks for processes of tasks that the kernel has killed for memory.
+"""Detects task processes that the kernel has OOM-killed.
 
-A task whose first process lives goes on, perhaps without some of its workers, and its engine says
-nothing. The kernel counts them in a file of each control group. That is one small read for each
-task, every ten seconds: notifications would need a watch for each."""
+A task keeps running as long as its main process does, possibly without some of its workers, and its
+engine reports nothing. The kernel counts OOM kills in a file in each cgroup. Polling costs one
+small read per task every ten seconds, whereas notifications would need a watch per task.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ PERIOD_S = 10.0
 
 
 class MemoryWatch:
-    """See the module. Reports tasks that have lost processes to the agent."""
+    """Monitor that reports OOM kills in running tasks to the agent."""
 
     def __init__(self, env: Env, agent: Agent) -> None:
         self._env = env
@@ -29,7 +30,7 @@ class MemoryWatch:
         self._counter = KillCounter()
 
     async def run(self) -> None:
-        """Look while the agent runs."""
+        """Poll the OOM kill counters until canceled."""
         while True:
             await self._env.clock.sleep(self._env.until_tick(PERIOD_S))
             core = self._agent.view.core
@@ -40,17 +41,19 @@ class MemoryWatch:
 
 
 class KillCounter:
-    """Reads the kernel's counts. Calls block."""
+    """Reader of the kernel's OOM kill counters. All methods block."""
 
     def __init__(self) -> None:
         self._mounts = read_mounts(Path("/proc/self/mountinfo").read_text())
         self._paths: dict[TaskId, str] = {}
 
     def count(self, pids: Mapping[TaskId, int]) -> dict[TaskId, int]:
-        """The number of killed processes of tasks that have any. `pids` are their first
-        processes."""
+        """Return the number of OOM kills for each task that has any.
+
+        `pids` maps each task to its main process.
+        """
         self._paths = {id_: self._paths.get(id_) or self._path(id_, pids[id_]) for id_ in pids}
-        # A file is missing if the task has ended, or this kernel doesn't count.
+        # The file is missing if the task has exited or the kernel does not count OOM kills.
         return {
             task_id: count
             for task_id, path in self._paths.items()

@@ -1,4 +1,4 @@
-"""Measures what the node and its tasks use, for the history."""
+"""Samples the resource usage of the node and its tasks for the time-series store."""
 
 from __future__ import annotations
 
@@ -20,9 +20,14 @@ from skep.worker.engine.adapters.work import Work
 
 
 class Meter:
-    """`tasks` are those of this node, and `folder` is on the disk with their data. `usages` makes
-    what reads their usage for each engine, by the pid of a task's first process. `traffic` counts
-    connections and requests to services."""
+    """Sampler of the resource usage of a node and its tasks.
+
+    Args:
+        tasks: Returns the node's tasks.
+        usages: Builds, for each engine, a function that reads a task's usage given its main PID.
+        directory: A path on the disk that holds task data.
+        traffic: Returns the connection and request counters of services.
+    """
 
     def __init__(
         self,
@@ -42,7 +47,10 @@ class Meter:
         self._before: NodeCounts | None = None
 
     async def read(self) -> tuple[Reading, ...]:
-        """The use since the last call; nothing the first time. Raises OSError, ValueError."""
+        """Return the usage since the previous call, or () on the first call.
+
+        Raises OSError or ValueError if a kernel file cannot be read or parsed.
+        """
         traffic = await self._traffic()
         return await self._work.in_thread(self._read, self._env.now(), self._running(), traffic)
 
@@ -73,27 +81,30 @@ class Meter:
             _links(),
             os.sysconf("SC_CLK_TCK"),
         )
-        now = NodeCounts(
+        current = NodeCounts(
             at_s,
             counts,
             used_memory(_text("/proc/meminfo")),
             shutil.disk_usage(self._folder).used,
             tasks,
-            {(each.subject, each.service, each.name): each.values for each in traffic},
+            {(count.subject, count.service, count.name): count.values for count in traffic},
         )
-        before, self._before = self._before, now
-        return () if before is None else tuple(readings(before, now))
+        previous, self._before = self._before, current
+        return () if previous is None else tuple(readings(previous, current))
 
 
 def _text(path: str) -> str:
     if (text := kernelfiles.read(path)) is None:
-        raise OSError(f"{path} can't be read")
+        raise OSError(f"cannot read {path}")
     return text
 
 
 def _links() -> list[str]:
-    """The machine's own links to networks: all others only pass on what goes through these. In a
-    namespace, where there are none, all count but loopback."""
+    """Return the host's physical network interfaces.
+
+    Virtual interfaces only forward the same traffic. In a namespace without physical interfaces,
+    return all interfaces except loopback.
+    """
     names = [name for name in os.listdir("/sys/class/net") if name != "lo"]
-    own = [name for name in names if os.path.exists(f"/sys/class/net/{name}/device")]
-    return own or names
+    physical = [name for name in names if os.path.exists(f"/sys/class/net/{name}/device")]
+    return physical or names

@@ -1,4 +1,4 @@
-"""The agent's metrics for Prometheus, collected in the scraper's thread."""
+"""The agent's Prometheus metrics, collected on the scrape thread."""
 
 from __future__ import annotations
 
@@ -22,22 +22,26 @@ from skep.worker.core.diskspace import DiskCondition
 from skep.worker.core.task import TaskMachine
 
 _NS = 1e-9
-# A node runs some hundreds of tasks; more would overload scrapers.
+# A node runs a few hundred tasks; many more would overload scrapers.
 TASKS_LIMIT = 1000
 _LABELS = ("service", "task", "slot")
-# The name of each of a task's metrics, its help, and its field of `TaskUsage`.
+# Name, help text and `TaskUsage` field of each task metric.
 _GAUGES = (
     ("memory_bytes", "Memory in use, including page cache.", "memory_bytes"),
-    ("memory_working_set_bytes", "Memory as docker stats shows it.", "working_set_bytes"),
+    (
+        "memory_working_set_bytes",
+        "Working set memory, as reported by docker stats.",
+        "working_set_bytes",
+    ),
     ("memory_limit_bytes", "Memory limit.", "memory_limit_bytes"),
-    ("pids", "Processes and threads.", "pids"),
+    ("pids", "Number of processes and threads.", "pids"),
 )
 _COUNTERS = (
     ("cpu_seconds", "CPU time.", "cpu_ns"),
-    ("block_read_bytes", "Read from block devices.", "read_bytes"),
-    ("block_written_bytes", "Written to block devices.", "written_bytes"),
-    ("network_received_bytes", "Received from networks.", "received_bytes"),
-    ("network_sent_bytes", "Sent to networks.", "sent_bytes"),
+    ("block_read_bytes", "Bytes read from block devices.", "read_bytes"),
+    ("block_written_bytes", "Bytes written to block devices.", "written_bytes"),
+    ("network_received_bytes", "Bytes received over the network.", "received_bytes"),
+    ("network_sent_bytes", "Bytes sent over the network.", "sent_bytes"),
 )
 _FILE_SYSTEM_GAUGES = (
     ("used_bytes", "Space in use.", "used_bytes"),
@@ -48,7 +52,7 @@ _FILE_SYSTEM_GAUGES = (
 
 
 class AgentMetrics(Collector):
-    """Tasks by state, the session, saves, and the agent's actors."""
+    """Metrics for task states, the session, state saves and the agent's actors."""
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
@@ -64,22 +68,24 @@ class AgentMetrics(Collector):
         is_connected = view.core is not None and view.core.session_id is not None
         yield GaugeMetricFamily(
             "skep_worker_session_connected",
-            "Whether there is a session with a leader.",
+            "Whether the agent has a session with the leader.",
             value=is_connected,
         )
         yield CounterMetricFamily(
-            "skep_worker_moves", "State changes of tasks.", value=view.transitions
+            "skep_worker_moves", "Task state transitions.", value=view.transitions
         )
         yield CounterMetricFamily("skep_worker_saves", "Disk writes.", value=view.saves)
         yield CounterMetricFamily(
-            "skep_worker_save_failures", "Disk writes that failed.", value=view.save_failures
+            "skep_worker_save_failures", "Failed disk writes.", value=view.save_failures
         )
-        depth = GaugeMetricFamily("skep_actor_queue_depth", "Messages waiting.", labels=("actor",))
+        depth = GaugeMetricFamily(
+            "skep_actor_queue_depth", "Messages queued in an actor's mailbox.", labels=("actor",)
+        )
         for mailbox in supervisor.mailboxes:
             depth.add_metric((mailbox.name,), len(mailbox))
         yield depth
         restarts = CounterMetricFamily(
-            "skep_actor_restarts", "Deaths of an actor.", labels=("actor",)
+            "skep_actor_restarts", "Actor restarts after a crash.", labels=("actor",)
         )
         for name, count in supervisor.restarts.items():
             restarts.add_metric((name,), count)
@@ -87,7 +93,7 @@ class AgentMetrics(Collector):
 
 
 class NodeMetrics(Collector):
-    """How busy and how full the machine is. `read` asks it."""
+    """Metrics for the host's load, memory and disk space, as returned by `read`."""
 
     def __init__(self, read: Callable[[], Machine]) -> None:
         self._read = read
@@ -95,16 +101,20 @@ class NodeMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         machine = self._read()
         for name, text, value in (
-            ("load", "Processes that run or wait, on average over a minute.", machine.load),
-            ("memory_free_bytes", "Memory that programs can have.", machine.memory_free_bytes),
-            ("disk_bytes", "Size of the disk with the tasks' data.", machine.disk_bytes),
-            ("disk_free_bytes", "Free space on that disk.", machine.disk_free_bytes),
+            ("load", "One-minute load average.", machine.load),
+            ("memory_free_bytes", "Memory available to processes.", machine.memory_free_bytes),
+            ("disk_bytes", "Size of the disk that holds task data.", machine.disk_bytes),
+            (
+                "disk_free_bytes",
+                "Free space on the disk that holds task data.",
+                machine.disk_free_bytes,
+            ),
         ):
             yield GaugeMetricFamily(f"skep_node_{name}", text, value=value)
 
 
 class DiskMetrics(Collector):
-    """The usage of each file system that Skep stores data on, and what was removed from them."""
+    """Metrics for each file system that holds Skep's data, and for removals under disk pressure."""
 
     def __init__(self, reclaimer: Reclaimer) -> None:
         self._reclaimer = reclaimer
@@ -130,8 +140,10 @@ class DiskMetrics(Collector):
 
 
 class TaskMetrics(Collector):
-    """The resource usage of running tasks, by service, task and slot. `usages` read it for each
-    engine, by the pid of a task's first process."""
+    """Resource usage metrics of running tasks, labeled by service, task and slot.
+
+    `usages` maps each engine to a function that reads a task's usage given its main PID.
+    """
 
     def __init__(
         self, agent: Agent, usages: Mapping[str, Callable[[int], TaskUsage | None]]
@@ -150,7 +162,7 @@ class TaskMetrics(Collector):
         ]
         kills = CounterMetricFamily(
             "skep_task_memory_kills",
-            "Processes that the kernel has killed for memory.",
+            "Processes killed by the OOM killer.",
             labels=_LABELS,
         )
         for machine in self._running():
@@ -182,7 +194,7 @@ class TaskMetrics(Collector):
         ][:TASKS_LIMIT]
 
 
-# All tasks of one scrape are counted at once.
+# One scan of /proc serves all tasks in a scrape.
 FRESH_S = 1.0
 ALL_READ_S = 60.0
 LINE_BYTES = 4096
@@ -190,7 +202,7 @@ LINE_BYTES = 4096
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """The load average of a minute, and free space; the disk is the one with the tasks' data."""
+    """One-minute load average, free memory, and space on the disk that holds task data."""
 
     load: float
     memory_free_bytes: int
@@ -199,7 +211,10 @@ class Machine:
 
 
 def read_machine(folder: Path) -> Machine:
-    """Ask the kernel. `folder` is on the disk in question. Raises OSError."""
+    """Return the host's load, memory and disk space. Raises OSError if they cannot be read.
+
+    The disk is the one that contains `directory`.
+    """
     disk = shutil.disk_usage(folder)
     lines = Path("/proc/meminfo").read_text().splitlines()
     free = next((line for line in lines if line.startswith("MemAvailable:")), "MemAvailable: 0")
@@ -212,11 +227,11 @@ def read_machine(folder: Path) -> Machine:
 
 
 class Sessions:
-    """The usage of sessions of processes. The first process of a task leads one.
+    """Reader of resource usage by process session. A task's main process is a session leader.
 
-    Most processes of a machine may belong to no task. To read all of them for each point of the
-    history would double the work of an agent, so the others are read again only once a minute, and
-    when a new session is asked for: one may have begun a session of its own meanwhile.
+    Most processes on a host may not belong to any task, and reading all of them for every sample
+    would double the agent's work. Unrelated processes are therefore rescanned only once a minute,
+    and whenever a new session is requested, because one of them may have started that session.
     """
 
     def __init__(self) -> None:
@@ -226,8 +241,8 @@ class Sessions:
         self._usages: dict[int, TaskUsage] = {}
 
     def usage(self, pid: int) -> TaskUsage | None:
-        """The usage of the session of this process; None if there is none."""
-        # Session 0 is that of the kernel's threads.
+        """Return the usage of the session led by `pid`, or None if there is no such session."""
+        # Session 0 belongs to kernel threads.
         if not pid:
             return None
         now = time.monotonic()
@@ -243,50 +258,52 @@ class Sessions:
         return self._usages.get(pid)
 
     def _read(self, now: float) -> None:
-        """Read the processes of sessions that are asked for, and those that aren't known."""
-        known, found = self._session_of, {}
+        """Read the processes of requested sessions, and any processes not seen before."""
+        previous, sessions = self._session_of, {}
         lines = []
         for name in os.listdir("/proc"):
             if not name.isdigit():
                 continue
             pid = int(name)
-            if pid not in known or known[pid] in self._asked:
+            if pid not in previous or previous[pid] in self._asked:
                 line = _stat(name)
                 if line is not None:
                     lines.append(line)
-                    found[pid] = session_of(line)
+                    sessions[pid] = session_of(line)
             else:
-                found[pid] = known[pid]
+                sessions[pid] = previous[pid]
         page_bytes, ticks_per_s = os.sysconf("SC_PAGE_SIZE"), os.sysconf("SC_CLK_TCK")
         self._usages = by_session(lines, page_bytes, ticks_per_s)
-        self._session_of, self._read_at = found, now
+        self._session_of, self._read_at = sessions, now
 
 
 def session_of(line: bytes) -> int:
-    """The session in a line of /proc/PID/stat."""
+    """Return the session ID from a /proc/PID/stat line."""
     return int(line.rpartition(b")")[2].split(None, 4)[3])
 
 
 def by_session(lines: Iterable[bytes], page_bytes: int, ticks_per_s: int) -> dict[int, TaskUsage]:
-    """The usage of each session, by the pid of its first process. `lines` are those of
-    /proc/PID/stat; see proc(5)."""
-    found: dict[int, tuple[int, int, int]] = {}
+    """Return the usage of each session, keyed by its leader's PID.
+
+    `lines` are the contents of /proc/PID/stat files; see proc(5).
+    """
+    totals: dict[int, tuple[int, int, int]] = {}
     for line in lines:
-        # The program's name may contain spaces and parentheses.
+        # The command name may contain spaces and parentheses.
         fields = line.rpartition(b")")[2].split()
         session, ticks, pages = int(fields[3]), int(fields[11]) + int(fields[12]), int(fields[21])
-        held = found.get(session, (0, 0, 0))
-        found[session] = (held[0] + ticks, held[1] + pages, held[2] + 1)
+        total = totals.get(session, (0, 0, 0))
+        totals[session] = (total[0] + ticks, total[1] + pages, total[2] + 1)
     return {
         session: TaskUsage(
             cpu_ns=ticks * 1_000_000_000 // ticks_per_s, memory_bytes=pages * page_bytes, pids=count
         )
-        for session, (ticks, pages, count) in found.items()
+        for session, (ticks, pages, count) in totals.items()
     }
 
 
 def _stat(pid: str) -> bytes | None:
-    """The line of a process; None if it has ended."""
+    """Return a process's stat line, or None if it has exited."""
     try:
         file = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
         try:

@@ -1,4 +1,4 @@
-"""Keeps this node's part of the storage that the cluster provides: see `Gluster`."""
+"""Reconciles this node's part of the cluster's built-in storage; see `Gluster`."""
 
 from __future__ import annotations
 
@@ -24,15 +24,18 @@ from skep.worker.storage.adapters.gluster import Gluster, Outcome
 
 log = logging.getLogger(__name__)
 
-# As often as a node's own storage is looked at, and at last for what doesn't succeed.
+# The normal period matches that of the node's storage check. It backs off to the maximum while
+# reconciliation fails.
 PERIOD_S, LONGEST_PERIOD_S = 2.0, 10.0
-REMOUNTED = "shared storage was mounted anew: its client had ended"
+REMOUNTED = "shared storage was remounted because its client exited"
 
 
 class PoolKeeper:
-    """Looks at the storage when the managers want something else, and every few seconds.
-    `on_remounted` is called with the reason when tasks have lost their volumes. `certify` has the
-    managers sign a public key for GlusterFS, and raises CallError."""
+    """Reconciler of the built-in storage. Runs when the directive changes, and every few seconds.
+
+    `on_remounted` is called with the reason when tasks have lost their volumes. `certify` requests
+    a GlusterFS certificate for a public key from the managers, and raises CallError on failure.
+    """
 
     def __init__(
         self,
@@ -51,19 +54,19 @@ class PoolKeeper:
         self._outcome = Outcome(None)
 
     def directed(self, directive: NodeDirective) -> None:
-        """Apply what the cluster wants of the node."""
+        """Apply the leader's directive for this node."""
         if directive.storage is not None and directive.storage != self._wanted:
             self._wanted = directive.storage
             self._changed.set()
 
     @property
     def why_not_ready(self) -> str:
-        """Why the storage can't be used at present; "" if this isn't known to be so."""
+        """The reason why the storage is unusable, or "" if no problem is known."""
         return self._outcome.why
 
     @property
     def notes(self) -> Pairs:
-        """The node's notes about it."""
+        """The node attributes that describe the built-in storage."""
         program = self._gluster.program
         notes: Pairs = ((PROGRAM_NOTE, program),) if program else ()
         if self._outcome.report is not None:
@@ -73,16 +76,16 @@ class PoolKeeper:
         return notes
 
     async def run(self) -> None:
-        """Keep the storage while the agent runs."""
+        """Reconcile the storage until canceled."""
         self._wanted = self._wanted or await self._work.in_thread(self._gluster.load)
         period_s = PERIOD_S
         while True:
-            if (wanted := self._wanted) is not None:
+            if (desired := self._wanted) is not None:
                 self._changed.clear()
-                await self._look(wanted)
-                is_well = not self._outcome.why
+                await self._look(desired)
+                is_healthy = not self._outcome.why
                 period_s = (
-                    PERIOD_S if is_well else next_delay(period_s, LONGEST_PERIOD_S, factor=1.5)
+                    PERIOD_S if is_healthy else next_delay(period_s, LONGEST_PERIOD_S, factor=1.5)
                 )
             try:
                 await self._env.clock.within(period_s, self._changed.wait())
@@ -95,7 +98,7 @@ class PoolKeeper:
             await self._update_certificate()
             outcome = await self._work.in_thread(self._gluster.keep, wanted)
         except (Retryable, OSError) as error:
-            # An earlier report says nothing of the copies as they are now.
+            # Discard the previous report, which no longer reflects the state of the replicas.
             outcome = Outcome(None, str(error))
         if outcome.why and outcome.why != self._outcome.why:
             log.warning("storage=not ready why=%s", outcome.why)
@@ -110,6 +113,6 @@ class PoolKeeper:
             try:
                 issued = await self._certify(key)
             except CallError as error:
-                log.warning("storage=no new certificate yet why=%s", error)
+                log.warning("storage=certificate not renewed why=%s", error)
             else:
                 await self._work.in_thread(self._gluster.keys.accept, issued)

@@ -1,8 +1,8 @@
-"""Keeps Skep's leftovers from filling the node's disks, and reports how full they are.
+"""Reclaims disk space from Skep's unused data, and reports disk usage.
 
-Only a file system under pressure is cleaned, in the order of `Reclaimer._steps`, and only until the
-pressure is gone. Finished tasks and logs are removed without a manager and without a write to the
-agent's state, so that a node recovers from a disk that is completely full.
+A file system is cleaned only while it is under pressure, in the order given by `Reclaimer._steps`.
+Removing finished tasks and logs needs neither a manager nor a write to the agent's state, so a node
+can recover from a completely full disk.
 """
 
 from __future__ import annotations
@@ -35,17 +35,18 @@ from skep.worker.engine.protocol import ImageLeftovers, TaskLeftovers
 log = logging.getLogger(__name__)
 
 MEASURE_PERIOD_S = 2.0
-# Tasks can replace each other faster than that, so their state changes trigger measurements too.
+# Tasks can be replaced faster than the regular period, so task state changes also trigger a
+# measurement.
 MIN_MEASURE_PERIOD_S = 0.25
-# Pressure may last for months, and a search for images queries managers and registries.
+# Pressure may last for months, and finding removable images queries managers and registries.
 IMAGE_RETRY_S = 60.0
 
 Measure = Callable[[Sequence[str]], Awaitable[list[DiskUsage]]]
-"""Returns the usage of the file systems of these paths, without those that can't be read."""
+"""Returns the usage of the file systems that contain the given paths, skipping unreadable paths."""
 
 
 def read_usage(paths: Sequence[str]) -> list[DiskUsage]:
-    """The blocking implementation of `Measure`."""
+    """Return the usage of the file systems that contain `paths`. Blocks; see `Measure`."""
     usages = []
     for path in paths:
         # The directory may not exist yet, or belong to an engine on another machine.
@@ -65,13 +66,13 @@ def read_usage(paths: Sequence[str]) -> list[DiskUsage]:
 
 @dataclass(frozen=True)
 class Leftovers:
-    """Where a node stores data.
+    """The locations where a node stores data.
 
     Attributes:
-        state_paths: The directories in which the agent and its engines record tasks.
-        engines: The engines by name.
-        images: The holders of images, in the order in which to clean them.
-        core: Returns the agent's tasks; None until it has started.
+        state_paths: Directories in which the agent and its engines record tasks.
+        engines: Engines by name.
+        images: Image stores, in cleanup order.
+        core: Returns the agent's core, or None until the agent has started.
     """
 
     state_paths: tuple[str, ...]
@@ -82,8 +83,10 @@ class Leftovers:
 
 @dataclass(frozen=True)
 class _Step:
-    """From `pressure` on, `remove` frees space on the disks of `holder`. It yields after each
-    removal, so that it can be stopped."""
+    """A cleanup step: at `pressure` or above, `remove` frees space on the disks of `holder`.
+
+    `remove` yields after each removal so that it can be stopped early.
+    """
 
     kind: str
     pressure: Pressure
@@ -117,25 +120,29 @@ class Reclaimer:
         self.reclaimed = Counter(task=0, image=0, logs=0)
 
     def start(self, on_change: Callable[[DiskCondition], None]) -> list[asyncio.Task[None]]:
-        """Run until the returned tasks are cancelled, and call `on_change` with each new condition.
-        A slow removal doesn't delay that."""
+        """Start monitoring and cleanup, which run until the returned tasks are canceled.
+
+        `on_change` is called with each new condition, and is never delayed by a slow removal.
+        """
         return [
             self._env.spawn("disk/monitor", self._monitor(on_change)),
             self._env.spawn("disk/reclaim", self._reclaim_on_demand()),
         ]
 
     def measure_soon(self) -> None:
-        """Measure before the next period, because a task has changed its state."""
+        """Trigger an early measurement, for example after a task state change."""
         self._measure_now.set()
 
     def note_out_of_space(self, paths: Sequence[str]) -> None:
-        """Clean the disks of these paths once, even without pressure: something didn't fit."""
+        """Clean the disks that contain `paths` once, even without pressure, because a write ran out
+        of space.
+        """
         if self._disk_percent:
             self._out_of_space.update(paths)
             self._reclaim_now.set()
 
     def pressure(self, usage: DiskUsage) -> Pressure:
-        """Rate a file system with this node's settings."""
+        """Return a file system's pressure level under this node's settings."""
         return pressure_of(usage, self._disk_percent)
 
     async def _monitor(self, on_change: Callable[[DiskCondition], None]) -> None:
@@ -179,7 +186,7 @@ class Reclaimer:
             await self.reclaim()
 
     async def reclaim(self) -> None:
-        """Remove leftovers until no disk is under pressure or nothing more may be removed."""
+        """Remove unused data until no disk is under pressure or nothing else can be removed."""
         out_of_space, self._out_of_space = self._out_of_space, set()
         before = self.reclaimed.copy()
         are_images_due = bool(out_of_space) or self._env.now() >= self._images_due
@@ -196,7 +203,7 @@ class Reclaimer:
             self.measure_soon()
 
     def _steps(self) -> Iterator[_Step]:
-        """The removal steps, least valuable first."""
+        """Yield the cleanup steps, least valuable data first."""
         engines = self._leftovers.engines
         for name in engines:
             yield self._task_step(name, Pressure.MILD)
@@ -222,10 +229,13 @@ class Reclaimer:
 
     async def _run(self, step: _Step, out_of_space: set[str]) -> None:
         paths = step.holder.data_paths
-        least = Pressure.NONE if out_of_space.isdisjoint(paths) else Pressure.HIGH
+        min_pressure = Pressure.NONE if out_of_space.isdisjoint(paths) else Pressure.HIGH
 
         async def is_due() -> bool:
-            return max((least, *map(self.pressure, await self._measure(paths)))) >= step.pressure
+            return (
+                max((min_pressure, *map(self.pressure, await self._measure(paths))))
+                >= step.pressure
+            )
 
         if not await is_due():
             return
@@ -236,11 +246,14 @@ class Reclaimer:
                     return
 
     async def _remove_tasks(self, engine_name: str, pressure: Pressure) -> AsyncGenerator[None]:
-        """Remove large tasks under mild pressure, all but last results under high pressure, and all
-        under critical pressure."""
+        """Remove finished tasks according to the pressure level.
+
+        Mild pressure removes large tasks, high pressure removes all but the last results, and
+        critical pressure removes all of them.
+        """
         core, engine = self._leftovers.core(), self._leftovers.engines[engine_name]
         tasks = [] if core is None else finished_tasks(core.tasks, core.orphans)
-        # A task is checked again when it changes: its volumes may have become scratch.
+        # Recheck a task when it changes, because its volumes may have become scratch volumes.
         self._removed &= set(tasks)
         self._small &= set(tasks)
         is_large_only = pressure is Pressure.MILD
@@ -248,13 +261,13 @@ class Reclaimer:
         checked = self._small if is_large_only else self._removed
         for task in tasks:
             is_done = task in self._removed or task in checked
-            is_kept = task.is_last_result and pressure is Pressure.HIGH
-            if task.engine != engine_name or is_done or is_kept:
+            should_keep = task.is_last_result and pressure is Pressure.HIGH
+            if task.engine != engine_name or is_done or should_keep:
                 continue
             try:
                 is_removed = await engine.reclaim(task.task_id, min_bytes, task.scratch_volumes)
             except (Rejected, Retryable, OSError) as error:
-                # One task that can't be removed must not keep the others on the disk.
+                # A task that cannot be removed must not block the removal of other tasks.
                 self._log_failure("task", error)
                 continue
             (self._removed if is_removed else checked).add(task)
@@ -263,7 +276,9 @@ class Reclaimer:
                 yield
 
     def _log_failure(self, kind: str, error: Exception) -> None:
-        """Log a failure unless it is the same as last time: attempts repeat every two seconds."""
+        """Log a failure unless it repeats the previous one, because attempts recur every two
+        seconds.
+        """
         if self._last_errors.get(kind) != str(error):
             self._last_errors[kind] = str(error)
             log.warning("reclaim=%s failed why=%s", kind, error)

@@ -1,4 +1,4 @@
-"""Deletes the files of removed volumes, as soon as no task of the node needs them."""
+"""Deletes the data of removed volumes once no task on the node needs it."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from skep.worker.core.agent import AgentCore
 
 log = logging.getLogger(__name__)
 
-# Tasks end within seconds, as a rule. What others use may stay for long.
+# Tasks usually exit within seconds, but other users of a volume may hold it for a long time.
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0
 
 
 def _deleted(volume: RemovedVolume) -> VolumeDeleted:
-    """The report that its files are gone."""
+    """Return the report that a volume's data has been deleted."""
     return VolumeDeleted(id=volume.id, engine=volume.engine)
 
 
 class VolumeRemovals:
-    """See the module. `remove` deletes a volume's files, `core` returns what the agent knows of the
-    node's tasks, and `report` sends to the leader.
+    """Worker that deletes the data of removed volumes.
 
-    The leader names a removed volume until it has the report, and sends no task with a volume of
-    that name before. So what is deleted is never a newer one's.
+    `remove` deletes a volume's data, `core` returns the agent's view of the node's tasks, and
+    `report` sends the result to the leader.
+
+    The leader lists a removed volume until it receives the report, and until then assigns no task
+    with a volume of the same name. A newer volume's data is therefore never deleted.
     """
 
     def __init__(
@@ -52,35 +54,35 @@ class VolumeRemovals:
         self._changed = asyncio.Event()
 
     def directed(self, directive: NodeDirective) -> None:
-        """Apply what the cluster wants of the node."""
+        """Apply the leader's directive for this node."""
         self._wanted = directive.removed_volumes
-        # What the leader names again has been deleted, but the report was lost.
+        # If the leader still lists a deleted volume, the report was lost, so send it again.
         self._deleted &= set(map(_deleted, self._wanted))
-        for each in self._deleted:
-            self._report(each)
+        for deleted in self._deleted:
+            self._report(deleted)
         self._changed.set()
 
     async def run(self) -> None:
-        """Delete files while the agent runs."""
-        pause_s = FIRST_PAUSE_S
+        """Delete the data of removed volumes until canceled."""
+        delay_s = FIRST_PAUSE_S
         while True:
             self._changed.clear()
             for volume in self._wanted:
                 if _deleted(volume) not in self._deleted:
                     await self._try(volume)
             if self._deleted.issuperset(map(_deleted, self._wanted)):
-                pause_s = FIRST_PAUSE_S
+                delay_s = FIRST_PAUSE_S
                 await self._changed.wait()
                 continue
             try:
-                await self._env.clock.within(pause_s, self._changed.wait())
-                pause_s = FIRST_PAUSE_S
+                await self._env.clock.within(delay_s, self._changed.wait())
+                delay_s = FIRST_PAUSE_S
             except TimeoutError:
-                pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
+                delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
 
     async def _try(self, volume: RemovedVolume) -> None:
-        if why := why_invalid_name(volume.name):
-            log.warning("volume=%s ignored=yes why=%s", volume.id, why)
+        if reason := why_invalid_name(volume.name):
+            log.warning("volume=%s ignored=yes why=%s", volume.id, reason)
             self._deleted.add(_deleted(volume))
             self._report(_deleted(volume))
             return
@@ -91,21 +93,21 @@ class VolumeRemovals:
             except (Rejected, Retryable, OSError) as error:
                 problem = str(error)
         if not problem:
-            log.info("volume=%s its files were deleted", volume.name)
+            log.info("volume=%s data deleted", volume.name)
             self._deleted.add(_deleted(volume))
         if problem != volume.problem or not problem:
             self._report(replace(_deleted(volume), problem=problem))
 
     def _user_of(self, name: str) -> str:
-        """Why a volume is still needed here; "" if it isn't."""
+        """Return the reason why a volume is still needed on this node, or "" if it is not."""
         core = self._core()
         if core is None:
-            return "the agent has yet to find its tasks"
+            return "the agent has not recovered its tasks yet"
         for machine in core.tasks:
             mounts = machine.assignment.spec.task.run.mounts
             if not machine.is_over and any(
                 mount.kind is MountKind.VOLUME and may_become(mount.source, name)
                 for mount in mounts
             ):
-                return f"task {machine.assignment.task.name} has yet to end"
+                return f"task {machine.assignment.task.name} has not exited yet"
         return ""

@@ -1,4 +1,4 @@
-"""Works for the users of tasks: reports what tasks use, lists their processes, copies files."""
+"""Operations on running tasks: report resource usage, list processes and copy files."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ if TYPE_CHECKING:
 REPORT_PERIOD_S = 1.0
 
 Usages = Mapping[str, Callable[[int], TaskUsage | None]]
-"""For each engine, what reads the usage of a task by the pid of its first process."""
+"""Maps each engine to a function that reads a task's usage given its main PID."""
 
 
 class TaskJobs:
-    """See the module. `tasks` are those of this node, and `docker` is its Docker engine."""
+    """Handler of task operations. `tasks` returns the node's tasks; `docker` is its Docker
+    engine.
+    """
 
     def __init__(
         self,
@@ -44,8 +46,10 @@ class TaskJobs:
         self._work = Work(env, "usage", 1)
 
     async def begin(self, job: TaskJob) -> Execution:
-        """Begin to work; see `skep.worker.requests.exec.WorkOnTask`."""
-        task = next((each for each in self._tasks() if each.assignment.task.id == job.task), None)
+        """Start an operation; see `skep.worker.requests.exec.WorkOnTask`."""
+        task = next(
+            (machine for machine in self._tasks() if machine.assignment.task.id == job.task), None
+        )
         if task is None or not task.status.pid:
             raise Rejected(f"task {job.task} is not running on this node")
         engine, pid = task.assignment.spec.task.engine, task.status.pid
@@ -56,8 +60,8 @@ class TaskJobs:
         if job.action is TaskAction.PROCESSES:
             return Generated(partial(_processes, pid))
         raise Rejected(
-            f"task {task.assignment.task.name} has no container, so that its files are those of "
-            "its node; use 'skep exec' to copy them"
+            f"task {task.assignment.task.name} does not run in a container and uses its node's "
+            "file system; use 'skep exec' to copy files"
         )
 
     async def _reports(
@@ -76,17 +80,17 @@ class TaskJobs:
 
 
 async def _processes(pid: int, given: AsyncIterator[bytes]) -> Outputs:
-    """The processes of a task without a container, whose first one leads a session."""
+    """List the processes of a task without a container. Its main process is a session leader."""
     try:
         ps = await asyncio.create_subprocess_exec(
             *("ps", "-f", "-s", str(pid)), stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
         )
     except OSError as error:
-        yield ExecOutput(problem=f"its node can't list processes: {error}")
+        yield ExecOutput(problem=f"cannot list processes on the node: {error}")
         return
     text, _ = await ps.communicate()
     titles, *rows = (line.split() for line in text.decode(errors="replace").splitlines())
-    # The last column is a command with its arguments.
-    whole = [(*row[: len(titles) - 1], " ".join(row[len(titles) - 1 :])) for row in rows]
-    found = {"Titles": titles, "Processes": whole}
-    yield ExecOutput(data=json.dumps(found).encode(), exit_code=0)
+    # The last column is the command line, which may contain spaces.
+    processes = [(*row[: len(titles) - 1], " ".join(row[len(titles) - 1 :])) for row in rows]
+    table = {"Titles": titles, "Processes": processes}
+    yield ExecOutput(data=json.dumps(table).encode(), exit_code=0)

@@ -1,4 +1,4 @@
-"""Works on volumes' files for the cluster's users: saves, restores, measures and deletes them."""
+"""Operations on volume data: back up, restore, measure and delete."""
 
 from __future__ import annotations
 
@@ -44,27 +44,27 @@ log = logging.getLogger(__name__)
 
 READ_BYTES = 256 * 1024
 ERROR_BYTES = 2000
-# tar's exit code when a file changed while it was read. The rest is whole.
+# tar's exit code when a file changed while it was being read. The rest of the archive is intact.
 CHANGED = 1
 
 _TAR = "tar --numeric-owner --xattrs --acls"
-# The restore script's exit code for a failure after it has started to replace files.
+# Exit code of the restore script if it fails after it has started replacing files.
 PARTLY_RESTORED = 75
-# tar accepts input that stops between two entries, as it may when the agent dies. So the agent
-# appends this entry to a complete archive, and the script replaces nothing without it.
+# tar accepts input that ends between two entries, which can happen if the agent dies. The agent
+# therefore appends this entry to a complete archive, and the script replaces nothing without it.
 _COMMIT = ".skep-restore-complete"
-# The restore script's exit code if that entry is missing.
+# Exit code of the restore script if the commit entry is missing.
 _NOT_COMMITTED = 76
-# A backup ends with a second entry for its root; see `skep.worker.core.archives`.
+# A backup ends with a second entry for its root directory; see `skep.worker.core.archives`.
 _WITH_TRAILER = (
     f"--format=posix --pax-option=globexthdr.name=pax_global_header,comment={BACKUP_COMMENT} "
     ". --no-recursion ."
 )
-# Each runs in the volume's folder. A restore first unpacks everything beside the old files, so that
-# a damaged archive changes nothing. The volume's tasks may put links in place of anything there, so
-# it works in a folder that it has entered, and names the volume only by its full path. That
-# folder's mode is one that no archive has: if it has it at the end, the archive says nothing of the
-# volume itself, whose owner and mode then stay.
+# Each script runs in the volume's directory. A restore first extracts everything into a staging
+# directory, so that a corrupt archive changes nothing. Tasks can replace any path in the volume
+# with a symlink, so the script changes into the staging directory and refers to the volume only by
+# its absolute path. The staging directory has a mode that no archive uses: if the mode is unchanged
+# at the end, the archive had no entry for the root, and the volume keeps its owner and mode.
 _SCRIPTS = {
     VolumeAction.BACKUP: f"exec {_TAR} --sparse --create --file=- {_WITH_TRAILER}",
     VolumeAction.RESTORE: f"""
@@ -99,13 +99,13 @@ trap - EXIT
 """,
     VolumeAction.MEASURE: 'size=$(du --summarize --block-size=1 .) && echo "${size%%[!0-9]*}"',
 }
-# What has to be mounted first is, in a namespace that ends with the script.
+# A volume that needs mounting is mounted in a namespace that disappears with the script.
 _MOUNTING = 'set -e\nmount -i -t "$1" -o "$2" -- "$3" /mnt\ncd /mnt\n'
 _ENTERING = 'set -e\ncd -- "$3"\n'
-# Tasks, or a file server, may also put links in place of folders while tar works in them. So it
-# sees nothing but the volume, the node's programs, and the user names that ACLs need. It can write
-# only to the volume, and can't open devices anywhere. With a fourth argument, it can also read the
-# directory that is open as descriptor 8, at /source.
+# Tasks or a file server can also replace directories with symlinks while tar is running. The script
+# is therefore confined to the volume, the node's binaries, and the user names that ACLs need. It
+# can write only to the volume and cannot open any device. With a fourth argument, it can also read
+# the directory open on file descriptor 8, at /source.
 CONFINING = """
 mount -t tmpfs -o nodev,nosuid,mode=755 skep /mnt
 mkdir /mnt/mnt /mnt/etc
@@ -140,8 +140,11 @@ $0"
 
 
 class VolumeWork:
-    """See the module. `docker` is the node's Docker engine, which has volumes of its own. Files of
-    any kind can only be restored by a program without restrictions, so `launcher` starts it."""
+    """Handler of volume operations.
+
+    `docker` is the node's Docker engine, which manages its own volumes. Restoring arbitrary file
+    types requires an unrestricted process, so commands are started through `launcher`.
+    """
 
     def __init__(
         self, env: Env, storage: Storage, docker: DockerEngine | None, launcher: str
@@ -153,78 +156,85 @@ class VolumeWork:
         self._work = Work(env, "volumes", 1)
 
     async def begin(self, job: VolumeJob) -> Execution:
-        """Begin to work; see `skep.worker.requests.exec.WorkOnVolume`."""
-        if why := why_invalid_name(job.name):
-            raise Rejected(why)
+        """Start an operation; see `skep.worker.requests.exec.WorkOnVolume`."""
+        if reason := why_invalid_name(job.name):
+            raise Rejected(reason)
         volume = VolumeSpec(name=job.name, options=job.driver_options)
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if job.action is VolumeAction.DELETE:
             if driver is None or job.driver in ("", LOCAL):
-                raise Rejected(f"volume {job.name} is not shared, and its files stay on its nodes")
+                raise Rejected(
+                    f"cannot delete the data of volume {job.name}: it is not a shared volume, so "
+                    "its data remains on its nodes"
+                )
             await self._work.in_thread(driver.unmount, volume)
             return Generated(partial(_once, partial(self._work.in_thread, driver.remove, volume)))
         source = await self._source(job, volume)
-        words: tuple[str, ...] = ("sh", "-c")
-        entering, shared = _ENTERING, self._storage.places.shared
-        if below := path_below(shared, source.device):
-            entering = f"set -e\n{enter_command(shared, below)} || exit 2\n"
-        script = f'{entering}exec sh -c "$0"'
+        args: tuple[str, ...] = ("sh", "-c")
+        chdir_script, shared = _ENTERING, self._storage.places.shared
+        if relative := path_below(shared, source.device):
+            chdir_script = f"set -e\n{enter_command(shared, relative)} || exit 2\n"
+        script = f'{chdir_script}exec sh -c "$0"'
         if may_mount():
-            script = f"{entering if source.type == 'none' else _MOUNTING}{CONFINING}"
-            words = ("unshare", "--mount", "--propagation", "private", "--", *words)
+            script = f"{chdir_script if source.type == 'none' else _MOUNTING}{CONFINING}"
+            args = ("unshare", "--mount", "--propagation", "private", "--", *args)
         elif source.type != "none":
-            # Its device is not where its files are, and may be any directory of the node.
+            # The device does not identify the volume's data, and could be any directory on the
+            # node.
             raise Rejected(
                 f"volume {job.name} must be mounted (type {source.type[:80]!r}), which this node's "
                 "agent cannot do; use a node whose agent runs as root"
             )
         names = (source.type, source.options, source.device)
-        program = Program(argv=(*words, script, _SCRIPTS[job.action], *names))
-        starting = start_work(self._env, self._work, self._launcher, job, program)
-        return await self._work.begin(f"volumes/{job.name}", starting)
+        program = Program(argv=(*args, script, _SCRIPTS[job.action], *names))
+        startup = start_work(self._env, self._work, self._launcher, job, program)
+        return await self._work.begin(f"volumes/{job.name}", startup)
 
     async def remove(self, removed: RemovedVolume) -> None:
-        """Delete the files that this node alone has of a volume. Raises Retryable if that is not
-        possible at present."""
-        volume, own = VolumeSpec(name=removed.name), self._storage.driver(LOCAL)
-        assert own is not None
+        """Delete a volume's node-local data. Raises Retryable if that is not currently possible."""
+        volume, local_driver = VolumeSpec(name=removed.name), self._storage.driver(LOCAL)
+        assert local_driver is not None
         engine = removed.engine
         if not engine:
-            is_own = await self._work.in_thread(os.path.isdir, own.mount(volume).device)
-            engine = PROCESS if is_own else DOCKER
-        # The other engine may have a volume of that name which isn't the cluster's.
+            is_process_volume = await self._work.in_thread(
+                os.path.isdir, local_driver.mount(volume).device
+            )
+            engine = PROCESS if is_process_volume else DOCKER
+        # The other engine may have a volume of the same name that does not belong to the cluster.
         if engine == PROCESS:
-            await self._work.in_thread(own.remove, volume)
+            await self._work.in_thread(local_driver.remove, volume)
         elif self._docker is None:
-            raise Retryable("the agent has no Docker engine at present")
+            raise Retryable("the Docker engine is not available on this node")
         elif removed.is_confined and await self._docker.is_admin_volume(removed.name):
-            log.warning("volume=%s why=only admins may remove it: kept in the engine", removed.name)
+            log.warning(
+                "volume=%s why=left in the engine because only admins can remove it", removed.name
+            )
         else:
             await self._docker.remove_volume(removed.name)
 
     async def _source(self, job: VolumeJob, volume: VolumeSpec) -> MountSource:
-        """Where a volume's files are. Raises Rejected if this node has none."""
+        """Return the location of a volume's data. Raises Rejected if it is not on this node."""
         driver = self._storage.driver(job.driver, has_options=bool(job.driver_options))
         if job.engine == PROCESS and driver is not None:
             await self._work.in_thread(driver.create, volume)
         if self._docker is not None and (driver is None or job.driver in ("", LOCAL)):
             if job.engine == DOCKER:
                 await self._docker.create_volume(job.name)
-            folder = await self._docker.volume_folder(job.name, is_confined=job.is_confined)
-            if folder and not job.driver_options:
-                return MountSource(folder)
+            directory = await self._docker.volume_folder(job.name, is_confined=job.is_confined)
+            if directory and not job.driver_options:
+                return MountSource(directory)
         if driver is None:
-            raise Rejected(f"this node has no storage driver '{job.driver}'")
+            raise Rejected(f"storage driver '{job.driver}' not found on this node")
         source = await self._work.in_thread(driver.mount, volume)
         if source.type == "none" and not await self._work.in_thread(os.path.isdir, source.device):
-            raise Rejected(f"volume {job.name} has no files on this node yet")
+            raise Rejected(f"volume {job.name} has no data on this node yet")
         return source
 
 
 async def start_work(
     env: Env, work: Work, launcher: str, job: VolumeJob, program: Program
 ) -> FileWork:
-    """Start the program of a job through `launcher`. Raises OSError."""
+    """Start the command for a volume operation through `launcher`. Raises OSError on failure."""
     streams = Streams()
     try:
         await streams.open(ExecSpec(argv=program.argv, has_input=True))
@@ -243,8 +253,11 @@ async def _once(work: Callable[[], Awaitable[None]], given: AsyncIterator[bytes]
 
 
 class FileWork:
-    """A program that works on files; see `skep.worker.engine.protocol.Execution`. All of its output
-    is read, however slow the reader is."""
+    """A process that operates on a volume's files. No output is dropped, however slow the reader
+    is.
+
+    Implements `skep.worker.engine.protocol.Execution`.
+    """
 
     def __init__(self, env: Env, running: Running, streams: Streams, job: VolumeJob) -> None:
         self._running = running
@@ -267,7 +280,7 @@ class FileWork:
         self._streams.stdin.write(data)
         if not self._is_committed:
             self._archive.feed(data)
-        with contextlib.suppress(OSError):  # It has ended, and says why.
+        with contextlib.suppress(OSError):  # The process has exited and reports the error itself.
             await self._streams.stdin.drain()
 
     async def end_input(self) -> None:
@@ -275,12 +288,12 @@ class FileWork:
         if self._job.action is VolumeAction.RESTORE and not self._archive.why_incomplete():
             self._is_committed = True
             entry = tarfile.TarInfo(_COMMIT)
-            entry.mtime = 1  # tar warns about 0.
+            entry.mtime = 1  # tar warns about an mtime of 0.
             await self.send(entry.tobuf())
         self._streams.stdin.close()
 
     async def resize(self, size: TerminalSize) -> None:
-        """No effect: there is no terminal."""
+        """Do nothing, because there is no terminal."""
 
     async def receive(self) -> ExecOutput:
         if data := await self._streams.outputs[LogStream.STDOUT].read(READ_BYTES):
@@ -290,16 +303,17 @@ class FileWork:
         code = self._exit
         if code == 0 or (code == CHANGED and self._job.action is VolumeAction.BACKUP):
             return ExecOutput(exit_code=code)
-        # The last line of tar only says that there were others.
-        why = errors.strip().splitlines()[:1] or [f"exit code {code}"]
+        # Use the first line: tar's last line only refers to previous errors.
+        reasons = errors.strip().splitlines()[:1] or [f"exit code {code}"]
         if code == _NOT_COMMITTED:
             problem = self._archive.why_incomplete() or "the archive is truncated"
-            why = [f"{problem}; no files were replaced"]
+            reasons = [f"{problem}; no files were replaced"]
         is_partial = self._is_committed and (code == PARTLY_RESTORED or code < 0)
-        return ExecOutput(problem=f"volume {self._job.name}: {why[0]}", is_partial=is_partial)
+        return ExecOutput(problem=f"volume {self._job.name}: {reasons[0]}", is_partial=is_partial)
 
     async def close(self) -> None:
-        # A restore ends with its input: it cleans up, or finishes replacing the files.
+        # A restore exits when its input is closed, after it cleans up or finishes replacing the
+        # files.
         if not self._ended.is_set() and self._job.action is not VolumeAction.RESTORE:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(self._running.pid, signal.SIGKILL)
@@ -309,7 +323,7 @@ class FileWork:
         await asyncio.wait((self._errors,))
 
     async def _read_errors(self) -> str:
-        kept = b""
+        tail = b""
         while data := await self._streams.outputs[LogStream.STDERR].read(READ_BYTES):
-            kept = (kept + data)[-ERROR_BYTES:]
-        return kept.decode(errors="replace")
+            tail = (tail + data)[-ERROR_BYTES:]
+        return tail.decode(errors="replace")

@@ -1,9 +1,9 @@
-"""Guards of tasks that must never run twice, which stop them when the agent can't.
+"""Watchdogs that fence at-most-once tasks when the agent cannot stop them.
 
-Managers start a replacement once this node must have stopped the task. An agent that is dead or
-suspended stops nothing, so each such task has a small shell script beside it. The script outlives
-the agent, reads when a leader last answered (`skep.worker.session.leader_contact`), and acts a
-little later than the agent would.
+Managers start a replacement once this node is guaranteed to have stopped the task. A dead or
+suspended agent stops nothing, so a small shell script runs alongside each such task. The script
+outlives the agent, reads the time of the leader's last response
+(`skep.worker.session.leader_contact`), and acts slightly later than the agent would.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from skep.worker.session.leader_contact import PATH
 log = logging.getLogger(__name__)
 
 FOLDER = "guards"
-# The agent checks once a second. Managers allow for more.
+# The agent checks once per second. Managers allow a larger margin.
 LATER_S = 2
 
-# Its arguments are the process's id and start time, the file of answers, the seconds of silence,
-# the signal, and the seconds of grace. Another process with the same id has another start time.
+# Arguments: the PID and start time of the process, the leader contact file, the timeout in seconds,
+# the signal, and the grace period in seconds. The start time guards against PID reuse.
 _SCRIPT = """\
 trap : HUP INT QUIT TERM
 pid=$1 born=$2 answers=$3 limit=$4 signal=$5 grace=$6 lock=$7 last=0
@@ -56,38 +56,42 @@ rm -f "$lock"
 
 
 class Guards:
-    """The guards of one node's tasks; `folder` is the agent's own."""
+    """The watchdogs of one node's tasks. `directory` is the agent's state directory."""
 
     def __init__(self, folder: Path) -> None:
         self._answers = folder / PATH
         self._locks = folder / FOLDER
-        # None for a guard that an earlier agent process has started.
+        # The value is None for a watchdog that a previous agent process started.
         self._guards: dict[TaskId, subprocess.Popen[bytes] | None] = {}
 
     def keep(self, tasks: Iterable[TaskMachine]) -> None:
-        """Guard each of these tasks that must never run twice and has a process."""
-        found = {
+        """Ensure that every running at-most-once task in `tasks` has a watchdog."""
+        exclusive = {
             task.assignment.task.id: task
             for task in tasks
             if task.assignment.spec.task.is_exclusive and task.status.pid and not task.is_over
         }
-        for task_id, guard in tuple(self._guards.items()):
-            if (guard is not None and guard.poll() is not None) or (
-                guard is None and task_id not in found
+        for task_id, watchdog in tuple(self._guards.items()):
+            if (watchdog is not None and watchdog.poll() is not None) or (
+                watchdog is None and task_id not in exclusive
             ):
                 del self._guards[task_id]
-        for task_id in found.keys() - self._guards.keys():
+        for task_id in exclusive.keys() - self._guards.keys():
             try:
-                self._guards[task_id] = self._begin(found[task_id])
+                self._guards[task_id] = self._begin(exclusive[task_id])
             except OSError as error:
-                log.warning("task=%s unguarded why=%s", task_id, error)
+                log.warning("task=%s watchdog not started why=%s", task_id, error)
 
     def _begin(self, task: TaskMachine) -> subprocess.Popen[bytes] | None:
         task_id, spec, pid = task.assignment.task.id, task.assignment.spec.task, task.status.pid
         assert pid is not None
         stat = read_stat(pid)
         if stat is None or (spec.engine == DOCKER and not _is_init(pid)):
-            log.warning("task=%s unguarded why=its process %d is not visible here", task_id, pid)
+            log.warning(
+                "task=%s watchdog not started why=process %d is not visible to the agent",
+                task_id,
+                pid,
+            )
             return None
         self._locks.mkdir(exist_ok=True)
         path = self._locks / task_id
@@ -116,7 +120,7 @@ class Guards:
 
 
 def _is_init(pid: int) -> bool:
-    """Whether a process is the first one of a container, where its id is 1."""
+    """Return whether a process is PID 1 in its container."""
     try:
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     except OSError:

@@ -1,1 +1,1 @@
-"""The agent: keeps the tasks that the leader assigns running on this node."""
+"""The agent, which runs the tasks that the leader assigns to this node."""

@@ -1,7 +1,7 @@
-"""The agent's actor: `AgentCore` with a disk, engines, timers and the session's inbox.
+"""The agent actor, which connects `AgentCore` to the disk, engines, timers and the session.
 
-It never waits for a disk, an engine or the leader. Saves and engine calls run beside it, and their
-results come back as messages. So nothing that hangs delays heartbeats and health tests.
+The actor never blocks on the disk, an engine or the leader. Saves and engine calls run concurrently
+and deliver their results as messages, so a hung operation cannot delay heartbeats or health checks.
 """
 
 from __future__ import annotations
@@ -56,13 +56,15 @@ from skep.worker.session.leader_contact import LeaderContact
 
 log = logging.getLogger(__name__)
 
-# A node runs some hundreds of tasks; each has three calls and a few timers at most.
+# A node runs a few hundred tasks, each with at most three calls and a few timers.
 AGENT_INBOX_LIMIT = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class FromIncarnation:
-    """An event for one incarnation of the agent: its calls, saves and timers end with it."""
+    """An event addressed to one incarnation of the agent. Calls, saves and timers do not survive an
+    actor restart.
+    """
 
     incarnation: AgentActor
     event: AgentEvent
@@ -73,50 +75,54 @@ AgentMessage = AgentEvent | SessionRestarted | DuplicateRejected | FromIncarnati
 
 @dataclass(frozen=True)
 class AgentConfig:
-    """This worker's identity. `managers` are the configured control addresses, which count until
-    the cluster has reported newer ones. `router` is the folder of the node's ingress router.
-    `fingerprint` identifies the agent's directory on this machine."""
+    """Identity and configuration of this worker."""
 
     name: str
     node_id: NodeId
     cluster_id: ClusterId
     description: NodeDescription
     managers: tuple[str, ...]
+    """Configured manager addresses, used until the cluster reports newer ones."""
     role: NodeRole = NodeRole.WORKER
     router: str = ""
+    """Directory of the node's ingress router."""
     fingerprint: str = ""
+    """Identifies the agent's state directory on this machine."""
 
 
 @dataclass(frozen=True)
 class Equipment:
-    """The engines and helpers with which this worker runs tasks. The agent updates the
-    `dependencies`, which engines read.
-
-    `resolver` finds the digests of images, `network` checks tasks for requests under way,
-    `install` upgrades the node, `volumes` works on volumes' files, `tasks` observes tasks and
-    copies their files, and `images` takes those that are pushed. `guard` makes sure that tasks that
-    must never run twice are stopped even if the agent can't do it. `directed` is called with what
-    the cluster wants of the node, and `task_changed` whenever a task changes its state.
-    """
+    """The engines and helpers that the agent uses to run tasks."""
 
     engines: Mapping[str, Engine]
     dependencies: Dependencies = field(default_factory=Dependencies)
+    """Configs, secrets and registry credentials. The agent updates them; engines read them."""
     resolver: ImageResolver | None = None
+    """Resolves image tags to digests."""
     network: TaskNetwork | None = None
+    """Checks tasks for in-flight requests."""
     guard: Callable[[Iterable[TaskMachine]], None] = lambda _: None
+    """Ensures that at-most-once tasks are stopped even if the agent cannot stop them."""
     directed: Callable[[NodeDirective], None] = lambda _: None
+    """Called with each directive from the leader."""
     install: Install | None = None
+    """Upgrades the node."""
     volumes: WorkOnVolume | None = None
+    """Runs operations on volume data."""
     tasks: WorkOnTask | None = None
+    """Inspects tasks and copies their files."""
     images: TakeImages | None = None
+    """Receives pushed images."""
     task_changed: Callable[[], None] = lambda: None
+    """Called on every task state change."""
     check_volumes: CheckVolumes | None = None
 
 
 @dataclass
 class AgentView:
-    """The present core and some counters, for metrics and tests. `on_step` is called after every
-    step."""
+    """The current core and counters, for metrics and tests. `on_step` is called after every
+    step.
+    """
 
     on_step: Callable[[AgentCore], None] = lambda _: None
     core: AgentCore | None = None
@@ -127,7 +133,7 @@ class AgentView:
 
 @dataclass(frozen=True)
 class AgentParts:
-    """The parts of an agent besides its core. `session` is the session's inbox."""
+    """The components of an agent other than its core. `session` is the session actor's inbox."""
 
     config: AgentConfig
     equipment: Equipment
@@ -138,7 +144,7 @@ class AgentParts:
 
 
 class AgentActor(Actor[AgentMessage]):
-    """See the module."""
+    """Actor that feeds events to `AgentCore` and executes its effects."""
 
     def __init__(self, env: Env, mailbox: Mailbox[AgentMessage], parts: AgentParts) -> None:
         super().__init__(env, mailbox)
@@ -163,13 +169,13 @@ class AgentActor(Actor[AgentMessage]):
         self._is_stopped = False
 
     async def started(self) -> None:
-        """Take up the tasks on disk and in the engines, then have the session registered."""
+        """Recover the tasks on disk and in the engines, then register with the leader."""
         config = self._parts.config
         self._store = StateStore.open(self.env.disk, config.cluster_id, config.node_id)
         if not self._parts.lineage.confirmed.is_set():
-            # This may be a copy, which must not start the tasks that the original had. Running
-            # tasks are left alone, and adopted once a leader assigns them.
-            log.warning("state=unconfirmed why=it was last used on another machine or address")
+            # The state may be a copy, which must not start the original's tasks. Running tasks are
+            # left alone and adopted once a leader assigns them.
+            log.warning("state=unconfirmed why=last used on a different machine or address")
             self._store.state = AgentState(term=self._store.state.term)
         self._equipment.dependencies.clear()
         if self._equipment.network is not None:
@@ -185,15 +191,17 @@ class AgentActor(Actor[AgentMessage]):
         self._session.send(AgentStarted(self._core.highest_term, claim))
 
     async def stopped(self) -> None:
-        """Leave tasks running. A disk write under way can't be cancelled, so wait for it."""
+        """Leave tasks running, and wait for any disk write in progress, which cannot be
+        canceled.
+        """
         self._is_stopped = True
         for timer in self._timers.values():
             timer.cancel()
-        ending = [call for calls in self._calls.values() for call in calls.close()]
+        pending = [call for calls in self._calls.values() for call in calls.close()]
         if self._saving is not None:
-            ending.append(self._saving)
-        if ending:
-            await asyncio.wait(ending)
+            pending.append(self._saving)
+        if pending:
+            await asyncio.wait(pending)
         if self._store is not None:
             self._store.close()
 
@@ -211,7 +219,7 @@ class AgentActor(Actor[AgentMessage]):
                 if was_node or self._parts.lineage.confirmed.is_set():
                     self._execute(self._core.drop_all(self._now()))
             case FromIncarnation(incarnation, event):
-                # The new incarnation repeats what the earlier one had under way.
+                # The new incarnation repeats whatever the previous one had in progress.
                 if incarnation is self:
                     self._step(event)
             case _:
@@ -238,14 +246,14 @@ class AgentActor(Actor[AgentMessage]):
             case StartCall():
                 self._calls_of(effect.assignment.task.id).begin(effect)
                 if effect.call is Call.WAIT and effect.assignment.spec.task.is_exclusive:
-                    # It has just started. The agent may die before its next check.
+                    # The task has just started, and the agent could die before its next check.
                     self._guard()
             case ScheduleCall(call, task_id, due):
                 self._set_timer((task_id, call), due, lambda: CallDue(task_id, call, due))
-            case LogTransition(task_id, old, new, why):
+            case LogTransition(task_id, old, new, reason):
                 self._parts.view.transitions += 1
                 self._equipment.task_changed()
-                log.info("task=%s from=%s to=%s why=%s", task_id, old.value, new.value, why)
+                log.info("task=%s from=%s to=%s why=%s", task_id, old.value, new.value, reason)
             case ForgetTask(task_id):
                 self._forget(task_id)
             case SaveChange():
@@ -267,9 +275,9 @@ class AgentActor(Actor[AgentMessage]):
 
     def _calls_of(self, task_id: TaskId) -> EngineCalls:
         if task_id not in self._calls:
-            equipment = self._equipment
+            runtime = self._equipment
             self._calls[task_id] = EngineCalls(
-                self.env, equipment.engines, equipment.network, self._facts, self._report
+                self.env, runtime.engines, runtime.network, self._facts, self._report
             )
         return self._calls[task_id]
 
@@ -285,19 +293,21 @@ class AgentActor(Actor[AgentMessage]):
 
     async def _save(self, effect: SaveChange) -> None:
         assert self._store is not None
-        why = ""
+        error_message = ""
         try:
             await self._store.save(effect.change)
             self._parts.view.saves += 1
         except (OSError, Retryable) as error:
             self._parts.view.save_failures += 1
-            why = str(error) or type(error).__name__
-            if why != self._unsaved_why:  # A full disk has an attempt every second.
-                log.error("save number=%d failed why=%s", effect.number, why)
-        self._unsaved_why = why
+            error_message = str(error) or type(error).__name__
+            if (
+                error_message != self._unsaved_why
+            ):  # On a full disk, the save is retried every second.
+                log.error("save number=%d failed why=%s", effect.number, error_message)
+        self._unsaved_why = error_message
         await self.env.turn()
         if not self._is_stopped:
-            await self._report(ChangeSaved(effect.number, why))
+            await self._report(ChangeSaved(effect.number, error_message))
 
     def _set_timer(self, key: Hashable, due: float, make: Callable[[], AgentEvent]) -> None:
         if key in self._timers:

@@ -1,4 +1,4 @@
-"""One worker's agent as a whole: its two actors, their inboxes and their supervisor."""
+"""A worker's agent: two actors, their inboxes and their supervisor."""
 
 from __future__ import annotations
 
@@ -41,8 +41,11 @@ from skep.worker.session.leader_contact import LeaderContact
 
 
 class Agent:
-    """A worker's agent. `on_escalate` is called when an actor can't be kept running; the process,
-    or the simulated node, should then end. `on_step` is called with the core after every step."""
+    """A worker's agent.
+
+    `on_escalate` is called when an actor keeps failing, after which the process or simulated node
+    should exit. `on_step` is called with the core after every step.
+    """
 
     def __init__(
         self,
@@ -108,7 +111,7 @@ class Agent:
         )
 
     def start(self) -> None:
-        """Start the actors. Must run on the loop."""
+        """Start the actors. Must be called on the event loop."""
         self.supervisor.start()
 
     async def run_once_confirmed(self, work: Callable[[], Awaitable[None]]) -> None:
@@ -118,27 +121,27 @@ class Agent:
 
     @property
     def tasks(self) -> tuple[TaskMachine, ...]:
-        """All tasks of this node."""
+        """All tasks on this node."""
         return () if self.view.core is None else self.view.core.tasks
 
     def describe(self, description: NodeDescription) -> None:
-        """Change the node's description, for which it registers again."""
+        """Update the node's description, which makes the agent register again."""
         self._request = replace(self._request, description=description)
         self._session.send(DescriptionChanged(description))
 
     def report_volume(self, deleted: VolumeDeleted) -> None:
-        """Report what became of a removed volume's files."""
+        """Report the result of deleting a removed volume's data."""
         self._session.send(VolumeReported(deleted))
 
     def fail_sharing(self, why: str) -> None:
-        """Have tasks with shared volumes replaced, since they have lost them."""
+        """Fail the tasks that have lost their shared volumes, so that they are replaced."""
         self._inbox.send(VolumesLost(SHARED, why))
 
     def note_kills(self, counts: Mapping[TaskId, int]) -> None:
-        """Take down how many processes of tasks the kernel has killed for memory."""
+        """Record the number of OOM-killed processes in each task."""
         if counts:
             self._inbox.send(ProcessesKilled(counts))
 
     async def stop(self) -> None:
-        """Stop the actors; tasks keep running."""
+        """Stop the actors. Running tasks are not affected."""
         await self.supervisor.stop()

@@ -1,8 +1,9 @@
-"""The engine calls of one task.
+"""Runs the engine calls of one task.
 
-At most three are under way: one that changes the task (prepare, start, stop, remove, and hooks),
-one that waits for its end, and one that tests its health. A call that ends the task first cancels a
-preparation, a start or a test. Results go to the agent as events."""
+At most three calls are in progress: one that changes the task (prepare, start, stop, remove or a
+hook), one that waits for it to exit, and one health check. A call that terminates the task first
+cancels any preparation, start or health check. Results are sent to the agent as events.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +34,7 @@ from skep.worker.engine.protocol import Engine, Exit, Healthy, HookRun, NodeFact
 
 log = logging.getLogger(__name__)
 
-# Enough to know a hook by.
+# Long enough to identify a hook.
 COMMAND_LIMIT = 60
 
 Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
@@ -41,8 +42,11 @@ Report = Callable[[TaskEvent], Coroutine[Any, Any, None]]
 
 @dataclass(eq=False)
 class EngineCalls:
-    """`report` puts an event into the agent's inbox, waiting for room. Without a `network`, stops
-    don't wait for requests under way."""
+    """The in-progress engine calls of one task.
+
+    `report` puts an event in the agent's inbox, blocking while it is full. If `network` is None,
+    stopping a task does not wait for in-flight requests.
+    """
 
     env: Env
     engines: Mapping[str, Engine]
@@ -55,7 +59,7 @@ class EngineCalls:
     _progress: asyncio.Task[None] | None = None
 
     def begin(self, effect: StartCall) -> None:
-        """Begin a call; never waits."""
+        """Start a call without blocking."""
         call = effect.call
         cancelled: list[asyncio.Task[None]] = []
         if call in ENDING:
@@ -71,7 +75,7 @@ class EngineCalls:
                 self._changing = task
 
     def close(self) -> list[asyncio.Task[None]]:
-        """Cancel all calls; the task itself keeps running. Returns the calls that are ending."""
+        """Cancel all calls and return their asyncio tasks. The task itself keeps running."""
         calls = (self._changing, self._waiting, self._probing, self._progress)
         tasks = [task for task in calls if task]
         for task in tasks:
@@ -91,10 +95,10 @@ class EngineCalls:
             is_retryable = not isinstance(error, Rejected)
             event = CallFailed(task_id, call, str(error)[:ERROR_LIMIT], is_retryable)
         except Exception as error:
-            # A fault that one task triggers must not end the agent.
-            log.exception("task=%s call=%s died", task_id, call.value)
-            why = f"internal error: {type(error).__name__}: {error}"
-            event = CallFailed(task_id, call, why[:ERROR_LIMIT], is_retryable=False)
+            # A bug triggered by one task must not crash the agent.
+            log.exception("task=%s call=%s crashed", task_id, call.value)
+            message = f"internal error: {type(error).__name__}: {error}"
+            event = CallFailed(task_id, call, message[:ERROR_LIMIT], is_retryable=False)
         await self.env.turn()
         await self.report(event)
 
@@ -133,12 +137,14 @@ class EngineCalls:
         return None
 
     async def _run_hooks(self, engine: Engine, call: Call, assignment: Assignment) -> None:
-        """Run a call's hooks, one after the other. Raises Rejected for the first that fails. The
-        stop signal comes after its time whatever happens here."""
+        """Run a call's hooks in order, and raise Rejected for the first one that fails.
+
+        The stop signal is sent on schedule regardless of the outcome.
+        """
         limit = limit_s(call, assignment)
-        ends_at = self.env.now() + limit
+        deadline = self.env.now() + limit
         for number, hook in enumerate(hooks_at(call, assignment)):
-            what = f"{KEYS[call]} {shlex.join(hook.command)[:COMMAND_LIMIT]!r}"
+            label = f"{KEYS[call]} {shlex.join(hook.command)[:COMMAND_LIMIT]!r}"
             run = HookRun(
                 name=f"{KEYS[call]}.{number}",
                 hook=hook,
@@ -148,23 +154,29 @@ class EngineCalls:
             running = engine.run_hook(assignment.task.id, run)
             try:
                 if call is Call.PRE_STOP:
-                    why = await running
+                    error = await running
                 else:
-                    why = await self.env.clock.within(max(0.0, ends_at - self.env.now()), running)
+                    error = await self.env.clock.within(
+                        max(0.0, deadline - self.env.now()), running
+                    )
             except TimeoutError:
-                raise Rejected(f"{what} had not ended within {limit:g} s") from None
-            if why:
-                raise Rejected(f"{what} failed: {why}")
+                raise Rejected(f"{label} timed out after {limit:g} s") from None
+            if error:
+                raise Rejected(f"{label} failed: {error}")
 
     def _progressed(self, assignment: Assignment, progress: str) -> None:
-        """Report a preparation's progress, unless the agent has yet to take the last report."""
+        """Report preparation progress, unless the previous report is still waiting to be
+        delivered.
+        """
         if self._progress is None or self._progress.done():
             task_id = assignment.task.id
             event = PrepareProgressed(task_id, progress[:ERROR_LIMIT])
             self._progress = self.env.spawn(f"task/{task_id}/report", self.report(event))
 
     def _without_engine(self, call: Call, assignment: Assignment) -> None:
-        """An engine that this node lacks has nothing to stop or to remove."""
+        """Reject a call to a missing engine, except stop and remove, which have nothing to do."""
         if call not in (Call.STOP, Call.REMOVE):
-            name, has = assignment.spec.task.engine, ", ".join(sorted(self.engines))
-            raise Rejected(f"this node has no engine {name!r}; it has: {has}")
+            name, available = assignment.spec.task.engine, ", ".join(sorted(self.engines))
+            raise Rejected(
+                f"engine {name!r} not found on this node; available engines: {available}"
+            )

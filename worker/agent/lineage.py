@@ -33,7 +33,7 @@ decode_lineage = decoder(SavedLineage)
 
 
 class Lineage:
-    """The lineage of one agent process. Without a `fingerprint`, none is kept."""
+    """The lineage of one agent process. Nothing is recorded if `fingerprint` is empty."""
 
     def __init__(self, env: Env, fingerprint: str, address: str) -> None:
         self._env = env

@@ -1,11 +1,12 @@
-"""The agent's state on disk: one file of checksummed records, one sync per change.
+"""The agent's on-disk state: one file of checksummed records, with one sync per change.
 
-The first record is the header, and each change is one record. A record is synced before the next
-one is written, so a crash can tear only the last one, which was never reported. A file with other
-damage, or of a newer release, is set aside. The agent then knows its tasks from its engines, and
-their assignments from the leader's first complete set. Only the highest term is taken from what can
-still be read, so that no former leader is accepted. The file is compacted at the first save after a
-start, after a failed write, and when it has grown."""
+The first record is the header, and each later record is one change. A record is synced before the
+next is written, so a crash can tear only the last record, which was never reported. A file that is
+otherwise corrupt, or was written by a newer version, is quarantined. The agent then recovers its
+tasks from the engines, and their assignments from the leader's first complete set. Only the highest
+term is salvaged from the readable records, so that a former leader is never accepted. The file is
+compacted on the first save after startup, after a failed write, and when it grows too large.
+"""
 
 from __future__ import annotations
 
@@ -29,15 +30,15 @@ from skep.worker.core.state import (
 
 log = logging.getLogger(__name__)
 
-# Earlier releases have given the file its name.
+# The file name is inherited from earlier releases.
 PATH = "ledger"
-# The record's length, its checksum, and a checksum of these two: a damaged length would make all
-# that follows look like one torn record.
+# Record length, record checksum, and a checksum over both. Without the last, a corrupt length would
+# make the rest of the file look like a single torn record.
 _FRAME = struct.Struct("<III")
 _CHECKED_BYTES = 8
-# Below this, compaction isn't worth its two syncs.
+# Below this size, compaction is not worth its two syncs.
 COMPACT_ABOVE_BYTES = 256 * 1024
-# The file may grow to this many times its compact size.
+# The file may grow to this multiple of its compacted size.
 COMPACT_FACTOR = 4
 
 _decode_header = decoder(StateHeader)
@@ -45,7 +46,9 @@ _decode_change = decoder(Change)
 
 
 class StateStore:
-    """The saved state of one node. `open` it once per incarnation; one `save` at a time."""
+    """The persisted state of one node. Call `open` once per incarnation, and run one `save` at a
+    time.
+    """
 
     def __init__(self, disk: Disk, header: StateHeader) -> None:
         self._disk = disk
@@ -56,9 +59,10 @@ class StateStore:
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: ClusterId, node_id: NodeId) -> StateStore:
-        """Read the state. Writes nothing, so that an agent can start on a full disk.
+        """Load the state without writing, so that an agent can start on a full disk.
 
-        Raises Rejected for the file of another node.
+        Raises:
+            Rejected: The file belongs to a different node.
         """
         header = StateHeader(format=STATE_FORMAT, cluster_id=cluster_id, node_id=node_id)
         store = cls(disk, header)
@@ -73,14 +77,15 @@ class StateStore:
         return store
 
     async def save(self, change: Change) -> None:
-        """Make a change durable. After an OSError none of it counts as saved."""
+        """Persist a change. If OSError is raised, none of the change counts as saved."""
         if self._file is None:
-            # This is the first save since the start, or the last write failed. Pages that a failed
-            # sync left behind read well but are never written, so don't append to such a file.
-            after = AgentState()
-            after.apply(self.state.whole())
-            after.apply(change)
-            await self._replace(after)
+            # This is the first save since startup, or the previous write failed. Pages left by a
+            # failed sync are readable but never reach the disk, so rewrite the file instead of
+            # appending to it.
+            new_state = AgentState()
+            new_state.apply(self.state.whole())
+            new_state.apply(change)
+            await self._replace(new_state)
             return
         try:
             self._file.append(_frame(encode(change)))
@@ -95,7 +100,7 @@ class StateStore:
             await self._replace(self.state)
 
     def close(self) -> None:
-        """Close the file; idempotent."""
+        """Close the file. Safe to call more than once."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -110,27 +115,29 @@ class StateStore:
     def _load(self, data: bytes) -> None:
         records, end = _split(data)
         if not records:
-            raise _Unreadable("it has no header")
+            raise _Unreadable("missing header")
         try:
             header = _decode_header(records[0])
             changes = [_decode_change(record) for record in records[1:]]
         except msgspec.DecodeError as error:
             raise _Unreadable(str(error)) from None
         if not 1 <= header.format <= STATE_FORMAT:
-            raise _Unreadable(f"it has format {header.format}, this release reads {STATE_FORMAT}")
+            raise _Unreadable(
+                f"unsupported format {header.format}: this version supports up to {STATE_FORMAT}"
+            )
         if (header.cluster_id, header.node_id) != (self._header.cluster_id, self._header.node_id):
             raise Rejected(
-                f"the folder belongs to node {header.node_id} of cluster {header.cluster_id}; "
-                "every node needs a folder of its own"
+                f"the directory belongs to node {header.node_id} of cluster {header.cluster_id}; "
+                "each node needs a separate directory"
             )
         for change in changes:
             self.state.apply(change)
         if end < len(data):
-            log.warning("state torn=%d bytes are ignored", len(data) - end)
+            log.warning("state torn=%d trailing bytes ignored", len(data) - end)
 
 
 class _Unreadable(Exception):
-    """The file is damaged, or of a newer release."""
+    """The state file is corrupt or was written by a newer version."""
 
 
 def _frame(payload: bytes) -> bytes:
@@ -139,40 +146,43 @@ def _frame(payload: bytes) -> bytes:
 
 
 def _split(data: bytes) -> tuple[list[bytes], int]:
-    """The intact records, and their end. Raises _Unreadable unless the rest is a torn record."""
+    """Return the intact records and the offset where they end.
+
+    Raises _UnreadableState if the remaining data is anything other than a torn record.
+    """
     records: list[bytes] = []
-    at = 0
-    # Only zeros may follow where the file had grown before its data was written.
-    while any(data[at : at + _FRAME.size]) and at + _FRAME.size <= len(data):
-        length, checksum, head_checksum = _FRAME.unpack_from(data, at)
-        begin = at + _FRAME.size
-        end = begin + length
-        if zlib.crc32(data[at : at + _CHECKED_BYTES]) != head_checksum:
-            end = begin  # The length is invalid, and nothing may follow.
-        elif zlib.crc32(data[begin:end]) == checksum and end <= len(data):
-            records.append(data[begin:end])
-            at = end
+    offset = 0
+    # If the file was extended before its data was written, only zeros follow.
+    while any(data[offset : offset + _FRAME.size]) and offset + _FRAME.size <= len(data):
+        length, checksum, head_checksum = _FRAME.unpack_from(data, offset)
+        start = offset + _FRAME.size
+        end = start + length
+        if zlib.crc32(data[offset : offset + _CHECKED_BYTES]) != head_checksum:
+            end = start  # The length is invalid, so no data may follow the header.
+        elif zlib.crc32(data[start:end]) == checksum and end <= len(data):
+            records.append(data[start:end])
+            offset = end
             continue
         if any(data[end:]):
-            raise _Unreadable(f"the record at byte {at} is broken, and others follow")
-        return records, at
-    if any(data[at + _FRAME.size :]):
-        raise _Unreadable(f"there is no record at byte {at}, and others follow")
-    return records, at
+            raise _Unreadable(f"corrupt record at byte {offset}, followed by more data")
+        return records, offset
+    if any(data[offset + _FRAME.size :]):
+        raise _Unreadable(f"missing record at byte {offset}, followed by more data")
+    return records, offset
 
 
 def _highest_term(data: bytes) -> int:
-    """The highest term in the intact records of a damaged file."""
-    term = at = 0
-    while at + _FRAME.size <= len(data):
-        length, checksum, head_checksum = _FRAME.unpack_from(data, at)
-        begin = at + _FRAME.size
-        if zlib.crc32(data[at : at + _CHECKED_BYTES]) != head_checksum:
-            # The next record may begin at any byte.
-            at += 1
+    """Return the highest term in the intact records of a corrupt file."""
+    term = offset = 0
+    while offset + _FRAME.size <= len(data):
+        length, checksum, head_checksum = _FRAME.unpack_from(data, offset)
+        start = offset + _FRAME.size
+        if zlib.crc32(data[offset : offset + _CHECKED_BYTES]) != head_checksum:
+            # The next record may start at any offset.
+            offset += 1
             continue
-        at = begin + length
-        if zlib.crc32(data[begin:at]) == checksum:
+        offset = start + length
+        if zlib.crc32(data[start:offset]) == checksum:
             with contextlib.suppress(msgspec.DecodeError):
-                term = max(term, _decode_change(data[begin:at]).term or 0)
+                term = max(term, _decode_change(data[start:offset]).term or 0)
     return term

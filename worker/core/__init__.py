@@ -1,1 +1,1 @@
-"""The agent's rules, and nothing but the rules: events in, effects out."""
+"""The agent's pure logic: state machines that turn events into effects, without I/O."""

@@ -1,8 +1,9 @@
-"""The agent's rules: which tasks it has, which leader it accepts, what it saves and reports.
+"""The agent's state machine: which tasks it runs, which leader it accepts, and what it saves and
+reports.
 
-Three guarantees shape it. Nothing of a leader is applied before its term is on disk, and no lower
-term is accepted afterwards. No status is reported before it is on disk. A task is removed only when
-a set of the leader no longer names it.
+It provides three guarantees. No message from a leader is applied before the leader's term is on
+disk, and no lower term is accepted afterward. No status is reported before it is on disk. A task is
+removed only when the leader's assignment set no longer includes it.
 """
 
 from __future__ import annotations
@@ -44,17 +45,17 @@ from skep.worker.core.stopping import assignment_of_orphan
 from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import ExistingTask
 
-# A burst of changes, such as fifty tasks that start at once, becomes a few disk writes and frames.
-# The leader's own window is 100 ms.
+# Coalesces a burst of changes, such as fifty tasks starting at once, into a few disk writes and
+# frames. The leader's own window is 100 ms.
 SAVE_WINDOW_S = 0.025
-# Intermediate states are saved with the state that follows, mostly "running". Each batch is a
-# commit on all managers, at a time when starting containers need the processors.
+# Transient states are saved together with the next state, usually "running". Each batch costs a
+# commit on every manager, just when starting containers need the CPU.
 PASSING_WINDOW_S = 0.2
-# A full disk seldom has room again within less.
+# A full disk rarely frees up space any sooner.
 SAVE_RETRY_S = 1.0
-# What a leader may send while its term is being written to disk, which takes milliseconds.
+# Number of messages that a leader may send while its term is being saved, which takes milliseconds.
 WAITING_LIMIT = 256
-# The interval of checks for a silent leader. Managers allow for a few times as much.
+# How often to check for an unresponsive leader. Managers allow a margin several times as long.
 CHECK_LEADER_S = 1.0
 
 
@@ -68,20 +69,22 @@ class _Session:
 
 
 class AgentCore:
-    """Created from the saved state; `begin` then adopts what engines have."""
+    """The agent's state machine. Create it from the saved state, then call `start` to adopt
+    existing tasks.
+    """
 
     def __init__(self, state: AgentState) -> None:
         self.highest_term = state.term
         self._saved_state = state
-        # Pages that a failed sync left behind read well, but a power failure loses them. So what
-        # was read counts as durable only once this process has written it again.
+        # Pages left by a failed sync are readable but lost on power failure. The loaded state
+        # therefore counts as durable only after this process has rewritten it.
         self._is_durable = state == AgentState()
         self._tasks: dict[TaskId, TaskMachine] = {}
         self._orphans: dict[TaskId, ExistingTask] = {}
         self._reports = Reports()
         self._withheld = WithheldCalls()
         self._session: _Session | None = None
-        self._changed: set[TaskId] = set()  # assignments to save
+        self._changed: set[TaskId] = set()  # Tasks with unsaved assignments.
         self._removed: set[TaskId] = set()
         self._number = 0
         self._saving: Change | None = None
@@ -91,17 +94,20 @@ class AgentCore:
         self._effects: list[AgentEffect] = []
 
     def begin(self, at: Moment, existing: Iterable[ExistingTask]) -> list[AgentEffect]:
-        """Take up the saved tasks. Others that engines have keep running until a leader has sent
-        its first complete set."""
+        """Recover the saved tasks.
+
+        Any other tasks that the engines report keep running until a leader sends its first complete
+        set.
+        """
         by_id = self._orphans = {task.task_id: task for task in existing}
         statuses = self._saved_state.statuses
         for task_id, assignment in self._saved_state.assignments.items():
             status = statuses.get(task_id, assignment.task.status)
             self._tasks[task_id] = self._machine(assignment, status)
-        # Running tasks come first, since they keep others from starting.
+        # Recover running tasks first, because they can block other tasks from starting.
         for task_id in sorted(self._tasks, key=lambda id_: not _was_started(by_id.get(id_))):
-            is_own = task_id in statuses
-            self._take_up(at, self._tasks[task_id], by_id.pop(task_id, None), is_own=is_own)
+            is_saved = task_id in statuses
+            self._take_up(at, self._tasks[task_id], by_id.pop(task_id, None), is_own=is_saved)
         if not self._is_durable:
             self._save(at)
         return self._taken()
@@ -121,8 +127,8 @@ class AgentCore:
             case SaveDue():
                 self._is_save_scheduled = self._is_late_save_scheduled = False
                 self._save(at)
-            case VolumesLost(driver, why):
-                self._fail_users(at, driver, why)
+            case VolumesLost(driver, reason):
+                self._fail_users(at, driver, reason)
             case ProcessesKilled(counts):
                 for task_id in counts.keys() & self._tasks.keys():
                     effects = self._tasks[task_id].note_kills(at, counts[task_id])
@@ -135,7 +141,7 @@ class AgentCore:
         return self._taken()
 
     def drop_all(self, at: Moment) -> list[AgentEffect]:
-        """Stop and remove all tasks, because another machine is this node."""
+        """Stop and remove all tasks, because another machine has this node's identity."""
         self._apply(at, AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=0))
         return self._taken()
 
@@ -146,16 +152,16 @@ class AgentCore:
 
     @property
     def orphans(self) -> tuple[ExistingTask, ...]:
-        """Tasks that engines have but the saved state doesn't, until a leader has decided."""
+        """Tasks that exist in an engine but not in the saved state, pending a leader's decision."""
         return tuple(self._orphans.values())
 
     @property
     def session_id(self) -> SessionId | None:
-        """The present session, if there is one."""
+        """The ID of the current session, or None."""
         return self._session.session_id if self._session else None
 
     def task(self, task_id: TaskId) -> TaskMachine | None:
-        """One task, if it is known."""
+        """Return a task by ID, or None if it is unknown."""
         return self._tasks.get(task_id)
 
     # ------------------------------------------------------------------------------ session
@@ -163,8 +169,8 @@ class AgentCore:
     def _session_opened(self, at: Moment, session_id: SessionId, term: int) -> None:
         self._session_closed()
         if term < self.highest_term:
-            why = f"its term {term} is over: {self.highest_term} was accepted"
-            self._effects.append(LeaveSession(session_id, why))
+            reason = f"stale leader term {term}: already accepted term {self.highest_term}"
+            self._effects.append(LeaveSession(session_id, reason))
             return
         self._session = _Session(session_id, term)
         self._reports.session_opened(session_id)
@@ -188,7 +194,7 @@ class AgentCore:
         if not session.is_accepted:
             session.waiting.append(message)
             if len(session.waiting) > WAITING_LIMIT:
-                self._leave("the disk is too slow to save its term")
+                self._leave("the disk is too slow to save the leader's term")
         elif message.stored is not None:
             self._acknowledged(at, message.stored.number)
         elif message.drained is not None:
@@ -197,12 +203,12 @@ class AgentCore:
                     self._run(at, task_id, self._tasks[task_id].drain(at))
         elif message.assignments is not None:
             try:
-                whole = session.sets.add(message.assignments)
+                assignment_set = session.sets.add(message.assignments)
             except SequenceBroken as error:
                 self._leave(str(error))
                 return
-            if whole is not None:
-                self._apply(at, whole)
+            if assignment_set is not None:
+                self._apply(at, assignment_set)
 
     def _leave(self, why: str) -> None:
         assert self._session is not None
@@ -214,7 +220,7 @@ class AgentCore:
         self._reports.session_closed()
 
     def _fail_users(self, at: Moment, driver: str, why: str) -> None:
-        """Have tasks replaced that use volumes of this driver."""
+        """Fail the tasks that use volumes of `driver`, so that they are replaced."""
         for task_id, machine in tuple(self._tasks.items()):
             mounts = machine.assignment.spec.task.run.mounts
             if any(mount.driver == driver for mount in mounts):
@@ -224,18 +230,18 @@ class AgentCore:
 
     def _apply(self, at: Moment, whole: AssignmentSet) -> None:
         self._effects.extend(self._withheld.updated(whole))
-        named = {assignment.task.id: assignment for assignment in whole.assignments}
-        gone = list(whole.removed)
+        assigned = {assignment.task.id: assignment for assignment in whole.assignments}
+        removed = list(whole.removed)
         if whole.kind is AssignmentKind.COMPLETE:
-            gone = [task_id for task_id in self._tasks if task_id not in named]
-        for task_id in gone:
+            removed = [task_id for task_id in self._tasks if task_id not in assigned]
+        for task_id in removed:
             if task_id in self._tasks and not self._tasks[task_id].is_dropped:
                 self._changed.add(task_id)
                 self._reports.set_reported(task_id, is_reported=False)
                 self._run(at, task_id, self._tasks[task_id].drop(at))
-        # Tasks that are to stop come first, since others of their slots wait for them.
-        for task_id in sorted(named, key=lambda id_: named[id_].task.is_wanted):
-            assignment = named[task_id]
+        # Handle stopping tasks first, because other tasks in their slots wait for them.
+        for task_id in sorted(assigned, key=lambda id_: assigned[id_].task.is_wanted):
+            assignment = assigned[task_id]
             if task_id in self._tasks:
                 self._update(at, task_id, assignment)
             elif _may_begin(assignment.task.status.state):
@@ -249,11 +255,11 @@ class AgentCore:
         self._effects.extend(self._withheld.released())
 
     def _machine(self, assignment: Assignment, status: TaskStatus) -> TaskMachine:
-        def obstacle_of(new: TaskMachine) -> str:
+        def blocker_of(new: TaskMachine) -> str:
             is_led = self._session is not None and self._session.is_accepted
             return obstacle(new, self._tasks.values(), self._orphans.values(), is_led=is_led)
 
-        return TaskMachine(assignment, status, obstacle_of)
+        return TaskMachine(assignment, status, blocker_of)
 
     def _take_up(
         self, at: Moment, machine: TaskMachine, found: ExistingTask | None, *, is_own: bool = False
@@ -270,14 +276,16 @@ class AgentCore:
         machine = self._tasks[task_id]
         machine.is_dropped = False
         self._reports.set_reported(task_id, is_reported=True)
-        before = machine.assignment
+        previous = machine.assignment
         effects = machine.assign(at, assignment)
-        if machine.assignment is not before:
+        if machine.assignment is not previous:
             self._changed.add(task_id)
         self._run(at, task_id, effects)
 
     def _remove_orphan(self, at: Moment, orphan: ExistingTask) -> None:
-        """Stop and remove a task that no set names, as if it had just been dropped."""
+        """Stop and remove a task that no assignment set includes, as if it had just been
+        dropped.
+        """
         assignment = assignment_of_orphan(orphan)
         machine = self._machine(assignment, assignment.task.status)
         machine.is_dropped = True
@@ -293,7 +301,9 @@ class AgentCore:
             self._effects.append(CheckLeader(due))
 
     def _leader_checked(self, at: Moment, silent_s: float) -> None:
-        """Stop the tasks that managers are about to replace elsewhere, by the same timeout."""
+        """Stop at-most-once tasks that the managers are about to replace, using the same
+        timeout.
+        """
         self._is_checking_leader = False
         for machine in self.tasks:
             task_id = machine.assignment.task.id
@@ -305,14 +315,14 @@ class AgentCore:
                 continue
             if not machine.is_unwanted:
                 self._changed.add(task_id)
-                machine.stop_reason = f"no leader has answered for {limit_ns / SECOND_NS:g} s"
+                machine.stop_reason = f"no response from a leader for {limit_ns / SECOND_NS:g} s"
                 self._run(at, task_id, machine.want(at, DesiredState.SHUTDOWN))
             self._run(at, task_id, machine.hurry(at))
 
     # -------------------------------------------------------------------- saving, reporting
 
     def _run(self, at: Moment, task_id: TaskId, effects: list[TaskEffect]) -> None:
-        """Take over a machine's effects and its new status."""
+        """Collect a task's effects and record its new status."""
         machine = self._tasks[task_id]
         self._effects.extend(self._withheld.let_through(effects))
         if machine.is_forgotten:
@@ -343,7 +353,7 @@ class AgentCore:
 
     def _save(self, at: Moment) -> None:
         if self._saving is not None:
-            return  # The next save takes the changes since.
+            return  # The next save picks up the newer changes.
         term = None if self._is_durable else self.highest_term
         if self._session is not None and not self._session.is_accepted:
             term = self._session.term
@@ -381,7 +391,9 @@ class AgentCore:
             if session.term == self.highest_term:
                 self._accept(at)
             elif session.term < self.highest_term:
-                self._leave(f"its term {session.term} is over: {self.highest_term} was saved")
+                self._leave(
+                    f"stale leader term {session.term}: already saved term {self.highest_term}"
+                )
             else:
                 self._save(at)
         self._send()
@@ -398,7 +410,7 @@ class AgentCore:
         return effects
 
     def check_invariants(self) -> None:
-        """Called by tests and the simulator after every step."""
+        """Assert internal consistency. Tests and the simulator call this after every step."""
         self._reports.check_invariants()
         self._withheld.check_invariants()
         assert not self._effects
@@ -419,5 +431,5 @@ def _was_started(task: ExistingTask | None) -> bool:
 
 
 def _may_begin(state: TaskState) -> bool:
-    """Whether an unknown task in this state is to be taken up."""
+    """Return whether the agent should take on an unknown task in this state."""
     return order(TaskState.ASSIGNED) <= order(state) and state not in TERMINAL

@@ -1,11 +1,11 @@
-"""Checks that a tar archive is complete, while it is streamed to tar.
+"""Verifies that a tar archive is complete while it is streamed to tar.
 
-tar accepts input that stops between two entries, and takes zeros in place of a header for the end.
-So the entries are followed here, as far as their sizes: the end marker only counts where a header
-would be. tar itself validates the rest of each header.
+tar accepts input that ends between two entries, and treats zeros in place of a header as the end of
+the archive. This module therefore tracks entry sizes, and accepts the end marker only where a
+header is expected. tar itself validates the rest of each header.
 
-An archive whose tail was replaced by zeros can still be well-formed. Skep's backups therefore end
-with a second entry for the root directory, and announce that by a comment in a global PAX header.
+An archive can still be well-formed after its tail has been zeroed. Skep's backups therefore end
+with a second entry for the root directory, and declare this with a comment in a global PAX header.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ BLOCK_BYTES = 512
 MARKER_BYTES = 2 * BLOCK_BYTES
 # tar pads an archive to a whole record: 10 KiB by default, and this much with `-b 2048`.
 PADDING_LIMIT_BYTES = 1 << 20
-# Extended attributes, or the map of a sparse file in the older PAX formats.
+# PAX headers hold extended attributes and, in older PAX formats, the map of a sparse file.
 PAX_LIMIT_BYTES = 16 << 20
 
 _ZERO_BLOCK = bytes(BLOCK_BYTES)
 _ROOT_NAME = b"./\0"
-# Type flags. Links, devices, directories and FIFOs have no data, whatever their size says.
+# Type flags. Links, devices, directories and FIFOs have no data, regardless of their size field.
 _WITHOUT_DATA, _LONG_NAMES, _PAX, _GLOBAL_PAX, _GNU_SPARSE = b"123456", b"LK", b"xX", b"g", b"S"
-# The offsets of the flag which says that another block of a GNU sparse map follows.
+# Offsets of the flag that indicates another GNU sparse map block.
 _HEADER_CONTINUES, _MAP_CONTINUES = 482, 504
 
 
 class ArchiveChecker:
-    """Follows the entries of a V7, ustar, GNU or PAX archive."""
+    """Streaming completeness checker for V7, ustar, GNU and PAX archives."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -47,7 +47,7 @@ class ArchiveChecker:
         self._problem = ""
 
     def feed(self, data: bytes) -> None:
-        """Take the next part of the archive, which may have any size."""
+        """Process the next chunk of the archive, which can be of any size."""
         rest = memoryview(data)
         while rest and not self._problem:
             if self._skipped_bytes:
@@ -61,7 +61,9 @@ class ArchiveChecker:
             rest = rest[count:]
 
     def why_incomplete(self) -> str:
-        """Return why the data so far is not a complete archive; "" if it is one."""
+        """Return the reason why the data so far is not a complete archive, or "" if it is
+        complete.
+        """
         if self._problem:
             return self._problem
         if self._zero_bytes < MARKER_BYTES or self._is_entry_open or any(self._buffer):
@@ -69,9 +71,9 @@ class ArchiveChecker:
         if not self._has_entries:
             return "the archive has no entries"
         if self._announces_trailer and self._root_entries < 2:
-            return "the backup is damaged: its last entries are missing or overwritten with zeros"
+            return "the backup is corrupt: its last entries are missing or overwritten with zeros"
         if self._zero_bytes > MARKER_BYTES + PADDING_LIMIT_BYTES:
-            return f"the archive is damaged: it ends in {self._zero_bytes} bytes of zeros"
+            return f"the archive is corrupt: it ends in {self._zero_bytes} bytes of zeros"
         return ""
 
     def _read_buffer(self) -> None:
@@ -88,7 +90,7 @@ class ArchiveChecker:
             self._zero_bytes += BLOCK_BYTES
             return
         if self._zero_bytes:
-            self._problem = "the archive is damaged: it continues after zeros in place of a header"
+            self._problem = "the archive is corrupt: data follows a zeroed header"
             return
         kind, size = header[156:157], _parse_size(header[124:136])
         if kind in _PAX or kind == _GLOBAL_PAX:

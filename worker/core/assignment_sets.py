@@ -1,15 +1,16 @@
-"""Joins the frames of one session's assignment sets.
+"""Reassembles a session's assignment sets from their frames.
 
-Sets are numbered from 1 without gaps, the first one is complete, and the frames of a set follow
-each other. Anything else means that a frame was lost, and the worker has to register again."""
+Sets are numbered consecutively from 1, the first set is complete, and the frames of a set are
+contiguous. Any other sequence means that a frame was lost and the worker must register again.
+"""
 
 from __future__ import annotations
 
 from skep.domain.messages.session import AssignmentKind, AssignmentSet
 
-# Far above what one machine can run; protects the agent's memory.
+# Protects the agent's memory. Far more than one machine can run.
 SET_LIMIT = 20_000
-# The same for the content of configs and secrets.
+# Limits the memory used by the contents of configs and secrets.
 FILES_LIMIT_BYTES = 1024**3
 
 
@@ -18,7 +19,7 @@ class SequenceBroken(Exception):
 
 
 class SetSequence:
-    """The frames of one session."""
+    """Assembler of one session's assignment frames."""
 
     def __init__(self) -> None:
         self._next = 1
@@ -27,11 +28,17 @@ class SetSequence:
         self._file_bytes = 0
 
     def add(self, frame: AssignmentSet) -> AssignmentSet | None:
-        """Returns the whole set with its last frame, else None. Raises SequenceBroken."""
+        """Add a frame, and return the assembled set if the frame is its last, or None otherwise.
+
+        Raises:
+            SequenceError: The frame is out of sequence, or the set is too large.
+        """
         if frame.sequence != self._next:
-            raise SequenceBroken(f"set {self._next} was due, {frame.sequence} came")
+            raise SequenceBroken(f"expected assignment set {self._next}, got {frame.sequence}")
         if (frame.kind is AssignmentKind.COMPLETE) != (self._next == 1):
-            raise SequenceBroken(f"set {frame.sequence} is {frame.kind.value}")
+            raise SequenceBroken(
+                f"assignment set {frame.sequence} has unexpected kind {frame.kind.value}"
+            )
         self._frames.append(frame)
         self._entries += _entries(frame)
         self._file_bytes += sum(len(file.data) for file in frame.files)
@@ -47,7 +54,7 @@ class SetSequence:
         return AssignmentSet(
             kind=frame.kind,
             sequence=frame.sequence,
-            assignments=tuple(each for part in frames for each in part.assignments),
+            assignments=tuple(assignment for part in frames for assignment in part.assignments),
             removed=tuple(task_id for part in frames for task_id in part.removed),
             files=tuple(file for part in frames for file in part.files),
             files_removed=tuple(id_ for part in frames for id_ in part.files_removed),

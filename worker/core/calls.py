@@ -1,24 +1,29 @@
-"""The engine calls of one task: those under way, those scheduled, and their retries."""
+"""Tracks one task's engine calls: in progress, scheduled and retried."""
 
 from __future__ import annotations
 
 from skep.runtime.backoff import backoff_delay
 from skep.worker.core.events import Call
 
-# What still fails after 15 s (0.5 + 1 + 2 + 4 + 8) is unlikely to pass. Managers are then
-# informed, and can try another node.
+# A call that still fails after 15 s (0.5 + 1 + 2 + 4 + 8) is unlikely to recover. The failure is
+# then reported to the managers, which can try another node.
 TRIES_LIMIT = 6
 FIRST_DELAY_S = 0.5
 LONGEST_DELAY_S = 30.0
 
 _MUST_SUCCEED = frozenset({Call.STOP, Call.REMOVE})
 ENDING = _MUST_SUCCEED | {Call.DRAIN, Call.PRE_STOP}
-"""The calls that end a task. Each cancels the others but WAIT, of which no result arrives then."""
+"""Calls that terminate a task. Each cancels all other calls except WAIT; canceled calls deliver no
+result.
+"""
 _CANCELLED = frozenset(Call) - _MUST_SUCCEED - {Call.WAIT}
 
 
 class Calls:
-    """`busy` are the calls under way; `due` has the monotonic time of each scheduled call."""
+    """State of one task's engine calls.
+
+    `busy` holds the calls in progress, and `due` the monotonic time of each scheduled call.
+    """
 
     def __init__(self) -> None:
         self.busy: set[Call] = set()
@@ -27,11 +32,11 @@ class Calls:
 
     @property
     def are_pending(self) -> bool:
-        """Whether any call is under way or scheduled."""
+        """Whether any call is in progress or scheduled."""
         return bool(self.busy or self.due)
 
     def begin(self, call: Call) -> bool:
-        """Begin a call; False if it is under way already."""
+        """Mark a call as in progress. Return False if it already is."""
         if call in self.busy:
             return False
         if call in ENDING:
@@ -42,8 +47,10 @@ class Calls:
         return True
 
     def is_due(self, call: Call, now: float) -> bool:
-        """Whether a scheduled call is due, which unschedules it. Timers of replaced schedules may
-        still fire."""
+        """Return whether a scheduled call is due, and unschedule it if so.
+
+        The timer of a superseded schedule may still fire.
+        """
         due = self.due.get(call)
         if due is None or now < due:
             return False
@@ -51,23 +58,23 @@ class Calls:
         return True
 
     def end(self) -> None:
-        """The task is over: forget all calls but those that must succeed."""
+        """Discard the calls of a finished task, except stop and remove, which must succeed."""
         self.due.clear()
         self.busy &= _MUST_SUCCEED
 
     def tries(self, call: Call) -> int:
-        """The number of failures in a row."""
+        """Return the number of consecutive failures of a call."""
         return self._failures.get(call, 0)
 
     def succeeded(self, call: Call) -> None:
-        """End a call, and reset its failures."""
+        """Mark a call as finished and reset its failure count."""
         self.busy.discard(call)
         self._failures.pop(call, None)
 
     def failed(self, call: Call, *, is_retryable: bool) -> float | None:
-        """Count a failure. Returns the delay before the next try, or None to give up."""
-        tries = self._failures[call] = self.tries(call) + 1
-        may_go_on = is_retryable and (tries < TRIES_LIMIT or call is Call.WAIT)
-        if call not in _MUST_SUCCEED and not may_go_on:
+        """Record a failure, and return the delay before the next attempt, or None to give up."""
+        attempts = self._failures[call] = self.tries(call) + 1
+        can_retry = is_retryable and (attempts < TRIES_LIMIT or call is Call.WAIT)
+        if call not in _MUST_SUCCEED and not can_retry:
             return None
-        return backoff_delay(tries - 1, FIRST_DELAY_S, LONGEST_DELAY_S)
+        return backoff_delay(attempts - 1, FIRST_DELAY_S, LONGEST_DELAY_S)

@@ -1,8 +1,8 @@
-"""Configs, secrets and registry logins: which calls have to wait for them.
+"""Defers engine calls until configs, secrets and registry credentials are available.
 
-They are kept in memory only, so a restarted agent has none. Calls that may need them are withheld
-until the leader's first complete set. Without them an engine could only fail, and tasks would be
-given up just because managers are away.
+These dependencies are held only in memory, so a restarted agent has none. Calls that may need them
+are deferred until the leader's first complete set arrives. Otherwise the calls would fail, and
+tasks would be abandoned merely because the managers are unreachable.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from skep.worker.core.events import Call, ForgetTask, StartCall, TaskEffect, Upd
 
 
 class WithheldCalls:
-    """The calls that wait for dependencies. `is_complete` once a complete set has arrived."""
+    """Calls that are waiting for dependencies. `is_complete` is set once a complete set has
+    arrived.
+    """
 
     def __init__(self) -> None:
         self.is_complete = False
@@ -24,40 +26,40 @@ class WithheldCalls:
         self._withheld: dict[TaskId, StartCall] = {}
 
     def updated(self, change: AssignmentSet) -> list[UpdateDependencies]:
-        """The effect of a set on dependencies, if it has any."""
-        is_all = change.kind is AssignmentKind.COMPLETE
-        self.is_complete |= is_all
-        has_news = bool(change.files or change.files_removed) or change.has_logins
-        if not has_news and not (is_all and self._has_any):
+        """Process an assignment set, and return its dependency update, if any."""
+        is_complete_set = change.kind is AssignmentKind.COMPLETE
+        self.is_complete |= is_complete_set
+        has_changes = bool(change.files or change.files_removed) or change.has_logins
+        if not has_changes and not (is_complete_set and self._has_any):
             return []
         self._has_any = True
         return [UpdateDependencies(change)]
 
     def let_through(self, effects: Iterable[TaskEffect]) -> list[TaskEffect]:
-        """The effects that need not wait."""
-        through: list[TaskEffect] = []
+        """Defer the calls that need dependencies, and return the remaining effects."""
+        ready: list[TaskEffect] = []
         for effect in effects:
             match effect:
                 case StartCall(call, task) if not self.is_complete and _may_need(call, task):
                     self._withheld[task.task.id] = effect
                     continue
                 case StartCall(Call.STOP | Call.REMOVE, task):
-                    # These cancel a call under way, and so a withheld one.
+                    # Stop and remove cancel a call in progress, so they cancel a deferred call too.
                     self._withheld.pop(task.task.id, None)
                 case ForgetTask(task_id):
                     self._withheld.pop(task_id, None)
-            through.append(effect)
-        return through
+            ready.append(effect)
+        return ready
 
     def released(self) -> list[StartCall]:
-        """The withheld calls, once dependencies are complete."""
+        """Release and return the deferred calls if the dependencies are complete."""
         if not self.is_complete:
             return []
-        withheld, self._withheld = self._withheld, {}
-        return list(withheld.values())
+        deferred, self._withheld = self._withheld, {}
+        return list(deferred.values())
 
     def check_invariants(self) -> None:
-        """Called by tests and the simulator after every step."""
+        """Assert internal consistency. Tests and the simulator call this after every step."""
         assert not (self.is_complete and self._withheld), list(self._withheld)
 
 
@@ -65,6 +67,6 @@ def _may_need(call: Call, assignment: Assignment) -> bool:
     run = assignment.spec.task.run
     has_files = bool(run.configs or run.secrets)
     if call is Call.PREPARE:
-        # Only the leader knows whether a registry needs a login.
+        # Only the leader knows whether a registry requires credentials.
         return has_files or assignment.spec.task.engine != PROCESS
     return call in (Call.PRE_START, Call.START) and has_files

@@ -1,5 +1,6 @@
-"""Disk pressure: how full a file system is, what the node reports, and which tasks' leftovers to
-remove first."""
+"""Disk pressure: rates file systems, derives the node's disk condition, and orders finished tasks
+for removal.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +15,20 @@ from skep.worker.core.task import TaskMachine
 from skep.worker.engine.protocol import FULL_BYTES, ExistingTask
 
 DEFAULT_DISK_PERCENT = 85
-# On a small disk, 15% is less than a single task writes. Half of the disk is kept free there, up to
-# this much, which also keeps a manager on the same disk well above its own limit of 128 MiB.
+# On a small disk, 15% is less than a single task may write. Keep half of such a disk free, up to
+# this amount. This also keeps a manager on the same disk well above its own limit of 128 MiB.
 MIN_HEADROOM_BYTES = 1 << 30
 MIN_HEADROOM_INODES = 100_000
-# With this much free space on a large disk, logs are worth more than the space that they use.
+# With this much free space on a large disk, logs are worth more than the space they use.
 AMPLE_BYTES = 10 << 30
 CRITICAL_PERCENT = 95
 CRITICAL_BYTES = 2 << 30
-# A finished task is large from the smaller of these on.
+# A finished task counts as large once it reaches the smaller of these limits.
 LARGE_TASK_BYTES = 100 << 20
 LARGE_TASK_PERCENT = 5
 FULL_INODES = 128
-# A full disk accepts tasks again only with this much more, so that its state doesn't flap.
+# To prevent flapping, a full disk accepts tasks again only once its free space exceeds the limit by
+# this factor.
 RECOVERY_FACTOR = 1.25
 # Warnings start this far below `disk_percent`, and change in steps of this size, because the node
 # registers again for each change.
@@ -39,7 +41,7 @@ class Pressure(enum.IntEnum):
 
     NONE = 0
     MILD = 1
-    """Over `disk_percent`, but so large that plenty of space is left."""
+    """Above `disk_percent`, but the disk is so large that plenty of space remains."""
     HIGH = 2
     CRITICAL = 3
 
@@ -76,7 +78,7 @@ class DiskUsage:
 
 
 def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
-    """Rate a file system. With a `disk_percent` of 0, it is never under pressure."""
+    """Return a file system's pressure level. A `disk_percent` of 0 disables pressure."""
     if not disk_percent or not usage.size_bytes:
         return Pressure.NONE
     is_critical = usage.bytes_percent >= CRITICAL_PERCENT and usage.free_bytes < CRITICAL_BYTES
@@ -93,13 +95,13 @@ def pressure_of(usage: DiskUsage, disk_percent: int) -> Pressure:
 
 
 def large_task_bytes(usages: Iterable[DiskUsage]) -> int:
-    """The size from which a finished task on these file systems is removed before all others."""
+    """Return the size at which a finished task on these file systems is removed first."""
     limits = (usage.size_bytes * LARGE_TASK_PERCENT // 100 for usage in usages)
     return max(min((LARGE_TASK_BYTES, *limits)), 1)
 
 
 def _shortage(usage: DiskUsage, factor: float) -> str:
-    """How a file system is exhausted; "" if it isn't."""
+    """Describe how a file system is exhausted, or return "" if it is not."""
     if usage.size_bytes and usage.free_bytes < FULL_BYTES * factor:
         return "is full"
     if usage.used_inodes and usage.free_inodes < FULL_INODES * factor:
@@ -148,11 +150,11 @@ class DiskAlarms:
             if shortage := _shortage(usage, RECOVERY_FACTOR if device in self._full else 1.0):
                 full.add(device)
                 texts = problems if device in agent_devices else warnings
-                texts.append(f"the disk of {usage.path} {shortage}")
+                texts.append(f"the disk containing {usage.path} {shortage}")
             elif step := self._steps[device]:
                 is_bytes = usage.bytes_percent >= step - WARNING_HYSTERESIS_PERCENT
                 amount = f"is over {step}% full" if is_bytes else f"uses over {step}% of its inodes"
-                warnings.append(f"the disk of {usage.path} {amount}")
+                warnings.append(f"the disk containing {usage.path} {amount}")
         self._full = frozenset(full)
         return DiskCondition(
             problem=f"{', '.join(problems)}; free some space" if problems else "",
@@ -161,7 +163,7 @@ class DiskAlarms:
         )
 
     def _step(self, usage: DiskUsage) -> int:
-        """The highest warning threshold that a file system has reached; 0 for none."""
+        """Return the highest warning threshold that a file system has reached, or 0."""
         percent = max(usage.bytes_percent, usage.inodes_percent)
         thresholds = range(self._first_percent, 100, WARNING_STEP_PERCENT)
         step = max((threshold for threshold in thresholds if percent >= threshold), default=0)
@@ -171,20 +173,22 @@ class DiskAlarms:
 
 @dataclass(frozen=True, slots=True)
 class FinishedTask:
-    """A task that will never run again. The logs of one that `is_last_result` explain why its slot
-    failed last, or are the output of a job's latest run. `scratch_volumes` names the anonymous
-    volumes that are certain never to be used again."""
+    """A task that will never run again."""
 
     task_id: TaskId
     engine: str
     is_last_result: bool = False
+    """Whether its logs explain the slot's latest failure or hold the output of a job's latest
+    run.
+    """
     scratch_volumes: tuple[str, ...] = ()
+    """Anonymous volumes that will never be used again."""
 
 
 def finished_tasks(
     machines: Iterable[TaskMachine], orphans: Iterable[ExistingTask]
 ) -> list[FinishedTask]:
-    """The finished tasks of a node, least valuable first: orphans, then by age."""
+    """Return a node's finished tasks, least valuable first: orphans, then oldest to newest."""
     finished = sorted(
         (machine for machine in machines if machine.is_over),
         key=lambda machine: (machine.status.since_ns, machine.assignment.task.id),

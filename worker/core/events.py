@@ -1,6 +1,6 @@
-"""Events that the agent's core handles, and effects that its actor carries out in their order.
+"""Events that the agent's core handles, and effects that its actor executes in order.
 
-Results of effects come back as events.
+The result of an effect comes back as an event.
 """
 
 from __future__ import annotations
@@ -19,15 +19,20 @@ from skep.worker.engine.protocol import Exit, Healthy, Prepared, Started
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """The time of an event: monotonic seconds for deadlines, wall nanoseconds for people."""
+    """The time of an event: monotonic seconds for deadlines, and wall-clock nanoseconds for
+    display.
+    """
 
     now: float
     wall_ns: int
 
 
 class Call(enum.Enum):
-    """A call to a task's engine. PRE_START, POST_START and PRE_STOP run its service's hooks. DRAIN
-    waits until no connection to the task has a request under way."""
+    """A call to a task's engine.
+
+    PRE_START, POST_START and PRE_STOP run the service's hooks. DRAIN waits until the task has no
+    in-flight requests.
+    """
 
     PREPARE = "prepare"
     PRE_START = "pre_start"
@@ -46,8 +51,11 @@ class Call(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class CallSucceeded:
-    """The engine has carried out a call. The result is `Started` for START and `Exit` for WAIT. For
-    PROBE it is the health test's output, and None or `Healthy` for a healthy task."""
+    """An engine call succeeded.
+
+    The result is `Started` for START and `Exit` for WAIT. For PROBE it is the output of a failed
+    health check, or None or `Healthy` if the task is healthy.
+    """
 
     task_id: TaskId
     call: Call
@@ -56,7 +64,7 @@ class CallSucceeded:
 
 @dataclass(frozen=True, slots=True)
 class CallFailed:
-    """The engine could not carry out a call; `is_retryable` if it may be able to later."""
+    """An engine call failed. `is_retryable` is set if a later attempt may succeed."""
 
     task_id: TaskId
     call: Call
@@ -66,7 +74,7 @@ class CallFailed:
 
 @dataclass(frozen=True, slots=True)
 class PrepareProgressed:
-    """PREPARE is under way; `progress` describes how far it is."""
+    """Progress report from a PREPARE call."""
 
     task_id: TaskId
     progress: str
@@ -74,7 +82,9 @@ class PrepareProgressed:
 
 @dataclass(frozen=True, slots=True)
 class CallDue:
-    """A call that was scheduled for monotonic time `due` is due, unless it was rescheduled."""
+    """The timer has fired for a call scheduled at monotonic time `due`. Ignored if the call was
+    rescheduled.
+    """
 
     task_id: TaskId
     call: Call
@@ -94,7 +104,7 @@ class SessionOpened:
 
 @dataclass(frozen=True, slots=True)
 class SessionClosed:
-    """The session has ended."""
+    """The session has closed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +117,7 @@ class MessageReceived:
 
 @dataclass(frozen=True, slots=True)
 class ChangeSaved:
-    """A change is durable. With an `error`, the disk refused it and none of it counts."""
+    """A save has finished. If `error` is set, the write failed and none of the change was saved."""
 
     number: int
     error: str = ""
@@ -115,12 +125,12 @@ class ChangeSaved:
 
 @dataclass(frozen=True, slots=True)
 class SaveDue:
-    """Changes since the last save are to be saved, and then reported."""
+    """It is time to save pending changes and then report them."""
 
 
 @dataclass(frozen=True, slots=True)
 class VolumesLost:
-    """Running tasks have lost their volumes of a driver."""
+    """Running tasks have lost access to their volumes that use `driver`."""
 
     driver: str
     why: str
@@ -128,14 +138,14 @@ class VolumesLost:
 
 @dataclass(frozen=True, slots=True)
 class ProcessesKilled:
-    """The kernel has killed processes of these tasks for memory: as many since the task's start."""
+    """The number of processes OOM-killed in each task since it started."""
 
     counts: Mapping[TaskId, int]
 
 
 @dataclass(frozen=True, slots=True)
 class LeaderChecked:
-    """No leader has answered for `silent_s`."""
+    """Result of a leader check: no leader has responded for `silent_s` seconds."""
 
     silent_s: float
 
@@ -158,8 +168,11 @@ AgentEvent = (
 
 @dataclass(frozen=True, slots=True)
 class StartCall:
-    """Call the task's engine. DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call but
-    WAIT. PROBE runs the test `health`, and REMOVE spares the `retained_volumes`."""
+    """Call the task's engine.
+
+    DRAIN, PRE_STOP, STOP and REMOVE first cancel every other call except WAIT. PROBE runs the
+    health check `health`. REMOVE preserves `retained_volumes`.
+    """
 
     call: Call
     assignment: Assignment
@@ -169,7 +182,7 @@ class StartCall:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleCall:
-    """Send CallDue at monotonic time `due`, instead of at any earlier scheduled time."""
+    """Send CallDue at monotonic time `due`, replacing any previous schedule for the call."""
 
     call: Call
     task_id: TaskId
@@ -178,7 +191,7 @@ class ScheduleCall:
 
 @dataclass(frozen=True, slots=True)
 class LogTransition:
-    """Log a task's change of state."""
+    """Log a task state transition."""
 
     task_id: TaskId
     old: TaskState
@@ -188,7 +201,7 @@ class LogTransition:
 
 @dataclass(frozen=True, slots=True)
 class ForgetTask:
-    """Release everything that is kept for a task."""
+    """Release all state held for a task."""
 
     task_id: TaskId
 
@@ -198,7 +211,7 @@ TaskEffect = StartCall | ScheduleCall | LogTransition | ForgetTask
 
 @dataclass(frozen=True, slots=True)
 class SaveChange:
-    """Make a change durable, then send ChangeSaved. One save is under way at a time."""
+    """Persist a change, then send ChangeSaved. Only one save is in progress at a time."""
 
     number: int
     change: Change
@@ -206,7 +219,7 @@ class SaveChange:
 
 @dataclass(frozen=True, slots=True)
 class SendBatch:
-    """Report statuses to the leader, unless the session has ended."""
+    """Report statuses to the leader, unless the session has closed."""
 
     session_id: SessionId
     batch: StatusBatch
@@ -214,7 +227,7 @@ class SendBatch:
 
 @dataclass(frozen=True, slots=True)
 class LeaveSession:
-    """End a session and register again."""
+    """Close a session and register again."""
 
     session_id: SessionId
     why: str
@@ -222,7 +235,7 @@ class LeaveSession:
 
 @dataclass(frozen=True, slots=True)
 class RaiseTerm:
-    """Refuse leaders of lower terms from now on. The term is durable."""
+    """Reject leaders with a lower term from now on. The term has been persisted."""
 
     term: int
 
@@ -243,7 +256,7 @@ class CheckLeader:
 
 @dataclass(frozen=True, slots=True)
 class UpdateDependencies:
-    """Apply the files and logins of a set, before any later call."""
+    """Apply the configs, secrets and registry credentials of a set before any later call."""
 
     change: AssignmentSet
 

@@ -1,10 +1,10 @@
-"""The final state of a task.
+"""Determines the final status of a task.
 
-A task that was stopped on request is SHUTDOWN, however its process ended. A task that ended without
-a request is COMPLETE with exit code 0, else FAILED. If it ended before its first successful health
-test it has failed whatever its exit code, since updates wait for it to become healthy. So has one
-that `docker stop` or the end of the Docker engine has stopped: a job isn't done by that, and a
-service that restarts on failure has to go on.
+A task that was stopped on request is SHUTDOWN, regardless of how its process exited. A task that
+exits on its own is COMPLETE if its exit code is 0, and FAILED otherwise. A task that exits before
+its first successful health check is always FAILED, because updates wait for it to become healthy. A
+task stopped by `docker stop` or a Docker engine shutdown is also FAILED: a job has not completed in
+that case, and a service that restarts on failure must be restarted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from skep.worker.engine.core.exits import EXIT_KILLED
 from skep.worker.engine.protocol import Exit
 
 ERROR_LIMIT = 1000
-# One line, for tables and error messages.
+# Keeps a summary to one line in tables and error messages.
 GIST_LIMIT = 200
 _NO_ANSWER = re.compile(r"no answer within [^:]*: ")
 
@@ -33,13 +33,13 @@ class StopCause(enum.Enum):
     UNHEALTHY = "unhealthy"
     UNABLE = "can't go on"
     HOOK = "a hook failed"
-    BROKEN = "broken"  # the engine could not start it; part of it may run all the same
+    BROKEN = "broken"  # The engine failed to start the task, but part of it may still be running.
     UNPREPARED = "can't be prepared here"
 
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """A stop under way, with the error to report where the task itself is the cause."""
+    """A stop in progress. `error` is reported if the task itself caused the stop."""
 
     cause: StopCause
     error: str = ""
@@ -47,7 +47,7 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """The contents of a task's last status; `why` is for the log."""
+    """The contents of a task's final status. `reason` is used only for logging."""
 
     state: TaskState
     why: str
@@ -58,14 +58,14 @@ class Ending:
 
 
 # Explains to users why an update took so long.
-FORCED = "killed: it had not ended by its stop signal within its stop grace period"
-NEVER_STARTED = Ending(TaskState.SHUTDOWN, "wanted stopped", wire_text.NEVER_STARTED_MESSAGE)
+FORCED = "killed: did not exit within its stop grace period after the stop signal"
+NEVER_STARTED = Ending(TaskState.SHUTDOWN, "stop requested", wire_text.NEVER_STARTED_MESSAGE)
 
 
 def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = "") -> Ending:
-    """How a task ends that is in `state` when its last process has ended.
+    """Return the final status of a task that is in `state` when its last process exits.
 
-    `exit_` is None if it is unknown how the process ended; `lost` then says why.
+    `exit_` is None if the exit status is unknown, in which case `lost` gives the reason.
     """
     code = exit_.exit_code if exit_ else None
     if stop is not None and stop.cause is StopCause.WANTED:
@@ -79,41 +79,44 @@ def ending(state: TaskState, stop: Stop | None, exit_: Exit | None, lost: str = 
     if stop is not None:
         return Ending(TaskState.FAILED, stop.cause.value, "", stop.error, code, _cause(stop))
     if exit_ is None:
-        return Ending(TaskState.FAILED, "lost", "", lost or "how it ended is unknown")
+        return Ending(TaskState.FAILED, "lost", "", lost or "exit status unknown")
     if state is TaskState.STARTING:
-        why = "ended before it was healthy"
+        reason = "exited before becoming healthy"
         cause = causes.of_failure(exit_.reason, is_started=True)
-        return Ending(TaskState.FAILED, why, "", f"{why}: {describe(exit_)}", code, cause)
+        return Ending(TaskState.FAILED, reason, "", f"{reason}: {describe(exit_)}", code, cause)
     if code == 0 and not exit_.is_interrupted:
-        return Ending(TaskState.COMPLETE, "process ended", wire_text.FINISHED_MESSAGE, exit_code=0)
+        return Ending(TaskState.COMPLETE, "process exited", wire_text.FINISHED_MESSAGE, exit_code=0)
     cause = causes.of_failure(exit_.reason, is_started=True)
-    return Ending(TaskState.FAILED, "process ended", "", describe(exit_), code, cause)
+    return Ending(TaskState.FAILED, "process exited", "", describe(exit_), code, cause)
 
 
 def _cause(stop: Stop) -> Cause | None:
     if stop.cause is StopCause.HOOK:
-        return None  # It may be anything, whatever words its output has.
+        return None  # A hook can fail for any reason, so its output is not classified.
     if stop.cause is StopCause.UNHEALTHY:
         return causes.of_health_test(stop.error)
     return causes.of_failure(stop.error, is_started=stop.cause is not StopCause.BROKEN)
 
 
 def gist(complaint: str) -> str:
-    """A failed health test's output in one line: its last one, where a traceback has its error. A
-    test that exceeded its timeout keeps that notice before it."""
+    """Summarize a failed health check's output in one line.
+
+    Uses the last line, which is where a traceback has its error. If the check timed out, the
+    timeout notice is kept as a prefix.
+    """
     lines = [" ".join(line.split()) for line in complaint.splitlines() if line.strip()]
     if not lines:
         return ""
-    found = lines[-1]
+    summary = lines[-1]
     timeout = _NO_ANSWER.match(lines[0])
     if timeout and len(lines) > 1:
-        found = timeout[0] + found
-    return found if len(found) <= GIST_LIMIT else f"{found[: GIST_LIMIT - 1]}…"
+        summary = timeout[0] + summary
+    return summary if len(summary) <= GIST_LIMIT else f"{summary[: GIST_LIMIT - 1]}…"
 
 
 def describe(exit_: Exit) -> str:
-    """An exit in Docker Swarm's words, followed by what else is known of it."""
+    """Describe an exit using Docker Swarm's wording, followed by any other details."""
     code = exit_.exit_code
     text = f"task: non-zero exit ({code})" if code else f"{wire_text.EXIT_CODE} 0"
-    more = exit_.reason.removeprefix(f"{wire_text.EXIT_CODE} {code}").removeprefix(": ")
-    return f"{text}: {more}"[:ERROR_LIMIT] if more else text
+    details = exit_.reason.removeprefix(f"{wire_text.EXIT_CODE} {code}").removeprefix(": ")
+    return f"{text}: {details}"[:ERROR_LIMIT] if details else text

@@ -1,17 +1,17 @@
-"""When a task becomes healthy, and when it becomes unhealthy.
+"""Decides when a task becomes healthy or unhealthy.
 
-A task is not healthy before its first successful test. It is unhealthy after `retries` failures in
-a row; a test that exceeds its timeout has failed. These rules are Docker's. So is the start period:
-failures of tests that began within it don't count.
+A task is not healthy until its first successful check, and is unhealthy after `retries` consecutive
+failures. A check that times out counts as failed, and checks that start within the start period do
+not count as failures. These rules match Docker's.
 
-Docker runs the first test after a whole interval, or start interval. Updates would have to wait
-that long, so here the first test runs soon after the start, and further ones follow until one
-succeeds or the interval is over. Their failures don't count: a task may start as slowly as with
-Docker.
+Docker runs the first check only after a full interval or start interval, which would delay updates.
+Skep runs the first check soon after the start, and repeats it until it succeeds or the interval has
+elapsed. These early failures do not count, so a task can start as slowly as it can under Docker.
 
-Docker leaves unhealthy containers running, so that one that starts more slowly than its check
-allows gets there at some time. Here it is replaced, and in a restart loop each task has twice as
-long."""
+Docker leaves unhealthy containers running, so a container that starts more slowly than its check
+allows eventually becomes healthy. Skep replaces it instead, and doubles the startup allowance for
+each task in a restart loop.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from skep.domain.spec.service import HealthCheck
 from skep.runtime.backoff import backoff_delay
 from skep.worker.engine.protocol import Started
 
-# The delay before the first test. Later ones run whenever the task's age has doubled.
+# Delay before the first check. Later checks run each time the task's age doubles.
 FIRST_TEST_S = 0.5
 LONGEST_PAUSE_S = 30.0
-# Failed tests are reported from this age on: most programs fail their first ones.
+# Failed checks are reported only from this age on, because most applications fail their first few.
 SLOW_START_S = 10.0
-# What takes longer to start needs a start period in its health check.
+# A task that takes longer to start needs a start period in its health check.
 LONGEST_START_S = 300.0
 
 
 class Verdict(enum.Enum):
-    """The result of one test."""
+    """The task's health after one check."""
 
     HEALTHY = "healthy"
     UNDECIDED = "undecided"
@@ -41,14 +41,17 @@ class Verdict(enum.Enum):
 
 
 def check_of(started: Started, assignment: Assignment) -> HealthCheck | None:
-    """The health check of a started task; None if it has none."""
+    """Return the health check of a started task, or None if it has none."""
     check = started.health or assignment.spec.task.run.health
     return None if check is None or check.test[:1] in ((), ("NONE",)) else check
 
 
 class Health:
-    """The tests of one task, whose process started at monotonic time `started_at`. `failures`
-    counts the tasks that have failed before it, if its slot is in a restart loop."""
+    """Health state of one task.
+
+    `started_at` is the monotonic time at which its process started. If its slot is in a restart
+    loop, `failures` is the number of tasks that failed before it.
+    """
 
     def __init__(
         self, check: HealthCheck, started_at: float, *, is_known_healthy: bool, failures: int = 0
@@ -67,11 +70,11 @@ class Health:
         self._began_at = started_at
 
     def began(self, now: float) -> None:
-        """A test has begun."""
+        """Record the start of a check."""
         self._began_at = now
 
     def delay_s(self, now: float) -> float:
-        """The time until the next test."""
+        """Return the delay until the next check."""
         interval_s = self.check.interval_ns / SECOND_NS
         if self._is_started or now >= self._grace_ends_at:
             return interval_s
@@ -81,11 +84,11 @@ class Health:
         return min(max(age_s, FIRST_TEST_S), LONGEST_PAUSE_S, interval_s)
 
     def is_slow(self, now: float) -> bool:
-        """Whether the task takes so long to become healthy that users should know why."""
+        """Return whether the task is so slow to become healthy that users should be told why."""
         return not self._is_started and now - self._started_at >= SLOW_START_S
 
     def probed(self, complaint: str | None) -> Verdict:
-        """Count the result of the last test: its output, or None for a success."""
+        """Record the result of the latest check: its output on failure, or None on success."""
         if complaint is None:
             self._is_started = True
             self._failures = 0

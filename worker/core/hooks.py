@@ -1,4 +1,4 @@
-"""The hooks of a service that run at each engine call for them, and how long they may take."""
+"""Selects the lifecycle hooks that each engine call runs, and their time limits."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from skep.domain.spec.hooks import Hook, per_replica
 from skep.worker.core.events import Call
 
 KEYS = {Call.PRE_START: "pre_start", Call.POST_START: "post_start", Call.PRE_STOP: "pre_stop"}
-"""The calls that run hooks, with their keys in stack files."""
-LATE = "pre_stop had not ended within the stop grace period"
+"""The calls that run hooks, mapped to their stack file keys."""
+LATE = "pre_stop did not finish within the stop grace period"
 
 
 def hooks_at(call: Call, assignment: Assignment) -> tuple[Hook, ...]:
-    """The hooks that a call runs in a task, or in its place. Steps for a whole release are a job's
-    work."""
+    """Return the per-task hooks that a call runs. Steps that run once per release are run by a
+    job.
+    """
     run = assignment.spec.task.run
     if call is Call.PRE_START:
         return per_replica(run.pre_start)
@@ -22,8 +23,12 @@ def hooks_at(call: Call, assignment: Assignment) -> tuple[Hook, ...]:
 
 
 def limit_s(call: Call, assignment: Assignment) -> float:
-    """How long all hooks of a call may take together: before the stop its grace period, else as
-    long as a new task may take to become healthy."""
+    """Return the total time limit for a call's hooks, in seconds.
+
+    This is the stop grace period for `pre_stop`, and the deadline for becoming healthy otherwise.
+    """
     spec = assignment.spec
-    is_last = call is Call.PRE_STOP
-    return (spec.task.run.stop_grace_ns if is_last else spec.update.healthy_deadline_ns) / SECOND_NS
+    is_pre_stop = call is Call.PRE_STOP
+    return (
+        spec.task.run.stop_grace_ns if is_pre_stop else spec.update.healthy_deadline_ns
+    ) / SECOND_NS

@@ -1,20 +1,19 @@
-"""Counts a machine's use of its processors, networks and disks, from the kernel's files."""
+"""Parses a host's CPU, network and disk counters from /proc."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import NamedTuple
 
-# What /proc/stat counts while a processor does nothing: it is idle, or waits for a disk. The time
-# that a hypervisor has taken isn't the machine's either.
+# The /proc/stat columns that do not count as CPU usage: idle, iowait and steal.
 _UNUSED = (3, 4, 7)
-# Guests' time is a part of that of programs.
+# The guest columns are omitted because guest time is already included in user time.
 _COLUMNS = 8
 _KIB = 1024
 
 
 class MachineCounts(NamedTuple):
-    """Seconds of all processors together, and bytes, since the machine has started."""
+    """Cumulative counters since boot: CPU seconds across all cores, and network and disk bytes."""
 
     cpu_s: float
     received: int
@@ -26,10 +25,12 @@ class MachineCounts(NamedTuple):
 def machine_counts(
     stat: str, net_dev: str, vmstat: str, links: Collection[str], ticks_per_s: int
 ) -> MachineCounts:
-    """The counts in /proc/stat, /proc/net/dev and /proc/vmstat. Of networks only these links
-    count."""
-    ticks = [int(each) for each in stat.partition("\n")[0].split()[1 : _COLUMNS + 1]]
-    busy = sum(ticks) - sum(ticks[place] for place in _UNUSED if place < len(ticks))
+    """Parse the counters in /proc/stat, /proc/net/dev and /proc/vmstat.
+
+    Only the network interfaces in `links` are counted.
+    """
+    ticks = [int(column) for column in stat.partition("\n")[0].split()[1 : _COLUMNS + 1]]
+    busy = sum(ticks) - sum(ticks[index] for index in _UNUSED if index < len(ticks))
     received = sent = 0
     for line in net_dev.splitlines():
         name, colon, rest = line.partition(":")
@@ -41,11 +42,11 @@ def machine_counts(
 
 
 def used_memory(meminfo: str) -> int:
-    """The bytes that programs can't have any more, by /proc/meminfo."""
+    """Return the bytes of memory in use (total minus available), according to /proc/meminfo."""
     return _bytes(meminfo, "MemTotal:") - _bytes(meminfo, "MemAvailable:")
 
 
 def _bytes(text: str, name: str) -> int:
-    """The KiB that follow a name, as bytes; 0 without that name."""
+    """Return the KiB value that follows `name`, in bytes, or 0 if `name` is missing."""
     words = text.partition(name)[2].split(None, 1)
     return int(words[0]) * _KIB if words else 0

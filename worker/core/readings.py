@@ -1,4 +1,4 @@
-"""Makes rates of counters, for the history of a node and its tasks."""
+"""Converts the counters of a node and its tasks into rates for the time-series store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skep.worker.core.machine import MachineCounts
 
 
 class TaskCounts(NamedTuple):
-    """A task's usage so far."""
+    """A task's cumulative resource usage."""
 
     service: str
     slot: str
@@ -20,40 +20,47 @@ class TaskCounts(NamedTuple):
 
 
 class NodeCounts(NamedTuple):
-    """The use of a node and its tasks (by their ids) so far, at a time in seconds that never
-    jumps; and its memory and disk in use. `traffic` has the counts of ports and hosts by their
-    services and names."""
+    """A snapshot of the counters of a node and its tasks."""
 
     at_s: float
+    """Monotonic time of the snapshot, in seconds."""
     machine: MachineCounts
     memory: int
+    """Memory in use, in bytes."""
     disk: int
+    """Disk space in use, in bytes."""
     tasks: Mapping[str, TaskCounts]
+    """Cumulative usage by task ID."""
     traffic: Mapping[tuple[Subject, str, str], tuple[float, ...]]
+    """Counters of ports and hosts, keyed by subject, service and name."""
 
 
 def readings(before: NodeCounts, now: NodeCounts) -> Iterable[Reading]:
-    """The use of the node and of each slot between two times. A task that has begun since then has
-    used all of it."""
+    """Yield the usage of the node and of each slot between two snapshots.
+
+    For a task that started in between, all of its usage is attributed to this interval.
+    """
     span_s = now.at_s - before.at_s
     machine = [max(0.0, b - a) / span_s for a, b in zip(before.machine, now.machine, strict=True)]
     cpu, *rates = machine
     values = (cpu, float(now.memory), *rates, float(now.disk))
     yield Reading(subject=Subject.NODE, values=values)
-    # While a task is replaced, its slot has two.
+    # A slot has two tasks while one replaces the other.
     slots: dict[tuple[str, str], tuple[float, ...]] = {}
     for id_, task in now.tasks.items():
         old = before.tasks.get(id_)
         used = _values(TaskUsage() if old is None else old.usage, task.usage, span_s)
-        if (other := slots.get((task.service, task.slot))) is not None:
-            used = tuple(a + b for a, b in zip(other, used, strict=True))
+        if (slot_total := slots.get((task.service, task.slot))) is not None:
+            used = tuple(a + b for a, b in zip(slot_total, used, strict=True))
         slots[task.service, task.slot] = used
     for (service, slot), sums in slots.items():
         yield Reading(subject=Subject.TASK, service=service, name=slot, values=sums)
     for key, counts in now.traffic.items():
-        # What counts them may have been started again.
-        was = before.traffic.get(key, counts)
-        per_s = tuple(max(0.0, b - a) / span_s for a, b in zip(was, counts, strict=True))
+        # The process that holds the counters may have restarted.
+        previous_counts = before.traffic.get(key, counts)
+        per_s = tuple(
+            max(0.0, b - a) / span_s for a, b in zip(previous_counts, counts, strict=True)
+        )
         if any(per_s):
             subject, service, name = key
             yield Reading(subject=subject, service=service, name=name, values=per_s)

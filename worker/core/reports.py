@@ -1,7 +1,7 @@
-"""Statuses that are to be saved, sent and acknowledged.
+"""Tracks task statuses until they are saved, sent and acknowledged.
 
-Only the newest status of each task counts. It is changed, saved and sent, in this order, and sent
-again in every new session. A newer status starts over. Acknowledgements are by counter.
+Only the latest status of each task matters. It is saved first, then sent, and sent again in every
+new session. A newer status restarts this sequence. Acknowledgments refer to the status counter.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from skep.domain.messages.session import StatusBatch, TaskReport
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TaskState
 
-# At 300 bytes each, far below a frame's limit.
+# At 300 bytes per status, this is far below the frame size limit.
 BATCH_LIMIT = 1000
-# A leader that commits slowly gets newer statuses instead of more batches.
+# A leader that commits slowly receives newer statuses instead of more batches.
 IN_FLIGHT_LIMIT = 4
-# Intermediate states that nothing outside the worker waits for.
+# Transient states that nothing outside the worker waits for.
 PASSING = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
 
@@ -31,11 +31,11 @@ class _Entry:
 
 
 class Reports:
-    """The statuses of one worker on their way to the leader."""
+    """Queue of a worker's task statuses for the leader."""
 
     def __init__(self) -> None:
         self._entries: dict[TaskId, _Entry] = {}
-        self._unsaved: dict[TaskId, None] = {}  # a set that keeps its order
+        self._unsaved: dict[TaskId, None] = {}  # Used as an ordered set.
         self._unsent: dict[TaskId, None] = {}
         self._session_id: SessionId | None = None
         self._number = 0
@@ -48,23 +48,25 @@ class Reports:
 
     @property
     def has_unsaved_news(self) -> bool:
-        """Whether any unsaved status is more than an intermediate one."""
+        """Whether any unsaved status has a non-transient state."""
         states = (self._entries[task_id].status.state for task_id in self._unsaved)
         return any(state not in PASSING for state in states)
 
     def taken_up(self, task_id: TaskId, status: TaskStatus, *, is_own: bool) -> None:
-        """Add a task with its first status: the saved one (`is_own`), or its managers'."""
+        """Add a task with its initial status, which comes from disk if `is_saved` and from the
+        managers otherwise.
+        """
         self._entries[task_id] = _Entry(status)
         if is_own:
-            # After a failed sync, pages may read well and still not be on the disk.
+            # After a failed sync, pages may be readable without being on disk.
             self._unsaved[task_id] = None
 
     def newest(self, task_id: TaskId) -> TaskStatus:
-        """The newest status of a task."""
+        """Return a task's latest status."""
         return self._entries[task_id].status
 
     def changed(self, task_id: TaskId, status: TaskStatus) -> None:
-        """Set a task's newest status."""
+        """Set a task's latest status."""
         entry = self._entries[task_id]
         assert status.counter > entry.status.counter, (task_id, entry, status)
         entry.status = status
@@ -84,14 +86,17 @@ class Reports:
         self._unsent.pop(task_id, None)
 
     def take_unsaved(self) -> tuple[TaskReport, ...]:
-        """The statuses for the next save, to be followed by `saved` or `not_saved`."""
-        taken, self._unsaved = self._unsaved, {}
+        """Return the statuses for the next save. The caller must then call `mark_saved` or
+        `mark_unsaved`.
+        """
+        task_ids, self._unsaved = self._unsaved, {}
         return tuple(
-            TaskReport(task_id=task_id, status=self._entries[task_id].status) for task_id in taken
+            TaskReport(task_id=task_id, status=self._entries[task_id].status)
+            for task_id in task_ids
         )
 
     def saved(self, reports: tuple[TaskReport, ...]) -> None:
-        """Allow these durable statuses to be sent."""
+        """Mark statuses as persisted, which allows them to be sent."""
         for report in reports:
             entry = self._entries.get(report.task_id)
             if entry is not None:
@@ -99,13 +104,13 @@ class Reports:
                 self._unsent[report.task_id] = None
 
     def not_saved(self, reports: tuple[TaskReport, ...]) -> None:
-        """Save these tasks' statuses again."""
+        """Queue the statuses of these tasks to be saved again."""
         for report in reports:
             if report.task_id in self._entries:
                 self._unsaved[report.task_id] = None
 
     def session_opened(self, session_id: SessionId) -> None:
-        """Send all statuses again, in a new session."""
+        """Queue all statuses to be sent again in a new session."""
         self.session_closed()
         self._session_id = session_id
         for task_id, entry in self._entries.items():
@@ -113,12 +118,12 @@ class Reports:
             self._unsent[task_id] = None
 
     def session_closed(self) -> None:
-        """Send nothing until the next session."""
+        """Stop sending until the next session."""
         self._session_id = None
         self._in_flight.clear()
 
     def next_batches(self) -> list[StatusBatch]:
-        """The batches that may be sent now."""
+        """Return the batches that can be sent now."""
         batches: list[StatusBatch] = []
         while self._session_id and self._unsent and len(self._in_flight) < IN_FLIGHT_LIMIT:
             reports = self._take_unsent(self._session_id)
@@ -129,11 +134,12 @@ class Reports:
         return batches
 
     def stored(self, number: int) -> tuple[TaskId, ...]:
-        """Acknowledge all batches up to `number`. Returns the tasks whose acknowledged status is
-        newer than before."""
+        """Acknowledge all batches up to `number`, and return the tasks whose acknowledged status
+        advanced.
+        """
         tasks: dict[TaskId, None] = {}
-        for done in [known for known in self._in_flight if known <= number]:
-            for report in self._in_flight.pop(done):
+        for batch_number in [pending for pending in self._in_flight if pending <= number]:
+            for report in self._in_flight.pop(batch_number):
                 entry = self._entries.get(report.task_id)
                 if entry is not None and report.status.counter > entry.acknowledged:
                     entry.acknowledged = report.status.counter
@@ -141,7 +147,7 @@ class Reports:
         return tuple(tasks)
 
     def acknowledged(self, task_id: TaskId) -> int:
-        """The counter of the newest acknowledged status; 0 for none."""
+        """Return the counter of a task's latest acknowledged status, or 0."""
         return self._entries[task_id].acknowledged if task_id in self._entries else 0
 
     def _take_unsent(self, session_id: SessionId) -> tuple[TaskReport, ...]:
@@ -160,7 +166,7 @@ class Reports:
         return tuple(reports)
 
     def check_invariants(self) -> None:
-        """Called by tests and the simulator after every step."""
+        """Assert internal consistency. Tests and the simulator call this after every step."""
         assert len(self._in_flight) <= IN_FLIGHT_LIMIT
         assert self._unsaved.keys() <= self._entries.keys()
         assert self._unsent.keys() <= self._entries.keys()

@@ -1,13 +1,14 @@
-"""How a worker finds the leader and keeps its session.
+"""The session state machine, which finds the leader and maintains the worker's session.
 
-There is one connection at a time. A manager that doesn't lead names the leader; otherwise the next
-address is tried after a growing, jittered pause. Events name their connection, so that those of an
-earlier one are ignored. A session ends when two heartbeats in a row stay unanswered, so that the
-worker has registered again before the leader's successor decides which nodes are lost. Heartbeats
-are counted, not timed: a worker that was suspended for a while doesn't blame the leader for it.
+The worker has one connection at a time. A follower redirects it to the leader; otherwise it tries
+the next address with jittered backoff. Events carry a connection number so that events from earlier
+connections can be ignored. A session is closed after two consecutive missed heartbeats, so that the
+worker registers again before the next leader marks nodes as lost. Missed heartbeats are counted
+rather than timed, so that a worker that was suspended does not treat the pause as a leader failure.
 
-Heartbeats are datagrams where the leader takes them. Each one after an unanswered one is sent on
-the stream as well, and so is the first, unless the leader's invitation has shown that they arrive.
+Heartbeats are sent as datagrams if the leader supports them. A heartbeat that follows a missed one
+is also sent on the stream. So is the first heartbeat, unless an invitation from the leader has
+already shown that datagrams get through.
 """
 
 from __future__ import annotations
@@ -43,43 +44,45 @@ from skep.worker.core.events import (
 FIRST_BACKOFF_S = 0.1
 # An election takes about one second; a worker should not sleep through the next one.
 LONGEST_BACKOFF_S = 2.0
-# A manager on the same network accepts in milliseconds. One that hangs must not delay the search
-# for longer than the leader's successor waits.
+# A manager on the same network accepts within milliseconds. A hung manager must not delay the
+# search beyond the next leader's grace period.
 CONNECT_DEADLINE_S = 1.0
-# After this many failures the deadline grows: managers need seconds to accept a thousand workers
-# that come at once, and all of them would otherwise be too late each time.
+# The deadline grows after this many failures. Managers need seconds to accept a thousand
+# simultaneous connections, and otherwise every attempt would time out.
 PATIENT_AFTER = 3
 LONGEST_CONNECT_DEADLINE_S = 4.0
-# A leader that has no time for a worker yet says so, and invites it later. Without an invitation,
-# the worker registers by itself after so long.
+# A busy leader queues the worker and invites it later. If no invitation arrives within this time,
+# the worker registers anyway.
 INVITED_WITHIN_S = 20.0
-# The leader commits the node before it answers; this allows for a slow disk.
+# The leader commits the node before it responds; this allows for a slow disk.
 REGISTER_DEADLINE_S = 5.0
-# The deadline grows up to this, each time that it was too short.
+# The deadline grows after each timeout, up to this limit.
 LONGEST_REGISTER_DEADLINE_S = 20.0
-# A leader that hangs is replaced within two seconds, and its successor gives nodes 8 s to register.
-# By then, at most 6 s after the last answer, a worker is looking for it.
+# A hung leader is replaced within two seconds, and the new leader gives nodes 8 s to register. With
+# this limit, a worker starts searching at most 6 s after the last response.
 MISSED_LIMIT = 2
-# Against two managers that each name the other one as the leader.
+# Prevents a loop between two managers that redirect to each other.
 REDIRECT_LIMIT = 3
 
 
 class Phase(enum.Enum):
     """The state of the connection."""
 
-    IDLE = "idle"  # before the agent has started
-    RESTING = "resting"  # between two attempts
+    IDLE = "idle"  # The agent has not started yet.
+    RESTING = "resting"  # Backing off between attempts.
     CONNECTING = "connecting"
     REGISTERING = "registering"
     IN_SESSION = "in session"
 
 
-# Events. `connection` numbers the attempts.
+# Events. `connection` is the sequence number of the connection attempt.
 
 
 @dataclass(frozen=True, slots=True)
 class AgentStarted:
-    """The agent has started or restarted: register, refusing leaders below `highest_term`."""
+    """The agent has started or restarted. The worker registers, and rejects terms below
+    `highest_term`.
+    """
 
     highest_term: int
     machine: MachineClaim | None = None
@@ -94,8 +97,9 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    """The stream could not be opened, or has ended. `leader` is the address that the manager
-    named."""
+    """The stream failed to open or has closed. `leader` is the address that the manager redirected
+    to.
+    """
 
     connection: int
     why: str
@@ -112,26 +116,26 @@ class FrameReceived:
 
 @dataclass(frozen=True, slots=True)
 class DatagramAnswered:
-    """The leader has answered the heartbeat with this number by a datagram."""
+    """The leader has acknowledged heartbeat `number` with a datagram."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Invited:
-    """The manager at this address leads, and has time for this worker's registration."""
+    """The manager at `address` is the leader and is ready to register this worker."""
 
     address: str
 
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """A leader is waiting for this worker, but has to register others first."""
+    """The leader expects this worker, but has to register other workers first."""
 
 
 @dataclass(frozen=True, slots=True)
 class TimerFired:
-    """The timer that was set for `due` has fired. It may have been replaced by a later one."""
+    """The timer set for `due` has fired. It may have been superseded by a later timer."""
 
     due: float
 
@@ -145,7 +149,9 @@ class DescriptionChanged:
 
 @dataclass(frozen=True, slots=True)
 class VolumeReported:
-    """A report on a removed volume's files. Without a session, the leader asks for it again."""
+    """A report on the deletion of a removed volume's data. If there is no session, the leader
+    requests it again later.
+    """
 
     deleted: VolumeDeleted
 
@@ -165,12 +171,12 @@ SessionEvent = (
 )
 
 
-# Effects. Those that are events of the agent go to the agent.
+# Effects. An effect that is also an agent event is forwarded to the agent.
 
 
 @dataclass(frozen=True, slots=True)
 class Connect:
-    """Open a stream to `address`; leads to Connected or Disconnected."""
+    """Open a stream to `address`. Results in Connected or Disconnected."""
 
     connection: int
     address: str
@@ -179,14 +185,14 @@ class Connect:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send a frame on the present connection."""
+    """Send a frame on the current connection."""
 
     message: WorkerMessage
 
 
 @dataclass(frozen=True, slots=True)
 class UseDatagrams:
-    """The leader takes this session's heartbeats as datagrams with this key."""
+    """Send this session's heartbeats as datagrams, using `key`."""
 
     session_id: SessionId
     key: bytes
@@ -201,8 +207,9 @@ class SendDatagram:
 
 @dataclass(frozen=True, slots=True)
 class Disconnect:
-    """Close the present connection, if it is open. If `is_lost`, a session ends with it that
-    neither the worker nor its leader wanted to end."""
+    """Close the current connection, if any. `is_lost` is set if this closes a session
+    unexpectedly.
+    """
 
     why: str
     is_lost: bool = False
@@ -210,28 +217,28 @@ class Disconnect:
 
 @dataclass(frozen=True, slots=True)
 class SetTimer:
-    """Send TimerFired at monotonic time `due`, instead of at any earlier set time."""
+    """Send TimerFired at monotonic time `due`, replacing any previous timer."""
 
     due: float
 
 
 @dataclass(frozen=True, slots=True)
 class SaveManagers:
-    """Save the managers' addresses on disk, for the agent's next start."""
+    """Persist the managers' addresses for the agent's next start."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class KeepStandby:
-    """Keep connections to these managers, one of which may be the next leader."""
+    """Maintain standby connections to these managers, one of which may become the next leader."""
 
     addresses: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RecordAnswer:
-    """Record that the leader has answered this heartbeat."""
+    """Record that the leader has acknowledged heartbeat `number`."""
 
     number: int
 
@@ -253,7 +260,9 @@ SessionEffect = (
 
 
 class SessionCore:
-    """The session of one worker. `request` lacks only the highest term and the managers."""
+    """The session state machine of one worker. It adds the highest term and the known managers to
+    `request`.
+    """
 
     def __init__(self, request: RegisterRequest, managers: KnownManagers, rng: Random) -> None:
         self._request = request
@@ -264,8 +273,8 @@ class SessionCore:
         self.session_id: SessionId | None = None
         self.connection = 0
         self.address = ""
-        self._leader = ""  # the address that a manager named last
-        self._silent = ""  # the address that was given up for its silence, and is not tried next
+        self._leader = ""  # The most recent redirect target.
+        self._silent = ""  # The address that timed out, which the next attempt skips.
         self._redirects = 0
         self._failures = 0
         self._register_deadline_s = REGISTER_DEADLINE_S
@@ -276,14 +285,14 @@ class SessionCore:
         self._missed = 0
         self._has_datagrams = False
         self._answered_datagram = 0
-        self.is_invited = False  # to this connection, on which no heartbeat was due yet
+        self.is_invited = False  # Applies to this connection until its first heartbeat is due.
 
     @property
     def managers(self) -> tuple[str, ...]:
-        """The addresses at which a leader may be found."""
+        """The addresses to try when searching for the leader."""
         return tuple(self._managers.candidates(0))
 
-    def step(  # noqa: C901 - one case an event
+    def step(  # noqa: C901 - one case per event
         self, now: float, event: SessionEvent
     ) -> list[SessionEffect]:
         """Handle one event."""
@@ -298,15 +307,15 @@ class SessionCore:
                 self._request = replace(self._request, machine=machine)
                 self._raise_term(highest_term)
                 if self.phase is Phase.CONNECTING:
-                    return []  # Nothing is sent yet.
+                    return []  # Nothing has been sent yet.
                 return [*self._disconnect("the agent has started"), *self._connect(now)]
             case Connected():
                 self.phase = Phase.REGISTERING
                 request = replace(self._request, managers=self._managers.reported)
-                sent = Send(WorkerMessage(register=request))
-                return [sent, *self._set_timer(now + self._register_deadline_s)]
-            case Disconnected(_, why, leader):
-                return self._disconnected(now, why, leader)
+                send = Send(WorkerMessage(register=request))
+                return [send, *self._set_timer(now + self._register_deadline_s)]
+            case Disconnected(_, reason, leader):
+                return self._disconnected(now, reason, leader)
             case FrameReceived(_, message):
                 return self._received(now, message)
             case DatagramAnswered(number):
@@ -316,7 +325,7 @@ class SessionCore:
                 if self.phase is not Phase.RESTING and not is_elsewhere:
                     return []
                 self._leader = address
-                closed = self._disconnect(f"{address} leads")
+                closed = self._disconnect(f"{address} is the leader")
                 self.is_invited = True
                 return [*closed, *self._connect(now, LONGEST_CONNECT_DEADLINE_S)]
             case Queued() if self.phase is Phase.RESTING:
@@ -327,16 +336,16 @@ class SessionCore:
                 return self._timer_fired(now) if due >= self._due else []
             case SendBatch(_, batch):
                 return [Send(WorkerMessage(statuses=batch))]
-            case LeaveSession(_, why):
-                return self._retry(now, why)
+            case LeaveSession(_, reason):
+                return self._retry(now, reason)
             case RaiseTerm(term):
                 self._raise_term(term)
                 return []
             case DescriptionChanged(description):
                 return self._described(now, description)
             case VolumeReported(deleted):
-                is_heard = self.phase is Phase.IN_SESSION
-                return [Send(WorkerMessage(volume=deleted))] if is_heard else []
+                is_in_session = self.phase is Phase.IN_SESSION
+                return [Send(WorkerMessage(volume=deleted))] if is_in_session else []
 
     def _raise_term(self, term: int) -> None:
         highest_term = max(term, self._request.highest_term)
@@ -345,7 +354,7 @@ class SessionCore:
     def _described(self, now: float, description: NodeDescription) -> list[SessionEffect]:
         self._request = replace(self._request, description=description)
         if self.phase not in (Phase.REGISTERING, Phase.IN_SESSION):
-            return []  # The next request has it.
+            return []  # The next registration will include it.
         # Only a RegisterRequest carries the description, so register again with the same manager.
         self._leader = self.address
         return [*self._disconnect("the node's description has changed"), *self._connect(now)]
@@ -362,7 +371,8 @@ class SessionCore:
         else:
             self.address = self._next_address()
             if self.address == self._silent:
-                # A process that hangs still accepts connections, and would cost the whole deadline.
+                # A hung process still accepts connections, so retrying it would waste the whole
+                # deadline.
                 self.address = self._next_address()
         self._silent = ""
         deadline_s = backoff_delay(
@@ -374,9 +384,9 @@ class SessionCore:
 
     def _next_address(self) -> str:
         addresses = self._managers.candidates(self._failures)
-        at = self._next_manager % len(addresses)
-        self._next_manager = at + 1
-        return addresses[at]
+        index = self._next_manager % len(addresses)
+        self._next_manager = index + 1
+        return addresses[index]
 
     def _disconnected(self, now: float, why: str, leader: str) -> list[SessionEffect]:
         if leader and leader != self.address and self._redirects < REDIRECT_LIMIT:
@@ -386,19 +396,20 @@ class SessionCore:
         return self._retry(now, why)
 
     def _retry(self, now: float, why: str) -> list[SessionEffect]:
-        """Close this connection and try the next address after a pause."""
+        """Close the connection and try the next address after a delay."""
         effects = self._disconnect(why, is_lost=self.session_id is not None)
         self.phase = Phase.RESTING
         self._redirects = 0
-        pause_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
+        delay_s = backoff_delay(self._failures, FIRST_BACKOFF_S, LONGEST_BACKOFF_S)
         self._failures += 1
-        # Workers that lost one leader must not all return at once: part of the pause is jitter.
-        shortest = 0.5
-        if self._failures == 1 and self._return_within_s > pause_s:
-            # They are so many that the leader has named a time, after which the next one waits for
-            # them no longer. But if it reads datagrams, it says in the first half whom it expects.
-            pause_s, shortest = self._return_within_s, 0.5 if self._answered_datagram else 0.0
-        return [*effects, *self._set_timer(now + pause_s * self._rng.uniform(shortest, 1.0))]
+        # Add jitter so that workers that lost the same leader do not all reconnect at once.
+        min_fraction = 0.5
+        if self._failures == 1 and self._return_within_s > delay_s:
+            # In a large cluster, the leader specifies a window within which workers must reconnect
+            # to its successor. If datagrams work, the new leader sends invitations during the first
+            # half of that window.
+            delay_s, min_fraction = self._return_within_s, 0.5 if self._answered_datagram else 0.0
+        return [*effects, *self._set_timer(now + delay_s * self._rng.uniform(min_fraction, 1.0))]
 
     def _disconnect(self, why: str, *, is_lost: bool = False) -> list[SessionEffect]:
         effects: list[SessionEffect] = []
@@ -407,7 +418,7 @@ class SessionCore:
         if self.session_id is not None:
             effects.append(SessionClosed())
         self.session_id, self.is_invited = None, False
-        self.connection += 1  # Ignore further events of this connection.
+        self.connection += 1  # Ignore any further events from this connection.
         return effects
 
     # ----------------------------------------------------------------------------- session
@@ -415,10 +426,12 @@ class SessionCore:
     def _received(self, now: float, message: LeaderMessage) -> list[SessionEffect]:
         if self.phase is Phase.REGISTERING:
             if message.registered is None:
-                return self._retry(now, f"{self.address} did not answer the registration first")
+                return self._retry(
+                    now, f"{self.address} sent a message before its registration response"
+                )
             return self._registered(now, message.registered)
         if self.phase is not Phase.IN_SESSION or message.registered is not None:
-            return self._retry(now, f"{self.address} answered a registration twice")
+            return self._retry(now, f"{self.address} sent a duplicate registration response")
         assert self.session_id is not None
         if message.heartbeat is not None:
             self._missed = 0
@@ -434,12 +447,19 @@ class SessionCore:
     def _registered(self, now: float, answer: RegisterResponse) -> list[SessionEffect]:
         highest = self._request.highest_term
         if answer.format != SESSION_FORMAT:
-            why = f"{self.address} has session format {answer.format}, this is {SESSION_FORMAT}"
-            return self._retry(now, why)
+            reason = (
+                f"{self.address} uses session format {answer.format}, but this node uses "
+                f"{SESSION_FORMAT}"
+            )
+            return self._retry(now, reason)
         if answer.term < highest:
-            return self._retry(now, f"term {answer.term} is over: {highest} was accepted")
+            return self._retry(
+                now, f"stale leader term {answer.term}: already accepted term {highest}"
+            )
         if answer.heartbeat_period_ns <= 0:
-            return self._retry(now, f"{self.address} wants a heartbeat every 0 s")
+            return self._retry(
+                now, f"{self.address} sent an invalid heartbeat period: must be positive"
+            )
         self.phase = Phase.IN_SESSION
         self.session_id = answer.session_id
         self._failures = self._redirects = self._missed = 0
@@ -460,11 +480,14 @@ class SessionCore:
         return [RecordAnswer(number), *(self._standby() if is_first else ())]
 
     def _standby(self) -> list[SessionEffect]:
-        """Only large clusters need it, and only an invitation uses such a connection: it may have
-        died unnoticed, and meanwhile datagrams must show the leader that this node isn't lost."""
+        """Request standby connections if the cluster is large and datagrams work.
+
+        A standby connection is used only after an invitation. It may have died unnoticed, and until
+        that is detected, datagrams must show the leader that this node is alive.
+        """
         if not (self._return_within_s and self._answered_datagram):
             return []
-        return [KeepStandby(tuple(each for each in self.managers if each != self.address))]
+        return [KeepStandby(tuple(address for address in self.managers if address != self.address))]
 
     def _timer_fired(self, now: float) -> list[SessionEffect]:
         match self.phase:
@@ -486,14 +509,14 @@ class SessionCore:
                 return []
 
     def _send_heartbeat(self) -> list[SessionEffect]:
-        was_answered = self.is_invited or self._answered_datagram == self._beat > 0
+        was_acked = self.is_invited or self._answered_datagram == self._beat > 0
         self.is_invited = False
         self._missed += 1
         self._beat += 1
         effects: list[SessionEffect] = []
         if self._has_datagrams:
             effects.append(SendDatagram(self._beat))
-        if not (self._has_datagrams and was_answered):
+        if not (self._has_datagrams and was_acked):
             effects.append(Send(WorkerMessage(heartbeat=Heartbeat(number=self._beat))))
         return effects
 
@@ -502,7 +525,7 @@ class SessionCore:
         return [SetTimer(due)]
 
     def check_invariants(self) -> None:
-        """Called by tests and the simulator after every step."""
+        """Assert internal consistency. Tests and the simulator call this after every step."""
         assert (self.session_id is not None) == (self.phase is Phase.IN_SESSION)
         assert self._missed <= MISSED_LIMIT
         assert self._redirects <= REDIRECT_LIMIT

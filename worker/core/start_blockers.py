@@ -1,11 +1,11 @@
-"""Finds reasons why a task can't start yet, above all another task of its slot.
+"""Finds what blocks a task from starting, usually another task in the same slot.
 
-Tasks of one slot share volumes, and much else that only one program at a time can use, so a node
-runs them one after the other. Exceptions are start-first updates and jobs whose runs may overlap:
-then both tasks are wanted, and differ in their revisions or runs.
+Tasks in one slot share volumes and other resources that only one process can use at a time, so a
+node runs them sequentially. The exceptions are start-first updates and jobs with overlapping runs,
+where both tasks are desired and differ in revision or run.
 
-A slot is identified by its service's name, since a service that was removed and created again has
-the same volumes.
+A slot is identified by its service's name, because a service that is removed and recreated has the
+same volumes.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ def obstacle(
     *,
     is_led: bool,
 ) -> str:
-    """Why a task must not start yet, or "". `is_led` says whether there is a leader."""
+    """Return the reason why a task cannot start yet, or "" if it can."""
     old = _predecessor(new, machines) or _orphan_of(new, orphans)
     if old:
-        return f"waits until task {old[:12]} of its slot has stopped"
+        return f"waiting for task {old[:12]} in the same slot to stop"
     if writer := _removed_writer(new, machines):
-        return f"waits until {writer} has stopped, which writes to the same storage"
+        return f"waiting for {writer} to stop because it writes to the same storage"
     if _has_unrecorded_volumes(new):
-        return "waits until managers have recorded its anonymous volumes"
+        return "waiting for the managers to record its anonymous volumes"
     if new.assignment.spec.task.is_exclusive and not is_led:
-        return "waits for a leader, since it must never run twice"
+        return "waiting for a leader because the task must never run twice"
     return ""
 
 
 def _predecessor(new: TaskMachine, machines: Iterable[TaskMachine]) -> TaskId | None:
-    """A task that has to end before `new` starts."""
-    wanted = new.assignment.task
+    """Return a task that must exit before `new` starts, or None."""
+    new_task = new.assignment.task
     for old in machines:
         task = old.assignment.task
-        if task.name != wanted.name or old is new or not _may_run(old):
+        if task.name != new_task.name or old is new or not _may_run(old):
             continue
-        is_same = (task.revision, task.run) == (wanted.revision, wanted.run)
+        is_same = (task.revision, task.run) == (new_task.revision, new_task.run)
         if old.is_unwanted or is_same:
             return task.id
     return None
@@ -65,8 +65,11 @@ def _has_unrecorded_volumes(new: TaskMachine) -> bool:
 
 
 def _removed_writer(new: TaskMachine, machines: Iterable[TaskMachine]) -> str:
-    """The name of a removed task that still writes to the storage of `new`. Managers forget such a
-    task while its node is unreachable, and cannot wait for it when the node returns."""
+    """Return the name of a removed task that still writes to the storage of `new`, or "".
+
+    Managers forget such a task while its node is unreachable, so they cannot wait for it when the
+    node returns.
+    """
     spec, task = new.assignment.spec, new.assignment.task
     if not has_writable_storage(spec, (task,)) or not forbids_overlap(spec, (task,)):
         return ""

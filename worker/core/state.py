@@ -1,7 +1,8 @@
-"""The agent's saved state: the highest leader term accepted, assignments, and statuses.
+"""The agent's persisted state: the highest accepted leader term, assignments and statuses.
 
-Every status is saved with its counter before it is reported. So any counter that a leader has seen
-is on disk, and a restarted agent never uses one twice."""
+Every status is saved with its counter before it is reported. Any counter that a leader has seen is
+therefore on disk, and a restarted agent never reuses one.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ STATE_FORMAT = 1
 
 
 class StateHeader(Struct, frozen=True, kw_only=True):
-    """The first record of the file."""
+    """The first record of the state file."""
 
     format: int
     cluster_id: ClusterId
@@ -23,7 +24,7 @@ class StateHeader(Struct, frozen=True, kw_only=True):
 
 
 class Change(Struct, frozen=True, kw_only=True):
-    """A change of the state. Tasks are removed before others are added."""
+    """A change to the state. Removals are applied before additions."""
 
     term: int | None = None
     removed: tuple[TaskId, ...] = ()
@@ -33,14 +34,14 @@ class Change(Struct, frozen=True, kw_only=True):
 
 @dataclass
 class AgentState:
-    """All changes, applied."""
+    """The state that results from applying all changes."""
 
     term: int = 0
     assignments: dict[TaskId, Assignment] = field(default_factory=dict)
     statuses: dict[TaskId, TaskStatus] = field(default_factory=dict)
 
     def apply(self, change: Change) -> None:
-        """Apply a change. The term never falls."""
+        """Apply a change. The term never decreases."""
         if change.term is not None:
             self.term = max(self.term, change.term)
         for task_id in change.removed:
@@ -52,7 +53,7 @@ class AgentState:
             self.statuses[report.task_id] = report.status
 
     def whole(self) -> Change:
-        """The change that leads from an empty state to this one."""
+        """Return a single change that rebuilds this state from an empty one."""
         return Change(
             term=self.term,
             assignments=tuple(self.assignments.values()),

@@ -1,4 +1,4 @@
-"""How a task is stopped: its policy, and the time that its clients get before the stop signal."""
+"""Rules for stopping a task: its stop policy, and the drain period before the stop signal."""
 
 from __future__ import annotations
 
@@ -11,25 +11,29 @@ from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.domain.spec.stopping import StopPolicy, stop_policy, with_stop_policy
 from skep.worker.engine.protocol import ExistingTask
 
-# The revision of a task without an assignment; managers count from 1.
+# Revision of a task without an assignment. Real revisions start at 1.
 ORPHANED = 0
-# Netproxies apply a new version within a second, even after a reconnect. Without managers, a task
-# must still stop within a time that people accept.
+# Netproxies apply a new version within a second, even after a reconnect. If the managers are
+# unreachable, a task must still stop within a reasonable time.
 DRAIN_DEADLINE_S = 5.0
-# For requests already sent to the task, and for its answers to datagrams, which are not tracked.
+# Covers requests already sent to the task and its replies to datagrams, which are not tracked.
 DRAIN_WINDOW_S = 0.2
 
 
 def policy_of(assignment: Assignment) -> StopPolicy | None:
-    """How to stop a task; None for an orphan, which its engine stops as it was prepared to be."""
+    """Return a task's stop policy, or None for an orphan, which keeps the policy it was prepared
+    with.
+    """
     if assignment.task.revision == ORPHANED:
         return None
     return stop_policy(assignment.spec.task.run)
 
 
 def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str, ...]:
-    """The names of those anonymous `volumes` of a task that must outlive it. Without an assignment
-    from managers that is unknown, so all of them do."""
+    """Return the names of the anonymous `volumes` that must outlive a task.
+
+    Without an assignment from the managers this is unknown, so all volumes are retained.
+    """
     names = tuple(name for _, name in volumes)
     if assignment is None or assignment.task.revision == ORPHANED:
         return names
@@ -39,7 +43,7 @@ def retained_volumes(assignment: Assignment | None, volumes: Pairs) -> tuple[str
 
 
 def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
-    """An assignment with the retained volumes of a newer one. Retention is never withdrawn."""
+    """Return `assignment` with the retained volumes of `latest`. Retention is never revoked."""
     if not latest.task.retains_volumes:
         return assignment
     task = replace(assignment.task, retains_volumes=True, volumes=latest.task.volumes)
@@ -47,34 +51,39 @@ def with_volumes_of(assignment: Assignment, latest: Assignment) -> Assignment:
 
 
 def with_policy_of(assignment: Assignment, newest: Assignment) -> Assignment:
-    """An assignment with the stop policy of a newer one."""
+    """Return `assignment` with the stop policy of `latest`."""
     spec, policy = assignment.spec, stop_policy(newest.spec.task.run)
     run = with_stop_policy(spec.task.run, policy)
     spec = replace(spec, task=replace(spec.task, run=run))
-    # Its hooks may have another author.
+    # The new hooks may have been written by a different user.
     return replace(assignment, spec=spec, is_confined=newest.is_confined)
 
 
 def has_confined_hooks(assignment: Assignment) -> bool:
-    """Whether a task's volumes must be checked before its `pre_stop` hooks run, which a deployer
-    can change without a new task. Mounts for admins in a spec show that an admin allowed it."""
+    """Return whether a task's volumes must be validated before its `pre_stop` hooks run.
+
+    A deployer can change these hooks without creating a new task. If the spec has admin-only
+    mounts, an admin has approved it.
+    """
     return assignment.is_confined and not any(map(mounted_of_node, assignment.spec.task.run.mounts))
 
 
 def drain_s(assignment: Assignment) -> float:
-    """How long a stop waits for requests under way."""
+    """Return how long a stop waits for in-flight requests, in seconds."""
     return assignment.spec.task.run.drain_ns / SECOND_NS
 
 
 def has_clients(assignment: Assignment, state: TaskState) -> bool:
-    """Whether a task may have clients, by published ports or on networks."""
+    """Return whether a task may have clients, through published ports or networks."""
     is_reachable = assignment.spec.ports or assignment.task.attachments
     return state is TaskState.RUNNING and bool(is_reachable)
 
 
 def assignment_of_orphan(orphan: ExistingTask) -> Assignment:
-    """An assignment for a task that only its engine knows; it asks for the task's removal. It may
-    have been started, also as far as the next agent will know."""
+    """Build an assignment that removes a task known only to its engine.
+
+    Its state is STARTING, so that a restarted agent also assumes that the task may have started.
+    """
     service, _, slot = orphan.name.rpartition(".")
     task = Task(
         id=orphan.task_id,

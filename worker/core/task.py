@@ -1,8 +1,8 @@
-"""The life of one task on its worker.
+"""The lifecycle of one task on a worker.
 
-The machine is level-triggered. After every event, `_advance` looks at the task's state, at its
-desired state and at the calls under way, and takes the next step. Each step is checked against the
-table of legal moves. A task is started once: if its engine has lost it, it has failed.
+The state machine is level-triggered. After every event, `_advance` inspects the task's state, its
+desired state and the calls in progress, and takes the next step. Each step is validated against the
+table of legal transitions. A task is started only once: if its engine loses it, it fails.
 """
 
 from __future__ import annotations
@@ -55,19 +55,22 @@ _OF_START = {
     Call.START: StopCause.BROKEN,
     Call.POST_START: StopCause.HOOK,
 }
-# What the stop signal waits for, and how long.
+# The calls that delay the stop signal, and the timeout of each.
 _TIMES_S: Mapping[Call, Callable[[Assignment], float]] = {
     Call.DRAIN: stopping.drain_s,
     Call.PRE_STOP: partial(limit_s, Call.PRE_STOP),
 }
 HISTORY_LIMIT = 40
-# The interval at which a task that must not start yet is checked again.
+# How often to recheck a task that is blocked from starting.
 OBSTACLE_PERIOD_S = 0.2
 
 
 class TaskMachine:
-    """One task. Call `begin` once, then `step` for each event. `obstacle` returns why the task must
-    not start yet, or "". `stop_reason` is why the agent itself stops the task."""
+    """The state machine of one task. Call `start` once, then `step` for each event.
+
+    `blocker` returns the reason why the task cannot start yet, or "". `stop_reason` is set when the
+    agent stops the task on its own initiative.
+    """
 
     def __init__(
         self,
@@ -78,11 +81,13 @@ class TaskMachine:
         self.assignment = assignment
         self.status = status
         self.is_dropped = False
-        """The leader no longer assigns it."""
+        """Whether the leader no longer assigns the task."""
         self.is_released = False
-        """The leader, not just this agent, no longer wants it, and so retains no more volumes."""
+        """Whether the leader, and not just this agent, has stopped the task, so no more volumes
+        will be retained.
+        """
         self.is_forgotten = False
-        """Its engine has removed it, and the agent may forget it too."""
+        """Whether the engine has removed the task, so that the agent can forget it too."""
         self.history: deque[str] = deque(maxlen=HISTORY_LIMIT)
         self.stop_reason = ""
         self._obstacle = obstacle
@@ -100,22 +105,24 @@ class TaskMachine:
 
     @property
     def desired(self) -> DesiredState:
-        """The desired state; REMOVE once the task is dropped."""
+        """The desired state, which is REMOVE once the task is dropped."""
         return self.assignment.task.desired_state
 
     @property
     def is_over(self) -> bool:
-        """Whether it has reached a terminal state."""
+        """Whether the task has reached a terminal state."""
         return self.status.state in TERMINAL
 
     @property
     def is_unwanted(self) -> bool:
-        """Whether it is to be stopped."""
+        """Whether the desired state is SHUTDOWN or later."""
         return desired_order(self.desired) >= desired_order(DesiredState.SHUTDOWN)
 
     def begin(self, at: Moment, existing: ExistingTask | None) -> list[TaskEffect]:
-        """Take up a new task, or one that its engine has from before a restart of the agent."""
-        self._note(at, f"begun existing={existing.state.value if existing else None}")
+        """Start managing a new task, or one that the engine still has from before an agent
+        restart.
+        """
+        self._note(at, f"added existing={existing.state.value if existing else None}")
         self._is_existing = existing is not None
         if existing is not None and existing.volumes:
             self._update_status(volumes=existing.volumes)
@@ -132,16 +139,16 @@ class TaskMachine:
     def step(self, at: Moment, event: TaskEvent) -> list[TaskEffect]:
         """Handle one event."""
         match event:
-            # A task whose connections can't be checked is stopped without waiting for them.
+            # If a task's connections cannot be checked, stop it without draining.
             case CallFailed(_, Call.DRAIN as call):
                 self._succeeded(at, call)
-            case CallFailed(_, Call.PRE_STOP as call, why):
-                self._warning = why
+            case CallFailed(_, Call.PRE_STOP as call, reason):
+                self._warning = reason
                 self._succeeded(at, call)
-            case CallFailed(_, call, why, is_retryable):
-                self._failed(at, call, why, is_retryable=is_retryable)
+            case CallFailed(_, call, reason, is_retryable):
+                self._failed(at, call, reason, is_retryable=is_retryable)
             case PrepareProgressed(_, progress):
-                # A task that is being stopped, or is prepared by now, has another message.
+                # Do not overwrite the message of a task that is stopping or already prepared.
                 is_current = Call.PREPARE in self._calls.busy and self._stop is None
                 if is_current and self.status.state is TaskState.PREPARING:
                     self._set_status(replace(self.status, message=progress))
@@ -163,23 +170,26 @@ class TaskMachine:
         return self._flush(at)
 
     def assign(self, at: Moment, assignment: Assignment) -> list[TaskEffect]:
-        """Apply the latest desired state, retained volumes and stop policy, also to a stop under
-        way. No other part of an assignment changes."""
+        """Apply the latest desired state, retained volumes and stop policy, even to a stop in
+        progress.
+
+        The rest of an assignment is immutable.
+        """
         self.assignment = stopping.with_volumes_of(self.assignment, assignment)
         self.is_released = not assignment.task.is_wanted
-        newest = stopping.with_policy_of(self.assignment, assignment)
-        if newest != self.assignment:
-            before, self.assignment = self.assignment, newest
+        updated = stopping.with_policy_of(self.assignment, assignment)
+        if updated != self.assignment:
+            previous, self.assignment = self.assignment, updated
             if Call.STOP in self._calls.busy:
-                self._effects.append(StartCall(Call.STOP, newest))
-            for call, time_s in _TIMES_S.items():
+                self._effects.append(StartCall(Call.STOP, updated))
+            for call, timeout_s in _TIMES_S.items():
                 if call in self._calls.busy:
-                    later_s = time_s(newest) - time_s(before)
-                    self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + later_s - at.now)
+                    extension_s = timeout_s(updated) - timeout_s(previous)
+                    self._schedule(at, Call.STOP, self._calls.due[Call.STOP] + extension_s - at.now)
         return self.want(at, assignment.task.desired_state)
 
     def want(self, at: Moment, desired: DesiredState) -> list[TaskEffect]:
-        """Change the desired state. It never goes backward."""
+        """Set the desired state, which never moves backward."""
         if desired_order(desired) > desired_order(self.desired):
             self._note(at, f"desired={desired.value}")
             task = replace(self.assignment.task, desired_state=desired)
@@ -192,28 +202,29 @@ class TaskMachine:
         return self.want(at, DesiredState.REMOVE)
 
     def drain(self, at: Moment) -> list[TaskEffect]:
-        """No netproxy sends the task new connections. Requests already sent get a moment to
-        arrive."""
+        """Record that no netproxy sends the task new connections, and allow a moment for requests
+        in transit.
+        """
         if not self._is_drained and Call.DRAIN in self._calls.due:
             self._schedule(at, Call.DRAIN, stopping.DRAIN_WINDOW_S)
         self._is_drained = True
         return self._flush(at)
 
     def hurry(self, at: Moment) -> list[TaskEffect]:
-        """Stop a task without waiting any longer for netproxies, clients and hooks."""
+        """Finish a stop in progress without waiting for netproxies, clients or hooks."""
         if self._stop is not None and not self.is_over:
             self._hooks_done.add(Call.PRE_STOP)
             self._call(Call.STOP)
         return self._flush(at)
 
     def fail(self, at: Moment, why: str) -> list[TaskEffect]:
-        """Stop a started task that can't go on, so that another one replaces it."""
+        """Stop a started task that cannot continue, so that it is replaced."""
         if self.status.state in (TaskState.STARTING, TaskState.RUNNING):
             self._give_up(at, why)
         return self._flush(at)
 
     def note_kills(self, at: Moment, count: int) -> list[TaskEffect]:
-        """The kernel has killed `count` of its processes for memory since its start."""
+        """Record that `count` of the task's processes have been OOM-killed since it started."""
         changed = with_kills(self.status, count, at.wall_ns)
         if changed != self.status and not self.is_over:
             self._set_status(changed)
@@ -221,19 +232,20 @@ class TaskMachine:
 
     def _give_up(self, at: Moment, why: str) -> None:
         if self._stop is None:
-            self._note(at, f"can't go on: {why}")
+            self._note(at, f"cannot continue: {why}")
             self._stop = Stop(StopCause.UNABLE, why)
             self._end_program(at)
 
     def acknowledge(self, at: Moment) -> list[TaskEffect]:
-        """The leader has committed the task's newest status."""
+        """Record that the leader has committed the task's latest status."""
         self._is_acknowledged = True
         return self._flush(at)
 
     def _flush(self, at: Moment) -> list[TaskEffect]:
         if not self.is_over:
             self._advance(at)
-        # The engine may forget a task once it is over and neither managers nor calls need it.
+        # Remove a finished task from its engine once neither the managers nor a pending call needs
+        # it.
         if self._is_unneeded() and not (self.is_forgotten or self._calls.are_pending):
             self._call(Call.REMOVE)
         effects, self._effects = self._effects, []
@@ -250,17 +262,20 @@ class TaskMachine:
                 self._walk(at, TaskState.PREPARING, "assigned")
                 self._call(Call.PREPARE)
             case TaskState.READY if self.desired is DesiredState.RUNNING and not self._waits(at):
-                self._move(at, TaskState.STARTING, "wanted running", message="starting")
+                self._move(at, TaskState.STARTING, "start requested", message="starting")
                 self._start(at)
 
     def _start(self, at: Moment) -> None:
-        """Start the program, after the hooks for that."""
+        """Run the `pre_start` hooks if there are any, or start the process otherwise."""
         if not self._run_hooks(Call.PRE_START):
             self._call(Call.START)
 
     def _end_program(self, at: Moment) -> None:
-        """Stop the program, after the hooks for that, if it runs. They get their time once, and
-        none if managers are about to replace the task elsewhere."""
+        """Stop the process, first running the `pre_stop` hooks if it is still running.
+
+        The hooks run only once, and are skipped if the managers are about to replace the task on
+        another node.
+        """
         if Call.PRE_STOP in self._calls.busy:
             self._warning = LATE
         may_wait = Call.WAIT in self._calls.busy and not self.stop_reason
@@ -270,7 +285,7 @@ class TaskMachine:
             self._call(Call.STOP)
 
     def _run_hooks(self, call: Call) -> bool:
-        """Call the hooks; False if there are none, or they had their turn."""
+        """Start a call's hooks. Return False if there are none or they have already run."""
         if call in self._hooks_done or not hooks_at(call, self.assignment):
             return False
         self._hooks_done.add(call)
@@ -282,7 +297,7 @@ class TaskMachine:
         self._stop = Stop(StopCause.WANTED)
         self._calls.due.pop(Call.PROBE, None)
         is_early = order(self.status.state) < order(TaskState.PREPARING)
-        # An agent that died may have prepared more than it has saved.
+        # An agent that crashed may have prepared more than it saved.
         if is_early and not (self._calls.busy or self._is_existing):
             self._finish(at, NEVER_STARTED)
         elif not self.is_dropped and stopping.has_clients(self.assignment, self.status.state):
@@ -323,27 +338,28 @@ class TaskMachine:
         self._calls.busy.discard(call)
         self._note(at, f"{call.value} failed: {why}")
         if call is Call.PROBE:
-            # An engine that doesn't answer says nothing about the task's health.
+            # An unresponsive engine does not imply that the task is unhealthy.
             if not is_retryable:
                 self._probed(at, why)
             elif self._health is not None and not self.is_over and self._stop is None:
                 self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
             return
         if call in _OF_START and (self._stop is not None or self.is_over):
-            return  # The STOP under way finishes the task, or its program has ended.
+            return  # The STOP in progress will finish the task, or its process has already exited.
         delay_s = self._calls.failed(call, is_retryable=is_retryable)
         if delay_s is not None:
             if call in (Call.PREPARE, Call.START) and why != self.status.message:
-                # Users see at the first failure why the task doesn't start.
-                known = causes.of_failure(why, is_started=False)
-                self._set_status(replace(self.status, message=why, cause=known))
+                # Show users why the task is not starting as soon as the first attempt fails.
+                cause = causes.of_failure(why, is_started=False)
+                self._set_status(replace(self.status, message=why, cause=cause))
             self._schedule(at, call, delay_s)
             return
         error = wire_text.with_attempts(why, self._calls.tries(call)) if is_retryable else why
         if call is Call.WAIT:
             self._ended(at, None, lost=error)
         else:
-            # Part of it may have been done, and its addresses are reused once the task is over.
+            # The call may have partly succeeded, and the task's addresses are reused once it
+            # finishes.
             self._stop = Stop(_OF_START.get(call, StopCause.BROKEN), error)
             self._end_program(at)
 
@@ -357,27 +373,29 @@ class TaskMachine:
         if self.status.state is TaskState.STARTING and self._run_hooks(Call.POST_START):
             self._update_status(pid=started.pid, container_id=started.container_id)
         else:
-            # The start period began with the process, perhaps before this agent started.
+            # The start period runs from the start of the process, which may predate this agent.
             age_s = max(0.0, (at.wall_ns - started.started_ns) / SECOND_NS)
             self._test(at, started, at.now - age_s)
 
     def _test(self, at: Moment, started: Started, since: float) -> None:
-        """Have the program's health tested; it is healthy without a test. `since` is when that
-        could have begun."""
+        """Start health checks, or mark the task as running if it has no health check.
+
+        `since` is the earliest time at which checks could have started.
+        """
         process = {"pid": started.pid, "container_id": started.container_id}
         check = check_of(started, self.assignment)
         if check is None:
             self._become_running(at, wire_text.STARTED_MESSAGE, **process)
             return
-        own = self.assignment.spec.task.run.health
-        is_images = own is None or not own.has_test
-        is_known = self.status.state is TaskState.RUNNING
-        bound_ns = 0 if is_known else check.start_bound_ns
-        self._update_status(start_bound_ns=bound_ns, has_image_check=is_images, **process)
+        spec_check = self.assignment.spec.task.run.health
+        is_image_check = spec_check is None or not spec_check.has_test
+        is_known_healthy = self.status.state is TaskState.RUNNING
+        bound_ns = 0 if is_known_healthy else check.start_bound_ns
+        self._update_status(start_bound_ns=bound_ns, has_image_check=is_image_check, **process)
         task = self.assignment.task
-        # Only where tasks have ended again and again.
+        # Previous failures count only in a restart loop.
         failures = task.attempt if task.steady_after_ns else 0
-        self._health = Health(check, since, is_known_healthy=is_known, failures=failures)
+        self._health = Health(check, since, is_known_healthy=is_known_healthy, failures=failures)
         self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
 
     def _become_running(self, at: Moment, message: str, **process: object) -> None:
@@ -389,12 +407,12 @@ class TaskMachine:
     def _probed(self, at: Moment, result: str | Healthy | None) -> None:
         if self.is_over or self._stop is not None or self._health is None:
             return
-        complaint = result if isinstance(result, str) else None
+        output = result if isinstance(result, str) else None
         if isinstance(result, Healthy):
             self._set_status(replace(self.status, written_file=result.written_file))
-        verdict = self._health.probed(complaint)
+        verdict = self._health.probed(output)
         if verdict is Verdict.UNHEALTHY:
-            error = f"unhealthy: {gist(complaint or '')}"
+            error = f"unhealthy: {gist(output or '')}"
             self._set_status(replace(self.status, is_healthy=False, message=error))
             self._stop = Stop(StopCause.UNHEALTHY, error)
             self._end_program(at)
@@ -402,8 +420,8 @@ class TaskMachine:
         if verdict is Verdict.HEALTHY:
             self._become_running(at, wire_text.HEALTHY_MESSAGE)
         elif self._health.is_slow(at.now) and self.status.message == TaskState.STARTING.value:
-            # Users see why it isn't healthy, perhaps long before the failures count.
-            message = f"its health check fails: {gist(complaint or '')}"
+            # Show users why the task is not healthy, possibly long before the failures count.
+            message = f"health check failing: {gist(output or '')}"
             self._set_status(replace(self.status, message=message))
         self._schedule(at, Call.PROBE, self._health.delay_s(at.now))
 
@@ -425,12 +443,12 @@ class TaskMachine:
             self._schedule(at, Call.STOP, stopping.drain_s(self.assignment))
 
     def _waits(self, at: Moment) -> bool:
-        """Whether an obstacle keeps the task from starting; if so, schedules the next check."""
-        why = self._obstacle(self)
-        if not why:
+        """Return whether the task is blocked from starting, and if so, schedule the next check."""
+        reason = self._obstacle(self)
+        if not reason:
             return False
-        if self.status.message != why:
-            self._set_status(replace(self.status, message=why))
+        if self.status.message != reason:
+            self._set_status(replace(self.status, message=reason))
         self._schedule(at, Call.START, OBSTACLE_PERIOD_S)
         return True
 
@@ -439,11 +457,11 @@ class TaskMachine:
             self._stop = Stop(StopCause.WANTED)
         is_set_up = Call.POST_START not in self._calls.busy | self._calls.due.keys()
         if self._stop is None and self.assignment.task.run and not is_set_up:
-            # A job is done when its program is.
-            self._become_running(at, "ended before its hooks")
-        end = ending(self.status.state, self._stop, exit_, lost or self.stop_reason)
-        error = "; ".join(filter(None, (end.error, self._warning)))
-        self._finish(at, replaced(end, error=error))
+            # A job is complete as soon as its process exits.
+            self._become_running(at, "exited before its hooks finished")
+        final = ending(self.status.state, self._stop, exit_, lost or self.stop_reason)
+        error = "; ".join(filter(None, (final.error, self._warning)))
+        self._finish(at, replaced(final, error=error))
 
     def _finish(self, at: Moment, end: Ending) -> None:
         changes = {"message": end.message, "error": end.error, "exit_code": end.exit_code}
@@ -451,7 +469,7 @@ class TaskMachine:
         self._calls.end()
 
     def _adopt(self, at: Moment, existing: ExistingTask, started: Started) -> None:
-        """Take over a task whose process runs, or has ended in the meantime."""
+        """Adopt a task whose process is running or exited while the agent was down."""
         self._walk(at, TaskState.STARTING, "adopted")
         if existing.exit is None:
             self._started(at, started)
@@ -463,12 +481,12 @@ class TaskMachine:
         self._ended(at, existing.exit)
 
     def _resume(self, at: Moment, *, is_prepared: bool) -> None:
-        """Continue from the last saved status with a task of which no process was ever seen."""
+        """Resume a task from its last saved status when the engine has no process for it."""
         match self.status.state:
             case TaskState.RUNNING:
-                self._ended(at, None, "the engine has lost it")
+                self._ended(at, None, "task not found in the engine")
             case TaskState.STARTING if not is_prepared:
-                self._ended(at, None, "the engine has lost it")
+                self._ended(at, None, "task not found in the engine")
             case _ if self.is_unwanted:
                 pass
             case TaskState.STARTING if not self._waits(at):
@@ -479,7 +497,7 @@ class TaskMachine:
                 self._call(Call.PREPARE)
 
     def _walk(self, at: Moment, until: TaskState, why: str) -> None:
-        """Move through all states up to `until`."""
+        """Transition through every state up to `target`."""
         for state in TaskState:
             if order(self.status.state) < order(state) <= order(until):
                 self._move(at, state, why, message=state.value)
@@ -520,11 +538,11 @@ class TaskMachine:
         self.history.append(f"{at.now:.3f} {what}")
 
     def check_invariants(self) -> None:
-        """Called by tests and the simulator after every step."""
+        """Assert internal consistency. Tests and the simulator call this after every step."""
         history = "\n".join(self.history)
         assert not (self.is_over and self._calls.busy - {Call.STOP, Call.REMOVE}), history
         assert not (self.is_forgotten and self._calls.busy), history
-        # Unless the task waits for its managers (READY) or is over, a call is pending.
+        # A call must be pending unless the task is finished or waiting for the managers (READY).
         is_waiting = self.is_over or self.status.state is TaskState.READY
         assert is_waiting or self._calls.are_pending, history
         is_needed = not self._is_unneeded() or self.is_forgotten

@@ -1,2 +1,3 @@
-"""The cluster's own images on this node: taken from clients, kept, given to the engine and to other
-nodes."""
+"""The node's part of the built-in registry: receives pushed images, stores them, and serves them to
+the engine and other nodes.
+"""

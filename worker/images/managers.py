@@ -1,4 +1,4 @@
-"""Calls of this node to any manager."""
+"""Client for RPCs that any manager can serve."""
 
 from __future__ import annotations
 
@@ -11,15 +11,17 @@ from skep.errors import CallError, Code
 from skep.runtime.env import Channel, Env
 
 CALL_DEADLINE_S = 5.0
-# Nothing is wrong with these calls: another manager, or a later time, may do.
+# With these codes the request itself is valid, and may succeed on another manager or later.
 _ELSEWHERE = frozenset((Code.UNAVAILABLE, Code.UNKNOWN, Code.DEADLINE_EXCEEDED))
 
 A = TypeVar("A", bound=Struct)
 
 
 class ManagerCalls:
-    """`addresses` returns the managers' addresses. One that answers is asked first the next
-    time."""
+    """Client that fails over between managers, preferring the last one that responded.
+
+    `addresses` returns the managers' addresses.
+    """
 
     def __init__(self, env: Env, addresses: Callable[[], tuple[str, ...]]) -> None:
         self._env = env
@@ -28,8 +30,10 @@ class ManagerCalls:
         self._address = ""
 
     async def call(self, method: str, request: Struct, answer: type[A]) -> A:
-        """The answer of a manager to a method such as "Images/Locate". Raises CallError."""
-        last = CallError(Code.UNAVAILABLE, "no manager is known")
+        """Call a method such as "Images/Locate" and return its response. Raises CallError on
+        failure.
+        """
+        last_error = CallError(Code.UNAVAILABLE, "no known managers")
         for address in dict.fromkeys((self._address, *self._addresses())):
             if not address:
                 continue
@@ -44,8 +48,8 @@ class ManagerCalls:
             except CallError as error:
                 if error.code not in _ELSEWHERE:
                     raise
-                last = error
-        raise last
+                last_error = error
+        raise last_error
 
     async def close(self) -> None:
         """Close the connection."""

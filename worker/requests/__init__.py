@@ -1,1 +1,1 @@
-"""Requests of a leader besides assignments: logs, programs inside tasks, image digests."""
+"""Handlers for leader requests other than assignments: logs, exec and image digests."""

@@ -1,6 +1,7 @@
-"""Programs that the leader requests to run inside tasks, each on a stream of its own.
+"""Runs exec requests from the leader, each on a dedicated stream.
 
-A program runs as long as its stream is open. Nothing of it is saved, so it ends with the agent.
+A command runs for as long as its stream is open. Nothing is persisted, so it does not survive the
+agent.
 """
 
 from __future__ import annotations
@@ -32,30 +33,32 @@ from skep.worker.requests.running import RunningRequests, ask_engines, open_stre
 METHOD = "skep.v1.ExecutionWorkers/RunExec"
 
 Install = Callable[[ReleasePackage], Awaitable[Execution]]
-"""Begins to install a package, whose bytes are the input. Raises Rejected if it can't."""
+"""Starts installing a package that is supplied as input. Raises Rejected on failure."""
 
 
 WorkOnVolume = Callable[[VolumeJob], Awaitable[Execution]]
-"""Begins to work on a volume's files. Raises Rejected, or Retryable, if it can't."""
+"""Starts an operation on a volume's data. Raises Rejected or Retryable on failure."""
 
 
 WorkOnTask = Callable[[TaskJob], Awaitable[Execution]]
-"""Begins to observe a task, or to copy its files. Raises Rejected, or Retryable, if it can't."""
+"""Starts inspecting a task or copying its files. Raises Rejected or Retryable on failure."""
 
 
 CheckVolumes = Callable[[TaskId], Awaitable[None]]
-"""Raises Rejected if a task has a volume that only admins may use, and Retryable."""
+"""Raises Rejected if a task has an admin-only volume, or Retryable if the check fails."""
 
 
 TakeImages = Callable[
     [PushJob, AsyncIterator[PushInput], Callable[[PushOutput], Awaitable[None]]], Awaitable[None]
 ]
-"""Takes the images of a push, and answers its requests."""
+"""Receives the images of a push and responds to its requests."""
 
 
 class OtherWork(NamedTuple):
-    """Work that is requested in the same way as programs in tasks. Without `install`, the node
-    can't be upgraded by its cluster."""
+    """Handlers for other operations that use exec streams.
+
+    If `install` is None, the cluster cannot upgrade this node.
+    """
 
     install: Install | None = None
     volumes: WorkOnVolume | None = None
@@ -68,7 +71,7 @@ NO_OTHER_WORK = OtherWork()
 
 
 class ExecRunner:
-    """Runs programs, and `other` work."""
+    """Runner of exec requests and of the operations in `handlers`."""
 
     def __init__(
         self,
@@ -86,7 +89,7 @@ class ExecRunner:
         self.running = RunningRequests(env, "exec")
 
     def begin(self, address: str, request: ExecStreamRequest) -> None:
-        """Serve a request of the leader at `address`."""
+        """Start serving a request from the leader at `address`."""
         self.running.begin(request.stream_id, partial(self._serve, address, request))
 
     async def _serve(self, address: str, request: ExecStreamRequest) -> None:
@@ -98,7 +101,7 @@ class ExecRunner:
                 stream_id=request.stream_id,
             )
             await stream.send(codec.encode(ExecAnswer(header=header)))
-            # The leader ends the stream if its client has left by now.
+            # The leader closes the stream if its client has already disconnected.
             if await stream.receive() is None:
                 return
             if request.push is not None and self._other.images is not None:
@@ -109,7 +112,7 @@ class ExecRunner:
             except (Rejected, Retryable, Fatal, OSError) as error:
                 problem = ExecOutput(problem=str(error) or type(error).__name__)
                 await stream.send(codec.encode(ExecAnswer(output=problem)))
-                # Input may be on its way. Until the leader has read the problem, the stream stays.
+                # Input may be in flight. Keep the stream open until the leader has read the error.
                 while await stream.receive() is not None:
                     pass
                 return
@@ -124,24 +127,24 @@ class ExecRunner:
             await self._other.check_volumes(task_id)
         if request.package is not None:
             if self._other.install is None:
-                raise Rejected("this node can't be upgraded by its cluster")
+                raise Rejected("this node does not support remote upgrades")
             return await self._other.install(request.package)
         if request.volume is not None:
             if self._other.volumes is None:
-                raise Rejected("this node can't work on volumes")
+                raise Rejected("this node does not support volume operations")
             return await self._other.volumes(request.volume)
         if request.job is not None:
             if self._other.tasks is None:
-                raise Rejected("this node can't observe tasks")
+                raise Rejected("this node does not support task operations")
             return await self._other.tasks(request.job)
         if request.push is not None:
-            raise Rejected("this node keeps no images")
+            raise Rejected("this node does not store images")
         return await ask_engines(
             self._engines, lambda engine: engine.exec(request.task_id, request.spec)
         )
 
     async def _connect(self, stream: Stream, execution: Execution) -> None:
-        """Pass input and output on until the program has ended and the leader closes the stream."""
+        """Relay input and output until the command exits and the leader closes the stream."""
 
         async def send_output() -> None:
             while True:
@@ -154,14 +157,14 @@ class ExecRunner:
         async def receive_input() -> None:
             while (frame := await stream.receive()) is not None:
                 await self._env.turn()
-                given = codec.decode(ExecMessage, frame).input
-                if given is None:
+                exec_input = codec.decode(ExecMessage, frame).input
+                if exec_input is None:
                     continue
-                if given.size is not None:
-                    await execution.resize(given.size)
-                if given.data:
-                    await execution.send(given.data)
-                if given.is_end:
+                if exec_input.size is not None:
+                    await execution.resize(exec_input.size)
+                if exec_input.data:
+                    await execution.send(exec_input.data)
+                if exec_input.is_end:
                     await execution.end_input()
 
         output = self._env.spawn("exec/out", send_output())
@@ -170,7 +173,7 @@ class ExecRunner:
             await asyncio.wait((output, input_), return_when=asyncio.FIRST_COMPLETED)
             if output.done():
                 output.result()
-                # The leader closes the stream once its client has all of the output.
+                # The leader closes the stream once its client has received all output.
                 await asyncio.wait((input_,))
         finally:
             output.cancel()
@@ -181,11 +184,11 @@ class ExecRunner:
 async def _take_images(stream: Stream, job: PushJob, take: TakeImages) -> None:
     async def inputs() -> AsyncIterator[PushInput]:
         while (frame := await stream.receive()) is not None:
-            given = codec.decode(ExecMessage, frame).input
-            if given is not None and given.push is not None:
-                yield given.push
+            exec_input = codec.decode(ExecMessage, frame).input
+            if exec_input is not None and exec_input.push is not None:
+                yield exec_input.push
 
-    async def answer(output: PushOutput) -> None:
+    async def respond(output: PushOutput) -> None:
         await stream.send(codec.encode(ExecAnswer(output=ExecOutput(push=output))))
 
-    await take(job, inputs(), answer)
+    await take(job, inputs(), respond)

@@ -1,4 +1,4 @@
-"""All that a leader requests in its session beside assignments."""
+"""Dispatches the leader's session requests other than assignments."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ Answer = Callable[[ImageResponse], None]
 
 
 class LeaderRequests:
-    """Serves the leader's requests. `directed` is called with what the cluster wants of the node
-    itself."""
+    """Dispatcher of leader requests. `on_directive` is called with each directive for the node."""
 
     def __init__(
         self,
@@ -37,16 +36,19 @@ class LeaderRequests:
         self._directed = directed
 
     def begin(self, address: str, message: LeaderMessage, answer: Answer) -> bool:
-        """Serve a request of the leader at `address`; False if the message is none. `answer` sends
-        a digest in the session."""
+        """Start serving a request from the leader at `address`. Return False if `message` is not a
+        request.
+
+        `respond` sends an image digest on the session.
+        """
         if message.logs is not None:
             self.logs.begin(address, message.logs)
         elif message.logs_cancelled is not None:
             self.logs.running.cancel(message.logs_cancelled.stream_id)
         elif message.exec is not None:
             self._execs.begin(address, message.exec)
-        elif (question := message.image) is not None:
-            self._images.begin(question.request_id, lambda: self._resolve(question, answer))
+        elif (request := message.image) is not None:
+            self._images.begin(request.request_id, lambda: self._resolve(request, answer))
         elif message.directive is not None:
             self._directed(message.directive)
         else:
@@ -57,25 +59,27 @@ class LeaderRequests:
         answer(await resolve_image(self._resolver, question))
 
     def end_session(self) -> None:
-        """End what belongs to the session. Programs run as long as their own streams."""
+        """Cancel the requests tied to the session. Execs continue as long as their streams are
+        open.
+        """
         self.logs.running.cancel_all()
         self._images.cancel_all()
 
     def cancel_all(self) -> None:
-        """End everything."""
+        """Cancel all requests."""
         self.end_session()
         self._execs.running.cancel_all()
 
 
 async def resolve_image(resolver: ImageResolver | None, question: ImageRequest) -> ImageResponse:
-    """The digest of an image, or the reason why there is none."""
+    """Resolve an image's digest, and return it or the error in a response."""
     digest, error, is_local = "", "", False
     try:
         if resolver is None:
-            raise Rejected("this node has no Docker engine to ask a registry by")
+            raise Rejected("cannot query the registry: this node has no Docker engine")
         digest = await resolver.resolve(question.image, question.login)
-    except (Rejected, Retryable) as refusal:
-        error, is_local = str(refusal), isinstance(refusal, Retryable)
+    except (Rejected, Retryable) as failure:
+        error, is_local = str(failure), isinstance(failure, Retryable)
     log.info("image=%s digest=%s why=%s", question.image, digest or "unknown", error)
     return ImageResponse(
         request_id=question.request_id, digest=digest, error=error, is_local=is_local

@@ -1,7 +1,7 @@
-"""Tasks' output that the leader requests, on one stream for each request.
+"""Streams task logs to the leader, with one stream per request.
 
-A slow reader of logs fills only its own stream: heartbeats, statuses and assignments travel in the
-session. At most one page of each task of each request is kept in memory.
+A slow log reader stalls only its own stream, because heartbeats, statuses and assignments use the
+session. At most one page per task and request is held in memory.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ METHOD = "skep.v1.Workers/PublishLogs"
 
 
 class LogPublisher:
-    """Sends tasks' output."""
+    """Publisher of task logs."""
 
     def __init__(
         self, env: Env, cluster_id: ClusterId, node_id: NodeId, engines: Mapping[str, Engine]
@@ -41,7 +41,7 @@ class LogPublisher:
         self.running = RunningRequests(env, "logs")
 
     def begin(self, address: str, request: LogStreamRequest) -> None:
-        """Serve a request of the leader at `address`."""
+        """Start serving a request from the leader at `address`."""
         self.running.begin(request.stream_id, partial(self._serve, address, request))
 
     async def _serve(self, address: str, request: LogStreamRequest) -> None:
@@ -56,7 +56,7 @@ class LogPublisher:
             publication = _Publication(self._env, self._engines, request, stream)
             sender = self._env.spawn(f"logs/{request.stream_id}/send", publication.run())
             try:
-                # The leader sends nothing. It ends the stream when the last reader has left.
+                # The leader sends nothing, and closes the stream when the last reader disconnects.
                 while await stream.receive() is not None:
                     pass
             finally:
@@ -65,7 +65,9 @@ class LogPublisher:
 
 
 class _Publication:
-    """The output of one request: first the history of all tasks by time, then new lines."""
+    """The logs of one request: first the existing lines of all tasks in time order, then new
+    lines.
+    """
 
     def __init__(
         self, env: Env, engines: Mapping[str, Engine], request: LogStreamRequest, stream: Stream
@@ -79,27 +81,27 @@ class _Publication:
         self._sending = asyncio.Lock()
 
     async def run(self) -> None:
-        """Send everything. The stream's receiver reports its errors."""
-        following: list[asyncio.Task[None]] = []
+        """Send all requested logs. Stream errors are reported by the receiving side."""
+        followers: list[asyncio.Task[None]] = []
         try:
-            for wanted in self._request.tasks:
-                await self._guarded(wanted.task_id, partial(self._open, wanted))
+            for target in self._request.tasks:
+                await self._guarded(target.task_id, partial(self._open, target))
             await self._send_history()
             for task_id in tuple(self._readers):
                 follow = self._guarded(task_id, partial(self._follow, task_id))
-                following.append(self._env.spawn(f"logs/{task_id}", follow))
-            if following:
-                await asyncio.wait(following)
+                followers.append(self._env.spawn(f"logs/{task_id}", follow))
+            if followers:
+                await asyncio.wait(followers)
         except (CallError, StreamBroken):
             pass
         finally:
-            for each in following:
-                each.cancel()
+            for follower in followers:
+                follower.cancel()
             for reader in self._readers.values():
                 reader.close()
 
     async def _guarded(self, task_id: TaskId, work: Callable[[], Awaitable[None]]) -> None:
-        """Do something for one task. Its errors end that task's output, and no other's."""
+        """Run `work` for one task. An error terminates only that task's logs."""
         try:
             await work()
         except (CallError, StreamBroken):
@@ -116,7 +118,7 @@ class _Publication:
         )
         reader = await ask_engines(self._engines, lambda engine: engine.logs(wanted.task_id, query))
         self._readers[wanted.task_id] = reader
-        # If the stream breaks from now on, the leader resumes from this position.
+        # If the stream breaks after this point, the leader resumes from this position.
         await self._send(LogPage(task_id=wanted.task_id, position=reader.position))
 
     async def _send_history(self) -> None:
@@ -124,7 +126,7 @@ class _Publication:
         for task_id in tuple(self._readers):
             await self._guarded(task_id, partial(self._advance, task_id, heads))
         while heads:
-            task_id = min(heads, key=lambda each: heads[each].lines[0].time_ns)
+            task_id = min(heads, key=lambda candidate: heads[candidate].lines[0].time_ns)
             await self._send(_page(task_id, heads.pop(task_id)))
             await self._guarded(task_id, partial(self._advance, task_id, heads))
 

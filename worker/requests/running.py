@@ -1,4 +1,4 @@
-"""Requests under way, and what the streams that serve them have in common."""
+"""Tracks in-flight leader requests, and provides helpers for their streams."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ from skep.worker.engine.protocol import Engine, LogsReclaimed
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-# A leader opens fewer than this of a kind on one node; more is a fault.
+# A leader opens fewer requests of one kind per node; more indicates a bug.
 REQUESTS_LIMIT = 256
 CONNECT_DEADLINE_S = 5.0
 
 
 class RunningRequests:
-    """The requests of one `kind`, each served by an asyncio task of its own until it is done or
-    cancelled. Never blocks its caller."""
+    """The in-flight requests of one `kind`, each served by a separate asyncio task. No method
+    blocks.
+    """
 
     def __init__(self, env: Env, kind: str) -> None:
         self._env = env
@@ -33,10 +34,12 @@ class RunningRequests:
         return len(self._tasks)
 
     def begin(self, id_: str, serve: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Serve a request, unless it is being served or there are too many: then the leader's wait
-        for its stream times out."""
+        """Start serving a request, unless it is a duplicate or the limit is reached.
+
+        In those cases the request is dropped, and the leader times out waiting for its stream.
+        """
         if id_ in self._tasks or len(self._tasks) >= REQUESTS_LIMIT:
-            log.warning("%s=%s of=%d refused", self._kind, id_, len(self._tasks))
+            log.warning("%s=%s of=%d rejected", self._kind, id_, len(self._tasks))
             return
         task = self._env.spawn(f"{self._kind}/{id_}", self._serve(id_, serve))
         self._tasks[id_] = task
@@ -46,27 +49,27 @@ class RunningRequests:
         try:
             await serve()
         except (CallError, StreamBroken, OSError) as error:
-            log.info("%s=%s ended why=%s", self._kind, id_, error)
+            log.info("%s=%s closed why=%s", self._kind, id_, error)
 
     def cancel(self, id_: str) -> None:
-        """End one request."""
+        """Cancel one request."""
         if id_ in self._tasks:
             self._tasks[id_].cancel()
 
     def cancel_all(self) -> None:
-        """End all requests."""
+        """Cancel all requests."""
         for task in tuple(self._tasks.values()):
             task.cancel()
 
 
 def open_stream(env: Env, address: str, method: str) -> AbstractAsyncContextManager[Stream]:
-    """A stream to a manager, for as long as the context. Raises CallError."""
+    """Open a stream to a manager for the duration of the context. Raises CallError on failure."""
     return stream_of(env.transport.channel(address), method, CONNECT_DEADLINE_S)
 
 
 @asynccontextmanager
 async def stream_of(channel: Channel, method: str, deadline_s: float) -> AsyncIterator[Stream]:
-    """The same on this channel, which is closed with the stream."""
+    """Open a stream on `channel`, and close both when the context exits."""
     try:
         stream = await channel.open(method, deadline_s=deadline_s)
         try:
@@ -78,8 +81,10 @@ async def stream_of(channel: Channel, method: str, deadline_s: float) -> AsyncIt
 
 
 async def ask_engines(engines: Mapping[str, Engine], ask: Callable[[Engine], Awaitable[T]]) -> T:
-    """The answer of the engine that has the task. Raises Rejected if none has it."""
-    problem = "its node has no such task"
+    """Return the result of `call` on the engine that has the task. Raises Rejected if no engine has
+    it.
+    """
+    problem = "task not found on its node"
     for engine in engines.values():
         try:
             return await ask(engine)

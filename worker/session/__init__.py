@@ -1,1 +1,1 @@
-"""The worker's session with the leader, and how a worker finds the leader."""
+"""Leader discovery and the worker's session with the leader."""

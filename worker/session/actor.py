@@ -1,8 +1,9 @@
-"""The session with the leader: `SessionCore` with a stream, a timer and the agent's inbox.
+"""The session actor, which connects `SessionCore` to a stream, a timer and the agent's inbox.
 
-The reader waits until each frame is handled, so that a flood of frames slows the leader down
-instead of filling the inbox. The writer has a queue of its own, so that a leader that doesn't read
-can't block the actor; when the queue is full, the connection is closed."""
+The reader waits until each frame has been handled, so a flood of frames applies backpressure to the
+leader instead of filling the inbox. The writer has a separate queue, so a leader that stops reading
+cannot block the actor. If that queue fills up, the connection is closed.
+"""
 
 from __future__ import annotations
 
@@ -57,27 +58,32 @@ from skep.worker.session.standby import StandbyConnections
 log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.Workers/Session"
-# One frame, a few timers, and the agent's commands: never near this.
+# The inbox holds one frame, a few timers and the agent's commands, so it never gets near this
+# limit.
 SESSION_INBOX_LIMIT = 256
-# Heartbeats and at most four batches; more means that the leader has stopped reading.
+# The outbox holds heartbeats and at most four batches; more means that the leader has stopped
+# reading.
 OUTBOX_LIMIT = 64
 
 
 @dataclass(frozen=True, slots=True)
 class SessionRestarted:
-    """Sent to the agent: this actor has no state and waits for `AgentStarted`."""
+    """Tells the agent that the session actor has no state and is waiting for `AgentStarted`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DuplicateRejected:
-    """Sent to the agent: this machine is a duplicate. `was_node`: it has been the node."""
+    """Tells the agent that this machine was rejected as a duplicate.
+
+    `was_node` is set if the machine was previously accepted as the node.
+    """
 
     was_node: bool
 
 
 @dataclass(frozen=True, slots=True)
 class _FromReader:
-    """An event of a reader, which waits until it is handled."""
+    """An event from a reader, which blocks until the event has been handled."""
 
     reader: SessionActor
     event: SessionEvent
@@ -85,13 +91,16 @@ class _FromReader:
 
 
 class NodeRemoved(Fatal):
-    """Managers refuse this node for good."""
+    """The managers have permanently rejected this node."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionParts:
-    """The parts of a node's session besides its core. `agent` puts a message into the agent's
-    inbox, waiting for room. `removed` is called when managers refuse the node for good."""
+    """The components of a session other than its core.
+
+    `agent` puts a message in the agent's inbox, blocking while it is full. `on_removed` is called
+    when the managers permanently reject the node.
+    """
 
     node_id: NodeId
     agent: Callable[[AgentEvent | SessionRestarted | DuplicateRejected], Awaitable[None]]
@@ -105,7 +114,7 @@ SessionMessage = SessionEvent | _FromReader
 
 
 class SessionActor(Actor[SessionMessage]):
-    """See the module."""
+    """Actor that feeds events to `SessionCore` and executes its effects."""
 
     def __init__(
         self, env: Env, mailbox: Mailbox[SessionMessage], parts: SessionParts, core: SessionCore
@@ -142,7 +151,7 @@ class SessionActor(Actor[SessionMessage]):
             await self._step(message)
             return
         try:
-            # A reader of an earlier incarnation reports on that one's connection.
+            # Ignore readers of earlier incarnations, which report on an old connection.
             if message.reader is self:
                 await self._step(message.event)
         finally:
@@ -152,7 +161,7 @@ class SessionActor(Actor[SessionMessage]):
         for effect in self._core.step(self.env.now(), event):
             await self._execute(effect)
 
-    async def _execute(self, effect: SessionEffect) -> None:  # noqa: C901 - one case an effect
+    async def _execute(self, effect: SessionEffect) -> None:  # noqa: C901 - one case per effect
         parts = self._parts
         match effect:
             case Connect(connection, address, deadline_s):
@@ -169,13 +178,14 @@ class SessionActor(Actor[SessionMessage]):
                 self._standby.keep(addresses)
             case RecordAnswer(number):
                 parts.contact.answered(number)
-            case Disconnect(why, is_lost):
-                # Managers may be away for days, and there is an attempt every 2 s.
-                if why not in self._logged:
-                    self._logged.add(why)
+            case Disconnect(reason, is_lost):
+                # Log each reason only once: managers may be down for days, with an attempt every 2
+                # s.
+                if reason not in self._logged:
+                    self._logged.add(reason)
                     level = logging.WARNING if is_lost else logging.INFO
-                    what = "lost" if is_lost else "closed"
-                    log.log(level, "session to=%s %s why=%s", self._core.address, what, why)
+                    outcome = "lost" if is_lost else "closed"
+                    log.log(level, "session to=%s %s why=%s", self._core.address, outcome, reason)
                 self._disconnect()
             case SetTimer(due):
                 if self._timer is not None:
@@ -188,8 +198,8 @@ class SessionActor(Actor[SessionMessage]):
                 log.info("session=%s term=%d to=%s", session_id, term, self._core.address)
                 await parts.agent(effect)
             case MessageReceived(_, message):
-                answer = partial(self._answer, self._outbox)
-                if not parts.requests.begin(self._core.address, message, answer):
+                respond = partial(self._answer, self._outbox)
+                if not parts.requests.begin(self._core.address, message, respond):
                     await parts.agent(effect)
             case SessionClosed():
                 parts.requests.end_session()
@@ -201,11 +211,11 @@ class SessionActor(Actor[SessionMessage]):
                 self.env.spawn("session/managers", parts.save_managers(addresses))
 
     def _datagram(self, event: DatagramAnswered | Invited | Queued) -> None:
-        with contextlib.suppress(InboxFull):  # As if it were lost.
+        with contextlib.suppress(InboxFull):  # Treat it as a lost datagram.
             self.mailbox.send(event)
 
     def _answer(self, outbox: Mailbox[WorkerMessage] | None, answer: ImageResponse) -> None:
-        """Answer on the connection that the question arrived on, or not at all."""
+        """Send a response on the connection that the request arrived on, or drop it."""
         if outbox is not None:
             with contextlib.suppress(InboxFull):  # The next heartbeat closes the connection.
                 outbox.send(WorkerMessage(image=answer))
@@ -216,8 +226,8 @@ class SessionActor(Actor[SessionMessage]):
         try:
             self._outbox.send(message)
         except InboxFull:
-            why = f"{self._outbox.name} does not read"
-            await self._step(Disconnected(self._core.connection, why))
+            reason = f"{self._outbox.name} has stopped reading"
+            await self._step(Disconnected(self._core.connection, reason))
 
     def _disconnect(self) -> None:
         self._outbox = None
@@ -225,7 +235,7 @@ class SessionActor(Actor[SessionMessage]):
             self._connection.cancel()
             self._connection = None
 
-    # ------------------------------------------------------------------- one connection
+    # ------------------------------------------------------------------------ connection
 
     def _connect(self, connection: int, address: str, deadline_s: float) -> None:
         self._disconnect()
@@ -241,23 +251,23 @@ class SessionActor(Actor[SessionMessage]):
         connect = self._standby.take if self._core.is_invited else self.env.transport.channel
         try:
             async with stream_of(connect(address), METHOD, deadline_s) as stream:
-                why = await self._read(connection, address, stream, outbox)
+                reason = await self._read(connection, address, stream, outbox)
         except CallError as error:
-            why, leader = error.message, error.details.get("leader", "")
+            reason, leader = error.message, error.details.get("leader", "")
             if REMOVED in error.details:
-                self._parts.removed(NodeRemoved(why))
+                self._parts.removed(NodeRemoved(reason))
             if DUPLICATE in error.details:
-                # Its heartbeats would keep a dead node from being marked down.
+                # A duplicate's heartbeats would keep a dead node from being marked down.
                 self._heartbeats.close()
                 await self._parts.agent(DuplicateRejected(error.details[DUPLICATE] == FORMER_NODE))
         except (StreamBroken, Rejected, OSError) as error:
-            why = str(error)
-        await self._pass_on(Disconnected(connection, why, leader))
+            reason = str(error)
+        await self._pass_on(Disconnected(connection, reason, leader))
 
     async def _read(
         self, connection: int, address: str, stream: Stream, outbox: Mailbox[WorkerMessage]
     ) -> str:
-        """Pass on a connection's frames until it ends. Returns why it did."""
+        """Forward a connection's frames until it closes, and return the reason."""
         writer = self.env.spawn(f"session/{connection}/writer", self._write(stream, outbox))
         try:
             await self._pass_on(Connected(connection))

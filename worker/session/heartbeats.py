@@ -1,8 +1,7 @@
-"""The worker's heartbeats by datagram. See `skep.domain.messages.heartbeats`.
+"""Sends the worker's heartbeats as datagrams; see `skep.domain.messages.heartbeats`.
 
-After the session has ended, they go to all managers until the next one begins. So the next leader
-knows that this worker is alive, however many others it has to register first, and answers when it
-has time for this one.
+Between sessions, heartbeats go to all managers. The next leader thus knows that this worker is
+alive, however many workers it has to register first, and responds when it is ready for this one.
 """
 
 from __future__ import annotations
@@ -26,9 +25,11 @@ log = logging.getLogger(__name__)
 
 
 class DatagramHeartbeats:
-    """See the module. `answered` is called with the number of each heartbeat that is answered,
-    `invited` with the address of a leader that is waiting for this worker, and `queued` while it
-    has no time yet."""
+    """Sender of datagram heartbeats.
+
+    `on_ack` is called with the number of each acknowledged heartbeat, `on_invited` with the address
+    of a leader that is ready for this worker, and `on_queued` while that leader is still busy.
+    """
 
     def __init__(
         self,
@@ -52,17 +53,17 @@ class DatagramHeartbeats:
         self._task: asyncio.Task[None] | None = None
 
     def open(self, session_id: SessionId, key: bytes, address: str) -> None:
-        """Use datagrams in this session, if the leader takes them."""
-        sought = self._sockets.pop(address, None) if key else None
+        """Start using datagrams for a session, if the leader supports them."""
+        existing = self._sockets.pop(address, None) if key else None
         self.close()
         self._session_id, self._key, self._sender = session_id, key, Sender.WORKER
-        if sought is not None:
-            self._sockets[address] = sought
+        if existing is not None:
+            self._sockets[address] = existing
         elif key and self._env.datagrams is not None:
             self._task = self._env.spawn("heartbeats/open", self._connect((address,)))
 
     def send(self, number: int) -> None:
-        """Send a heartbeat, unless the socket isn't open yet."""
+        """Send a heartbeat, unless the socket is not open yet."""
         self._number = number
         heartbeat = HeartbeatDatagram(
             sender=self._sender,
@@ -71,30 +72,30 @@ class DatagramHeartbeats:
             number=number,
         )
         data = write_datagram(self._key, heartbeat) if self._sockets else b""
-        for each in self._sockets.values():
-            each.send(data)
+        for sock in self._sockets.values():
+            sock.send(data)
 
     def seek(self, addresses: Iterable[str], period_s: float) -> None:
-        """The session has ended: send heartbeats to all managers until the next one."""
+        """Send heartbeats to all managers until the next session starts."""
         self.close()
         self._sender, self._is_queued = Sender.SEEKER, False
         if self._key and self._env.datagrams is not None:
             self._task = self._env.spawn("heartbeats/seek", self._seek(tuple(addresses), period_s))
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Stop sending heartbeats and close the sockets."""
         if self._task is not None:
             self._task.cancel()
             self._task = None
-        for each in self._sockets.values():
-            each.close()
+        for sock in self._sockets.values():
+            sock.close()
         self._sockets = {}
 
     async def _seek(self, addresses: tuple[str, ...], period_s: float) -> None:
         await self._connect(addresses)
         while True:
             self.send(self._number + 1)
-            # More often than in a session, until the next leader has given it a place in its queue.
+            # Send more often than in a session until the next leader has queued this worker.
             await self._env.clock.sleep(period_s if self._is_queued else period_s / 2.0)
 
     async def _connect(self, addresses: tuple[str, ...]) -> None:
@@ -104,21 +105,21 @@ class DatagramHeartbeats:
                 receive = partial(self._received, address)
                 self._sockets[address] = await self._env.datagrams.connect(address, receive)
             except OSError as error:
-                log.info("heartbeats to=%s not by datagram why=%s", address, error)
+                log.info("heartbeats to=%s datagrams unavailable why=%s", address, error)
 
     def _received(self, address: str, data: bytes) -> None:
-        answer = read_datagram(data)
+        response = read_datagram(data)
         if (
-            answer is None
-            or answer.session_id != self._session_id
+            response is None
+            or response.session_id != self._session_id
             or not is_genuine(self._key, data)
         ):
             return
-        match self._sender, answer.sender:
+        match self._sender, response.sender:
             case Sender.SEEKER, Sender.LEADER:
                 self._invited(address)
             case Sender.SEEKER, Sender.BUSY_LEADER:
                 self._is_queued = True
                 self._queued()
             case Sender.WORKER, Sender.LEADER:
-                self._answered(answer.number)
+                self._answered(response.number)

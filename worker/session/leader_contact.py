@@ -1,11 +1,11 @@
-"""When a leader last answered this worker, by a clock that outlives the agent.
+"""Tracks when a leader last responded to this worker, using a clock that outlives the agent.
 
-Managers measure a node's silence from its last heartbeat. So the worker measures it from when it
-sent the last heartbeat that was answered, which is never later. The machine's uptime counts, since
-it goes on while the agent is dead or the machine asleep.
+Managers measure a node's silence from its last heartbeat. The worker measures it from the time it
+sent the last acknowledged heartbeat, which is never later. It uses the machine's uptime, which
+keeps advancing while the agent is dead or the machine is suspended.
 
-While tasks depend on it, the time is kept in a file for their guards. It is never synced: a power
-failure ends all tasks anyway.
+While any task depends on it, the time is also written to a file for the watchdogs. The file is
+never synced, because a power failure stops all tasks anyway.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from skep.runtime.env import Env, File
 log = logging.getLogger(__name__)
 
 PATH = "contact"
-# The number of the registration; heartbeats are numbered from 1.
+# The sequence number used for the registration. Heartbeats are numbered from 1.
 REGISTRATION = 0
-# A session with fewer unanswered heartbeats than this ends.
+# A session closes before this many heartbeats go unacknowledged.
 UNANSWERED_LIMIT = 16
-# The file is emptied beyond that: guards read all of it every second.
+# The file is truncated above this size, because watchdogs read all of it every second.
 FILE_LIMIT_BYTES = 2 * 1024
 
 
 class LeaderContact:
-    """See the module."""
+    """Tracker of the time of the last contact with a leader."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -37,39 +37,39 @@ class LeaderContact:
         self._file: File | None = None
 
     def sending(self, message: WorkerMessage) -> None:
-        """Record the time of a registration or a heartbeat."""
+        """Record the send time of `message` if it is a registration or a heartbeat."""
         if message.register is not None:
             self.sent(REGISTRATION)
         elif message.heartbeat is not None:
             self.sent(message.heartbeat.number)
 
     def sent(self, number: int) -> None:
-        """Record the time of a heartbeat, or of the `REGISTRATION`."""
+        """Record the send time of heartbeat `number`, or of `REGISTRATION`."""
         self._sent[number] = self._env.uptime()
         while len(self._sent) > UNANSWERED_LIMIT:
             del self._sent[next(iter(self._sent))]
 
     def answered(self, number: int) -> None:
-        """The leader has answered it."""
+        """Record that the leader has acknowledged heartbeat `number`, or `REGISTRATION`."""
         self._last = self._sent.pop(number, self._last)
         if self._file is not None:
             self._save()
 
     def silent_s(self) -> float:
-        """How long no leader has answered; infinite if unknown."""
+        """Return the seconds since the last contact with a leader, or infinity if unknown."""
         if self._last is None:
             self._last = self._saved()
         silent_s = self._env.uptime() - self._last
-        # A negative time is from before the machine's last boot.
+        # A negative duration means that the time was saved before the last boot.
         return silent_s if silent_s >= 0.0 else math.inf
 
     def keep(self) -> None:
-        """Keep the time in the file from now on."""
+        """Write the contact time to the file from now on."""
         if self._file is None:
             try:
                 self._file = self._env.disk.open(PATH)
             except OSError as error:
-                log.error("contact unsaved why=%s", error)
+                log.error("failed to save leader contact time why=%s", error)
                 return
             if self._last is not None:
                 self._save()
@@ -79,10 +79,10 @@ class LeaderContact:
         try:
             if self._file.size() > FILE_LIMIT_BYTES:
                 self._file.truncate(0)
-            # The leading newline ends a line that a full disk has cut short.
+            # The leading newline terminates any line that was cut short by a full disk.
             self._file.append(b"\n%.3f\n" % (self._last or 0.0))
         except OSError as error:
-            log.error("contact unsaved why=%s", error)
+            log.error("failed to save leader contact time why=%s", error)
 
     def _saved(self) -> float:
         try:

@@ -1,4 +1,4 @@
-"""The managers' addresses in the agent's folder: the file `managers`."""
+"""Persists the managers' addresses in the `managers` file in the agent's directory."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ _decode = decoder(SavedManagers)
 
 
 def load(disk: Disk, cluster_id: ClusterId) -> tuple[str, ...]:
-    """The addresses that the cluster reported last; () where none can be read. The agent then uses
-    the configured ones."""
+    """Return the addresses that the cluster last reported, or () if they cannot be read.
+
+    In that case the agent falls back to the configured addresses.
+    """
     saved = quarantine.load(disk, PATH, _decode)
     if saved is None or (saved.format, saved.cluster_id) != (MANAGERS_FORMAT, cluster_id):
         return ()
@@ -31,4 +33,4 @@ async def save(disk: Disk, cluster_id: ClusterId, addresses: tuple[str, ...]) ->
     try:
         await disk.replace(PATH, encode(saved))
     except OSError as error:
-        log.error("managers=%s unsaved why=%s", ",".join(addresses), error)
+        log.error("managers=%s not saved why=%s", ",".join(addresses), error)

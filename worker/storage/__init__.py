@@ -1,1 +1,1 @@
-"""Where a node's volumes are: storage drivers, and what tasks mount of them."""
+"""Volume storage on a node: storage drivers and the mount sources they provide to tasks."""

@@ -1,1 +1,1 @@
-"""Files, other nodes, and the engine."""
+"""Image adapters for the disk, other nodes and the engine."""

@@ -1,4 +1,4 @@
-"""A registry for this node's engine alone, at the loopback address that the engine sees."""
+"""A registry endpoint for this node's engine only, bound to the engine's loopback address."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PASSWORD_BYTES = 24
 
 
 class ReadOnly:
-    """The part of `Registry` that takes images, for those that don't."""
+    """Mixin that rejects the write methods of `Registry`."""
 
     async def write(self, name: str, upload: str, data: bytes) -> None:
         raise _REFUSED
@@ -26,11 +26,11 @@ class ReadOnly:
         raise _REFUSED
 
 
-_REFUSED = RegistryError(405, "UNSUPPORTED", "nothing can be pushed to a node: use skep deploy")
+_REFUSED = RegistryError(405, "UNSUPPORTED", "cannot push directly to a node: use skep deploy")
 
 
 class EngineEndpoint:
-    """Serves `registry` to the engine at the address `engine`."""
+    """Endpoint that serves `registry` to the engine at address `engine`."""
 
     def __init__(self, env: Env, work: Work, engine: str, registry: Registry) -> None:
         self._env = env
@@ -43,8 +43,11 @@ class EngineEndpoint:
         self._login = RegistryLogin(server="", username="", password="")
 
     async def login(self) -> RegistryLogin:
-        """The server and the password for the engine. Listens where the engine is; it may have been
-        started elsewhere since. Raises OSError."""
+        """Return the server address and credentials for the engine.
+
+        Starts listening in the engine's network namespace, which may have changed if the engine
+        restarted. Raises OSError on failure.
+        """
         async with self._listening:
             namespace = await self._work.in_thread(loopback.engine_namespace, self._engine)
             if self._endpoint is None or namespace != self._namespace:

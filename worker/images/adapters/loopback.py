@@ -1,5 +1,7 @@
-"""A socket on the loopback address that an engine sees, which may be in another network namespace:
-nodes of a local cluster have their own ones, and share the machine's engine."""
+"""Binds a socket to an engine's loopback address, which may be in another network namespace.
+
+The nodes of a local cluster each have their own namespace, but share the host's engine.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,11 @@ _OWN = "/proc/thread-self/ns/net"
 
 
 def engine_namespace(url: str) -> str:
-    """The network namespace of the engine that listens at "unix:///path"; "" for this process's
-    own. Raises OSError if no engine listens."""
+    """Return the network namespace of the engine at `url` ("unix:///path"), or "" if it is the
+    current one.
+
+    Raises OSError if no engine is listening.
+    """
     if not url.startswith("unix://"):
         return ""
     with socket.socket(socket.AF_UNIX) as connected:
@@ -28,15 +33,15 @@ def engine_namespace(url: str) -> str:
     try:
         is_own = os.path.samefile(path, _OWN)
     except OSError:
-        return ""  # It is in a container, or this process isn't root.
+        return ""  # The engine runs in a container, or this process is not root.
     return "" if is_own else path
 
 
 def bind(namespace: str) -> socket.socket:
-    """A socket at a free port there. Raises OSError."""
+    """Return a listening socket on a free port in `namespace`. Raises OSError on failure."""
     if not namespace:
         return _bound()
-    # The thread ends with what it has entered.
+    # Use a temporary thread, because entering a namespace affects the calling thread.
     with concurrent.futures.ThreadPoolExecutor(1, "images/bind") as thread:
         return thread.submit(_bound_in, namespace).result()
 
@@ -53,11 +58,11 @@ def _bound() -> socket.socket:
 
 
 def _bound_in(namespace: str) -> socket.socket:
-    entered = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
+    namespace_fd = os.open(namespace, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if ctypes.CDLL(None, use_errno=True).setns(entered, _CLONE_NEWNET) != 0:
+        if ctypes.CDLL(None, use_errno=True).setns(namespace_fd, _CLONE_NEWNET) != 0:
             number = ctypes.get_errno()
             raise OSError(number, f"{namespace}: {os.strerror(number)}")
         return _bound()
     finally:
-        os.close(entered)
+        os.close(namespace_fd)

@@ -1,8 +1,8 @@
-"""Decides whether this node may delete its copy of an image.
+"""Decides whether this node can delete its copy of an image.
 
-An image that a service or a retained revision needs is deleted only if a source that no node ever
-cleans has it: its registry, or the cluster's image store. Copies in other nodes' engines and caches
-don't count, so nodes that free space at the same time never rely on each other.
+An image that a service or a retained revision needs is deleted only if it is available from a
+source that nodes never clean up: its registry, or the cluster's image store. Copies in other nodes'
+engines and caches do not count, so nodes that free space concurrently never rely on each other.
 """
 
 from __future__ import annotations
@@ -18,15 +18,18 @@ from skep.errors import CallError, Retryable
 from skep.runtime.env import Env
 from skep.worker.images.managers import ManagerCalls
 
-# A registry that is slower than this counts as down, and its images stay.
+# A registry that is slower than this is considered down, and its images are retained.
 REGISTRY_DEADLINE_S = 5.0
 REGISTRY_REQUESTS = 8
 
 
 @dataclass
 class NeedChecker:
-    """`digest_of` queries a registry and returns "" if it doesn't serve an image. `logins` returns
-    the registry credentials that this node has."""
+    """Checker of which local images are still needed.
+
+    `digest_of` queries a registry and returns "" if it does not serve the image. `logins` returns
+    the registry credentials available on this node.
+    """
 
     env: Env
     managers: ManagerCalls
@@ -34,10 +37,10 @@ class NeedChecker:
     logins: Callable[[], Iterable[RegistryLogin]] = tuple
 
     async def needs(self, images: Mapping[str, Collection[str]]) -> dict[str, list[NeededImage]]:
-        """Return the uses of each image, given its references; [] if it is not needed.
+        """Return the uses of each image, given its references. An unneeded image maps to [].
 
         Raises:
-            Retryable: No manager responds, or the managers are of an earlier release.
+            Retryable: No manager responds, or the managers run an earlier version.
         """
         references = tuple(sorted({name for names in images.values() for name in names}))
         needed: tuple[NeededImage, ...] = ()
@@ -46,7 +49,7 @@ class NeedChecker:
                 request = ImageNeedsRequest(references=references)
                 needed = (await self.managers.call("Images/Needs", request, ImageNeeds)).images
             except CallError as error:
-                raise Retryable(f"can't check which images are needed: {error.message}") from error
+                raise Retryable(f"cannot check which images are needed: {error.message}") from error
         return {
             key: [need for need in needed if need.reference in names]
             for key, names in images.items()
@@ -55,7 +58,7 @@ class NeedChecker:
     async def expendable(
         self, images: Mapping[str, Collection[str]], *, include_needed: bool
     ) -> set[str]:
-        """See `skep.worker.engine.protocol.NodeOffers.expendable`."""
+        """Return the images that can be deleted; see `skep.worker.engine.protocol.NodeOffers`."""
         needs = await self.needs(images)
         expendable = {key for key in images if not needs[key]}
         slots = asyncio.Semaphore(REGISTRY_REQUESTS)
@@ -82,7 +85,7 @@ class NeedChecker:
             login for login in self.logins() if login.server.rpartition("@")[2] == name.server
         ]
         for login in (None, *logins):
-            # A tag that has moved would fetch other content.
+            # If the tag has moved, pulling it would fetch different content.
             if await self.digest_of(name, login) in references:
                 return True
         return False

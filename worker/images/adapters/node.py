@@ -1,5 +1,6 @@
-"""The images of one node: keeps those that the cluster wants here, and gives the engine those that
-its tasks need, wherever they are."""
+"""Manages a node's images: stores the replicas assigned to it, and serves the engine the images
+that its tasks need.
+"""
 
 from __future__ import annotations
 
@@ -44,13 +45,16 @@ CLEAN_PERIOD_S = 300.0
 # Under disk pressure, fetched blobs are deleted once the engine has had this long to read them.
 PRESSURE_UNUSED_S = 30.0
 THREADS = 4
-# Pulls that are under way then begin again.
+# Exceeding this limit clears the table, which restarts any pulls in progress.
 OFFERED_LIMIT = 20_000
 
 
 class ImageSettings(Struct, frozen=True, kw_only=True):
-    """`host` and `port` are where other nodes get images. `engine` is the engine's address, or "":
-    a node without one keeps none."""
+    """Configuration of a node's image store.
+
+    `host` and `port` are the address at which other nodes fetch images. `engine` is the engine's
+    address. If it is "", the node stores no images.
+    """
 
     folder: str
     host: str
@@ -59,8 +63,11 @@ class ImageSettings(Struct, frozen=True, kw_only=True):
 
 
 class NodeImages(ReadOnly):
-    """See the module. `links` connects nodes with each other. `has_image` checks whether the node's
-    engine has an image."""
+    """The image store and image server of one node.
+
+    `links` is the node-to-node transport. `has_image` checks whether the node's engine has an
+    image.
+    """
 
     def __init__(
         self, env: Env, settings: ImageSettings, managers: ManagerCalls, links: Transport
@@ -81,18 +88,21 @@ class NodeImages(ReadOnly):
         self.needs = NeedChecker(env, managers, self.pulled.digest)
         self.has_image: Callable[[ImageName], Awaitable[object]] = _has_no_image
         self.data_paths: tuple[str, ...] = (settings.folder,)
-        # The blobs that the engine may get, by repository and digest, with an image that has them.
-        # An engine may find more digests in a manifest than Skep does.
+        # The blobs that the engine may fetch, keyed by repository and digest, each with an image
+        # that contains it. An engine may find more digests in a manifest than Skep does.
         self._offered: dict[tuple[str, str], tuple[str, Blob]] = {}
-        # Whether managers know that this node has the image; None before they have said anything.
+        # Maps each desired image to whether the managers know that this node has it. None until the
+        # first directive.
         self._wanted: dict[str, bool] | None = None
         self._there: set[str] = set()
         self._problems: dict[str, str] = {}
         self._directed = asyncio.Event()
 
     async def start(self) -> Pairs:
-        """Serve other nodes; returns the notes for the node's description. Without the port, or a
-        folder, this node keeps no images."""
+        """Start serving other nodes, and return the attributes for the node description.
+
+        If the port or the directory is unavailable, this node stores no images.
+        """
         if not self._settings.engine:
             return ()
         address = show_address((self._settings.host, self._settings.port))
@@ -113,26 +123,28 @@ class NodeImages(ReadOnly):
         await self._managers.close()
         await self._work.close(0.0)
 
-    # ---------------------------------------------------------------------------- for the engine
+    # ---------------------------------------------------------------------------- engine requests
 
     async def offer(self, repository: str, digest: str) -> Offer:
-        """See `skep.worker.engine.protocol.NodeOffers`."""
+        """Make an image in the built-in registry available to the engine; see
+        `NodeOffers.offer`.
+        """
         try:
             blobs = await self._blobs_of(digest)
             login = await self._endpoint.login()
         except CallError as error:
             if error.code is Code.NOT_FOUND:
                 raise Rejected(f"{error.message}: push it again") from None
-            raise Retryable(f"image {digest} can't be found: {error.message}") from error
+            raise Retryable(f"cannot locate image {digest}: {error.message}") from error
         except OSError as error:
-            raise Retryable(f"the engine can't get image {digest} here: {error}") from error
+            raise Retryable(f"cannot serve image {digest} to the engine: {error}") from error
         if len(self._offered) > OFFERED_LIMIT:
             self._offered.clear()
         self._offered.update({(repository, blob.digest): (digest, blob) for blob in blobs})
         return Offer(login.server, login)
 
     async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
-        """See `skep.worker.engine.protocol.NodeOffers`."""
+        """Offer a registry image through the pull-through cache; see `NodeOffers.share`."""
         return None if self._listener is None else await self.pulled.offer(name, login)
 
     async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
@@ -150,15 +162,17 @@ class NodeImages(ReadOnly):
         return await self.needs.expendable(images, include_needed=include_needed)
 
     async def _blobs_of(self, digest: str) -> tuple[Blob, ...]:
-        known = await self._work.in_thread(self.store.image, digest)
-        if known:
-            return known
+        blobs = await self._work.in_thread(self.store.image, digest)
+        if blobs:
+            return blobs
         sources = await self.peers.locate(digest)
         await self._work.in_thread(self.store.add_located_image, digest, sources)
         return await self._work.in_thread(self.store.image, digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """See `skep.rpc.registry.Registry`."""
+        """Return an offered manifest, or None if it is unknown; see
+        `skep.rpc.registry.Registry`.
+        """
         if (name, reference) not in self._offered:
             return None
         try:
@@ -176,29 +190,29 @@ class NodeImages(ReadOnly):
         try:
             source = partial(self.peers.read, image)
             scope = await self._work.in_thread(self.store.for_image, image)
-            pieces = self._transfers.read(scope, source, blob, offset)
-            async with contextlib.aclosing(pieces):
-                async for data in pieces:
+            chunks = self._transfers.read(scope, source, blob, offset)
+            async with contextlib.aclosing(chunks):
+                async for data in chunks:
                     yield data
         except (Rejected, Retryable, CallError, OSError) as error:
             raise RegistryError(404, "BLOB_UNKNOWN", str(error)) from error
 
-    # --------------------------------------------------------------------------- for the cluster
+    # --------------------------------------------------------------------------- cluster requests
 
     async def take(self, job: PushJob, inputs: AsyncIterator[PushInput], answer: Answer) -> None:
-        """Take the images of a push; see `Pushes`."""
+        """Receive the images of a push; see `PushServer`."""
         if self._listener is None:
-            await answer(PushOutput(problem=f"node {self._env.node} keeps no images"))
+            await answer(PushOutput(problem=f"node {self._env.node} does not store images"))
             return
         await self._pushes.serve(job, inputs, answer)
 
     def directed(self, directive: NodeDirective) -> None:
-        """Apply what the cluster wants of the node."""
+        """Apply the leader's directive for this node."""
         self._wanted = {image.digest: image.is_known for image in directive.images}
         self._directed.set()
 
     async def run(self) -> None:
-        """Keep what the cluster wants here, and delete the rest."""
+        """Replicate the images assigned to this node and delete unused ones, until canceled."""
         if self._listener is None:
             return
         clean_at = self._env.now() + CLEAN_PERIOD_S
@@ -208,16 +222,18 @@ class NodeImages(ReadOnly):
                 clean_at = self._env.now() + CLEAN_PERIOD_S
                 await self._clean()
             with contextlib.suppress(TimeoutError):
-                pause_s = CLEAN_PERIOD_S if is_done else RETRY_S
-                await self._env.clock.within(pause_s, self._directed.wait())
+                delay_s = CLEAN_PERIOD_S if is_done else RETRY_S
+                await self._env.clock.within(delay_s, self._directed.wait())
             self._directed.clear()
 
     async def _keep(self, digest: str) -> bool:
-        """Have all of an image here, and managers know it. Returns whether that is done."""
-        wanted = self._wanted or {}
-        if digest not in wanted or (digest in self._there and wanted[digest]):
+        """Fetch an image completely and report it to the managers. Return whether both
+        succeeded.
+        """
+        desired = self._wanted or {}
+        if digest not in desired or (digest in self._there and desired[digest]):
             return True
-        why = ""
+        problem = ""
         try:
             blobs = await self._blobs_of(digest)
             scope = await self._work.in_thread(self.store.for_image, digest)
@@ -225,55 +241,63 @@ class NodeImages(ReadOnly):
                 await self._transfers.fetch(scope, partial(self.peers.read, digest), blob)
             self._there.add(digest)
         except (Rejected, Retryable, CallError, OSError) as error:
-            why = str(error) or type(error).__name__
-            log.warning("image=%s kept=no why=%s", digest, why)
-        if (why and self._problems.get(digest) != why) or (not why and not wanted[digest]):
+            problem = str(error) or type(error).__name__
+            log.warning("image=%s kept=no why=%s", digest, problem)
+        if (problem and self._problems.get(digest) != problem) or (
+            not problem and not desired[digest]
+        ):
             try:
-                await self._report(ImageReport(digest=digest, problem=why))
+                await self._report(ImageReport(digest=digest, problem=problem))
             except CallError as error:
                 log.info("image=%s not reported yet why=%s", digest, error)
                 return False
-            self._problems[digest] = why
-            wanted[digest] = not why
-        return not why
+            self._problems[digest] = problem
+            desired[digest] = not problem
+        return not problem
 
     async def _clean(self) -> None:
-        wanted = self._wanted or {}
-        self._problems = {each: why for each, why in self._problems.items() if each in wanted}
+        desired = self._wanted or {}
+        self._problems = {
+            digest: problem for digest, problem in self._problems.items() if digest in desired
+        }
         try:
-            keeper_of = set(await self.pulled.kept())
+            retained = set(await self.pulled.kept())
             cached = set(await self._work.in_thread(self.store.all_pulled))
-            expendable = await self._expendable_cached(cached - keeper_of, include_needed=True)
-            expendable |= await self._in_engine(cached - keeper_of - expendable)
+            expendable = await self._expendable_cached(cached - retained, include_needed=True)
+            expendable |= await self._in_engine(cached - retained - expendable)
             await self._delete_all_but(cached - expendable, UNUSED_S)
         except (OSError, CallError, Retryable) as error:
             log.warning("images cleaned=no why=%s", error)
 
     async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
-        """See `skep.worker.engine.protocol.ImageLeftovers`. Copies that the cluster wants on this
-        node stay until the managers give them up."""
+        """Remove unused images; see `skep.worker.engine.protocol.ImageLeftovers`.
+
+        Replicas assigned to this node are retained until the managers release them.
+        """
         if self._wanted is None:
             return
         cached = set(await self._work.in_thread(self.store.all_pulled))
         expendable = await self._expendable_cached(cached, include_needed=include_needed)
         try:
             if include_needed and cached - expendable:
-                keeper_of = set(await self.pulled.kept())
-                expendable |= await self._in_engine(cached - keeper_of - expendable)
+                retained = set(await self.pulled.kept())
+                expendable |= await self._in_engine(cached - retained - expendable)
             if await self._delete_all_but(cached - expendable, PRESSURE_UNUSED_S):
                 yield
             if self._wanted and include_needed:
                 await self._report(ImageReport(needs_room=True))
         except CallError as error:
-            raise Retryable(f"no manager responds: {error.message}") from error
+            raise Retryable(f"cannot reach any manager: {error.message}") from error
 
     async def _expendable_cached(self, digests: set[str], *, include_needed: bool) -> set[str]:
         images = {digest: (digest,) for digest in digests}
         return await self.needs.expendable(images, include_needed=include_needed)
 
     async def _in_engine(self, digests: set[str]) -> set[str]:
-        """The needed images that this node's engine has too. It keeps them for as long as their
-        registry doesn't serve them."""
+        """Return the needed images that the node's engine also has.
+
+        The engine retains these for as long as their registry does not serve them.
+        """
         needs = await self.needs.needs({digest: (digest,) for digest in digests})
         return {
             digest

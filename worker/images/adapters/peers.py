@@ -1,7 +1,7 @@
-"""Gives other nodes the blobs of images, and gets them from there.
+"""Transfers image blobs between nodes.
 
-A certificate alone opens nothing, since its signature may come from a stolen key of the root. So a
-manager is asked whether the other node exists, and needs the image.
+A certificate alone grants no access, because it may have been signed with a stolen root key. The
+serving node therefore verifies with a manager that the peer exists and needs the image.
 """
 
 from __future__ import annotations
@@ -41,29 +41,32 @@ READ = "skep.v1.ImageNodes/Read"
 FRAME_LIMIT_BYTES = PIECE_BYTES + 1024
 CONNECT_DEADLINE_S = 3.0
 REQUEST_DEADLINE_S = 5.0
-# The other node may have to wait for a registry.
+# The peer may have to wait for a registry.
 SILENCE_S = 30.0
-# As many as a node's disk and link serve well; others wait. Readers that wait for a registry count
-# only toward their image, so that a slow registry does not delay other images.
+# As many readers as a node's disk and network serve well; the rest wait. Readers that wait for a
+# registry count only toward their image, so that a slow registry does not delay other images.
 READERS_LIMIT = 16
-# How many of one node's streams can hold a place for a request, and as many for a blob.
+# Number of slots that one peer can hold, separately for requests and for blobs.
 PEER_READERS_LIMIT = 4
-# A reader that takes nothing for this long loses its stream, and can resume at its offset.
+# A reader that consumes nothing for this long is disconnected, and can resume from its offset.
 SEND_DEADLINE_S = 30.0
 
 Pulled = Callable[[ReadBlobRequest, str], AsyncGenerator[bytes, None]]
-"""A part of an image of a registry, which this node has or gets, for the node with this ID. Raises
-CallError."""
+"""Streams a blob of a registry image to the node with the given ID, fetching it if necessary.
+Raises CallError on failure.
+"""
 
 
 def node_links(credentials: Credentials | None) -> TcpTransport:
-    """Connects nodes with each other, by mutual TLS."""
+    """Return a node-to-node transport that uses mutual TLS."""
     return TcpTransport(FRAME_LIMIT_BYTES, credentials, Role.WORKER)
 
 
 class Peers:
-    """See the module. `links` connects nodes with each other; `pulled` has the images of
-    registries."""
+    """Client and server for node-to-node blob transfers.
+
+    `links` is the node-to-node transport. `read_cached` serves images from external registries.
+    """
 
     pulled: Pulled | None = None
 
@@ -81,11 +84,11 @@ class Peers:
         self.sent_bytes = self.received_bytes = 0
 
     async def listen(self, address: str) -> Listener:
-        """Serve other nodes. Raises OSError."""
+        """Start serving other nodes. Raises OSError if the address cannot be bound."""
         return await self._links.listen(address, Service(streams={READ: self._serve}))
 
     def get_share(self, reader: str, pool: str) -> asyncio.Semaphore:
-        """Return a node's share of a pool of places, which it acquires before a place."""
+        """Return a peer's share of a pool of slots, which it must acquire before taking a slot."""
         return self._shares.setdefault((reader, pool), asyncio.Semaphore(PEER_READERS_LIMIT))
 
     async def _serve(self, stream: Stream) -> None:
@@ -107,20 +110,24 @@ class Peers:
             )
             await self._managers.call("Images/CheckReader", check, CheckReaderResponse)
         read = self.pulled if request.repository and self.pulled else self.stored
-        found = read(request, reader)
-        async with contextlib.aclosing(found) as pieces:
-            async for data in pieces:
+        content = read(request, reader)
+        async with contextlib.aclosing(content) as chunks:
+            async for data in chunks:
                 frame = codec.encode(BlobData(data=data))
                 await self._env.clock.within(SEND_DEADLINE_S, stream.send(frame))
                 self.sent_bytes += len(data)
 
     async def stored(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
-        """A blob that is on this node as a whole, for the node with the ID `reader`. Raises
-        CallError, and Rejected for an offset beyond its end."""
+        """Stream a fully stored blob to the node with ID `reader`.
+
+        Raises:
+            CallError: The blob is not on this node.
+            Rejected: The offset is past the end of the blob.
+        """
         scope = await self._work.in_thread(self.find_scope, request)
         size = None if scope is None else await self._work.in_thread(scope.size, request.digest)
         if scope is None or size is None:
-            raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
+            raise CallError(Code.NOT_FOUND, f"blob {request.digest} not found on this node")
         if request.offset > size:
             raise refuse("offset", f"{request.offset} is outside the blob of {size} bytes")
         async with self.get_share(reader, "blobs"), self._places:
@@ -130,8 +137,10 @@ class Peers:
                     yield data
 
     def find_scope(self, request: ReadBlobRequest) -> ScopedBlobs | None:
-        """Return the scope in which an authorized request reads; None if the image of a registry
-        does not list the blob. Blocks."""
+        """Return the scope that an authorized request reads from. Blocks.
+
+        Returns None if the request is for a registry image that does not list the blob.
+        """
         if not request.repository:
             return self._store.for_image(request.image)
         if all(blob.digest != request.digest for blob in self._store.pulled(request.image)):
@@ -139,24 +148,26 @@ class Peers:
         return self._store.for_login(registry_of(request.repository), request.login)
 
     async def locate(self, image: str) -> ImageSources:
-        """An image's blobs, and the nodes that have it. Raises CallError."""
+        """Return an image's blobs and the nodes that have it. Raises CallError on failure."""
         return await self._managers.call(
             "Images/Locate", LocateImageRequest(digest=image), ImageSources
         )
 
     async def read(self, image: str, digest: str, offset: int) -> AsyncIterator[bytes]:
-        """A blob of one of the cluster's own images; see `transfers.Source`. Any node is as good as
-        another, which spreads the work."""
+        """Stream a blob of an image in the built-in registry; see `transfers.Source`.
+
+        The source node is chosen at random to spread the load.
+        """
         addresses = list((await self.locate(image)).addresses)
         if not addresses:
             raise CallError(Code.UNAVAILABLE, "no other node that has the image is ready")
         request = ReadBlobRequest(image=image, digest=digest, offset=offset)
-        async with contextlib.aclosing(self.ask(self._rng.choice(addresses), request)) as pieces:
-            async for data in pieces:
+        async with contextlib.aclosing(self.ask(self._rng.choice(addresses), request)) as chunks:
+            async for data in chunks:
                 yield data
 
     async def ask(self, address: str, request: ReadBlobRequest) -> AsyncGenerator[bytes, None]:
-        """A blob as the node at this address gives it. Raises CallError and StreamBroken."""
+        """Stream a blob from the node at `address`. Raises CallError or StreamBroken on failure."""
         channel = self._links.channel(address)
         stream = await channel.open(READ, deadline_s=CONNECT_DEADLINE_S)
         try:
@@ -166,7 +177,7 @@ class Peers:
                 self.received_bytes += len(data)
                 yield data
         except TimeoutError:
-            raise StreamBroken(f"{address} was silent for {SILENCE_S:g} s") from None
+            raise StreamBroken(f"no data from {address} for {SILENCE_S:g} s") from None
         finally:
             await stream.close()
             await channel.close()

@@ -1,12 +1,14 @@
-"""Images of registries, which nodes give each other, so that each crosses the cluster's line once.
+"""Peer-to-peer pull-through cache, so that each registry image crosses the cluster's uplink only
+once.
 
-The engine asks this node's agent instead of the registry. The agent asks the nodes before it in the
-image's order (see `skep.manager.images.core.peers`), which pass on what arrives there, and
-the registry only if none of them has the image or gets it. Whatever goes wrong here, the engine can
-still ask the registry by itself, unless a manifest exceeds one of `skep.domain.download_limits`.
+The engine pulls from this node's agent instead of the registry. The agent first tries the nodes
+that precede it in the image's order (see `skep.manager.images.core.peers`), which relay data as it
+arrives. It contacts the registry only if none of them has the image or is fetching it. If anything
+fails, the engine can still pull directly from the registry, unless a manifest exceeds a limit in
+`skep.domain.download_limits`.
 
-A registry may give an image only to some logins, and a user's own registry may serve any manifest.
-So every blob is read in the scope of the task's login (see `scoped`).
+A registry may restrict an image to certain credentials, and a user's own registry can serve any
+manifest. Every blob is therefore read in the scope of the task's credentials (see `scoped`).
 """
 
 from __future__ import annotations
@@ -52,30 +54,31 @@ from skep.worker.images.managers import ManagerCalls
 
 log = logging.getLogger(__name__)
 
-# Nodes come and go.
+# Sources are refreshed because nodes join and leave.
 SOURCES_AGE_S = 30.0
-# Tasks of one deploy begin on all nodes within this time.
+# The tasks of one deploy start on all nodes within this time.
 KNOWN_WITHIN_S, LOOK_PERIOD_S = 3.0, 0.1
 KNOWN_LIMIT = 1000
 
 Info = Callable[[], Awaitable[Mapping[str, Any]]]
-"""An engine's answer to GET /info. Raises Retryable."""
+"""Returns the engine's response to GET /info. Raises Retryable on failure."""
 
 
 @dataclass(eq=False)
 class _Image:
-    """An image as one login reads it: its name with the digest, its manifests, and its blobs as far
-    as these are known."""
+    """An image as seen with one set of credentials: its name and digest, and its known manifests
+    and blobs.
+    """
 
     name: ImageName
     login: RegistryLogin | None
     manifests: dict[str, int] = field(default_factory=dict)
-    """The number of indexes above each manifest, by its digest."""
+    """Index nesting depth of each manifest, by digest."""
     blobs: dict[str, Blob] = field(default_factory=dict)
     sources: PulledSources = field(default_factory=PulledSources)
     located_at: float = float("-inf")
     silent: set[str] = field(default_factory=set)
-    """The nodes that had nothing of it."""
+    """Sources that failed to provide any data."""
     reading: asyncio.Lock = field(default_factory=asyncio.Lock)
     relays: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(READERS_LIMIT))
 
@@ -85,9 +88,9 @@ class _Image:
 
 
 class PulledImages(ReadOnly):
-    """See the module."""
+    """Pull-through cache that serves registry images to the engine and to other nodes."""
 
-    def __init__(  # noqa: PLR0913 - the parts that a node's images share
+    def __init__(  # noqa: PLR0913 - components shared with NodeImages
         self,
         env: Env,
         store: BlobStore,
@@ -115,10 +118,12 @@ class PulledImages(ReadOnly):
         await self._endpoint.close()
         await self._registries.close()
 
-    # ---------------------------------------------------------------------------- for the engine
+    # ---------------------------------------------------------------------------- engine requests
 
     def know(self, name: ImageName, login: RegistryLogin | None) -> _Image:
-        """Be ready to give others this image, which a task here uses. The name has a digest."""
+        """Register an image that a local task uses, so that peers can fetch it. `name` must have a
+        digest.
+        """
         key = name.name, name.digest, "" if login is None else login.server
         if len(self._known) >= KNOWN_LIMIT:
             self._known.clear()
@@ -129,32 +134,32 @@ class PulledImages(ReadOnly):
         return self._known[key]
 
     async def offer(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
-        """See `share` in `skep.worker.engine.protocol.NodeOffers`."""
+        """Offer an image to the engine; see `skep.worker.engine.protocol.NodeOffers.share`."""
         if not is_digest(name.digest):
             return None
         image = self.know(name, login)
         try:
             if self.info is None or not (await self._locate(image)).are_others:
                 return None
-            given = await self._endpoint.login()
+            engine_login = await self._endpoint.login()
         except (CallError, OSError) as error:
             log.info("image=%s shared=no why=%s", name.familiar, error)
             return None
-        # Two logins may read two contents.
+        # Different credentials may see different content.
         scope = hashlib.sha256(f"{name.name} {image.login_name}".encode()).hexdigest()[:12]
         repository = f"{scope}/{name.repository}"
         self._offered[repository] = image
-        return Offer(given.server, given, repository)
+        return Offer(engine_login.server, engine_login, repository)
 
     async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
-        """See `skep.worker.engine.protocol.NodeOffers`."""
+        """Return an image's digest according to its registry, or "" if it cannot be determined."""
         with contextlib.suppress(Retryable):
             if self.info is not None:
                 return await self._registries.digest(reach_of(await self.info()), name, login)
         return ""
 
     async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
-        """See `skep.worker.engine.protocol.NodeOffers`."""
+        """Return whether an image can be pulled without credentials; see `NodeOffers.is_public`."""
         if not await self.digest(name, None):
             return False
         with contextlib.suppress(Retryable):
@@ -164,7 +169,7 @@ class PulledImages(ReadOnly):
         return False
 
     async def _publish(self, name: ImageName, login: RegistryLogin | None) -> None:
-        """Give everyone the blobs of a public image that its registry has given to this login."""
+        """Grant anonymous access to the blobs of a public image that were pulled with `login`."""
         scope = self._store.for_login(name.server, "" if login is None else login.server)
         for blob in await self._work.in_thread(self._store.pulled, name.digest):
             await self._transfers.wait_until_stored(scope, blob)
@@ -172,7 +177,9 @@ class PulledImages(ReadOnly):
                 await self._work.in_thread(self._store.grant, name.server, "", blob.digest)
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """See `skep.rpc.registry.Registry`."""
+        """Return an offered manifest, or None if it is unknown; see
+        `skep.rpc.registry.Registry`.
+        """
         image = self._offered.get(name)
         if image is None or reference not in image.manifests:
             return None
@@ -189,29 +196,29 @@ class PulledImages(ReadOnly):
     async def read(self, name: str, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         image = self._offered[name]
         try:
-            async with contextlib.aclosing(self._blob(image, digest, offset)) as pieces:
-                async for data in pieces:
+            async with contextlib.aclosing(self._blob(image, digest, offset)) as chunks:
+                async for data in chunks:
                     yield data
         except (CallError, Rejected, Retryable, OSError) as error:
             raise RegistryError(404, "BLOB_UNKNOWN", str(error)) from error
 
-    # --------------------------------------------------------------------------- for other nodes
+    # ------------------------------------------------------------------------------ peer requests
 
     async def give(self, request: ReadBlobRequest, reader: str) -> AsyncGenerator[bytes, None]:
-        """See `peers.Pulled`."""
-        is_here = await self._work.in_thread(self._has, request)
-        if request.is_complete and not is_here:
-            raise CallError(Code.NOT_FOUND, f"{request.digest} isn't on this node")
-        async with contextlib.AsyncExitStack() as held:
-            if is_here:
-                pieces = self._peers.stored(request, reader)
+        """Stream a blob to another node; see `peers.CacheReader`."""
+        is_stored = await self._work.in_thread(self._has, request)
+        if request.is_complete and not is_stored:
+            raise CallError(Code.NOT_FOUND, f"blob {request.digest} not found on this node")
+        async with contextlib.AsyncExitStack() as stack:
+            if is_stored:
+                chunks = self._peers.stored(request, reader)
             else:
                 image = await self._wanted(request)
-                await held.enter_async_context(self._peers.get_share(reader, request.image))
-                await held.enter_async_context(image.relays)
-                pieces = self._passed_on(image, request)
-            held.push_async_callback(pieces.aclose)
-            async for data in pieces:
+                await stack.enter_async_context(self._peers.get_share(reader, request.image))
+                await stack.enter_async_context(image.relays)
+                chunks = self._passed_on(image, request)
+            stack.push_async_callback(chunks.aclose)
+            async for data in chunks:
                 yield data
 
     def _has(self, request: ReadBlobRequest) -> bool:
@@ -219,53 +226,60 @@ class PulledImages(ReadOnly):
         return scope is not None and scope.size(request.digest) is not None
 
     async def _wanted(self, request: ReadBlobRequest) -> _Image:
-        """The image, once a task here needs it from the same registry, with the request's login or
-        with none. Another login could read more than the requester may."""
-        late = self._env.now() + KNOWN_WITHIN_S
-        wanted = registry_of(request.repository), request.image
+        """Wait until a local task needs the requested image from the same registry, and return it.
+
+        The task must use the request's credentials or none, because other credentials could have
+        more access than the requester.
+        """
+        deadline = self._env.now() + KNOWN_WITHIN_S
+        key = registry_of(request.repository), request.image
         while True:
             for image in self._known.values():
-                is_same = (image.name.server, image.name.digest) == wanted
+                is_same = (image.name.server, image.name.digest) == key
                 if is_same and image.login_name in (request.login, ""):
                     return image
-            if self._env.now() >= late:
-                raise CallError(Code.NOT_FOUND, f"no task here has needed {request.image} lately")
+            if self._env.now() >= deadline:
+                raise CallError(
+                    Code.NOT_FOUND, f"no task on this node has recently used {request.image}"
+                )
             await self._env.clock.sleep(LOOK_PERIOD_S)
 
     async def _passed_on(
         self, image: _Image, request: ReadBlobRequest
     ) -> AsyncGenerator[bytes, None]:
         try:
-            # The other node may need that of another architecture.
+            # The peer may need the manifest for a different architecture.
             await self._manifest(image, request.image)
             if request.digest in image.manifests:
                 yield (await self._manifest(image, request.digest))[request.offset :]
                 return
             if request.digest not in image.blobs:
-                raise CallError(Code.NOT_FOUND, f"{request.digest} isn't known on this node")
+                raise CallError(Code.NOT_FOUND, f"blob {request.digest} is unknown on this node")
             async with contextlib.aclosing(
                 self._blob(image, request.digest, request.offset)
-            ) as pieces:
-                async for data in pieces:
+            ) as chunks:
+                async for data in chunks:
                     yield data
         except (Rejected, Retryable, OSError) as error:
             raise CallError(Code.UNAVAILABLE, str(error)) from error
 
     async def kept(self) -> list[str]:
-        """The digests of the images that this node should keep for others."""
-        found = []
+        """Return the digests of the images that this node must retain for its peers."""
+        digests = []
         for digest in await self._work.in_thread(self._store.all_pulled):
             request = LocatePulledRequest(digest=digest)
             if (await self._managers.call("Images/LocatePulled", request, PulledSources)).is_keeper:
-                found.append(digest)
-        return found
+                digests.append(digest)
+        return digests
 
     # -------------------------------------------------------------------------------- contents
 
     async def _manifest(self, image: _Image, digest: str) -> bytes:
-        """A manifest or an index of an image. Raises as `_read`, and Rejected for another
-        content."""
-        # Registries count those that they give.
+        """Return a manifest or index of an image.
+
+        Raises the same errors as `_read`, and Rejected if the content does not match the digest.
+        """
+        # Avoid duplicate requests, because registries count manifest downloads as pulls.
         async with image.reading:
             return await self._manifest_alone(image, digest)
 
@@ -281,55 +295,62 @@ class PulledImages(ReadOnly):
         return data
 
     async def _fetch_manifest(self, image: _Image, digest: str) -> bytes:
-        found = await self._download_manifest(image, digest)
-        if compute_digest(found) != digest:
-            raise Rejected(f"a manifest should be {digest}, and is another one")
-        return found
+        data = await self._download_manifest(image, digest)
+        if compute_digest(data) != digest:
+            raise Rejected(f"manifest does not match digest {digest}")
+        return data
 
     def _scope(self, image: _Image) -> ScopedBlobs:
         return self._store.for_login(image.name.server, image.login_name)
 
     async def _download_manifest(self, image: _Image, digest: str) -> bytes:
-        """Raises as `_read`, Rejected if another node sends too much, and TooSlow."""
+        """Download a manifest from a peer or the registry.
+
+        Raises the same errors as `_read`, Rejected if a peer sends too much data, and TooSlow on
+        timeout.
+        """
 
         async def download() -> bytes:
             data = bytearray()
             async with contextlib.aclosing(self._read(image, digest, 0)) as chunks:
                 async for chunk in chunks:
                     data += chunk
-                    # Not LimitExceeded, which would let a node keep the engine from the registry.
+                    # Do not raise LimitExceeded: a peer could use it to stop the engine from
+                    # falling back to the registry.
                     if len(data) > DOCUMENT_LIMIT_BYTES:
-                        raise Rejected(f"another node sent too much for manifest {digest}")
+                        raise Rejected(f"a peer sent too much data for manifest {digest}")
             return bytes(data)
 
         try:
             return await self._env.clock.within(RESPONSE_DEADLINE_S, download())
         except TimeoutError:
-            raise TooSlow(f"the manifest took more than {RESPONSE_DEADLINE_S:g} s") from None
+            raise TooSlow(f"manifest download timed out after {RESPONSE_DEADLINE_S:g} s") from None
 
     def _took(self, image: _Image, digest: str, data: bytes) -> bytes:
-        found = references(data)
-        depth = image.manifests[digest] + bool(found.manifests)
-        check_count("the nesting of indexes", depth, INDEX_DEPTH_LIMIT)
-        listed = (blob.digest for blob in (*found.blobs, *found.manifests))
+        referenced = references(data)
+        depth = image.manifests[digest] + bool(referenced.manifests)
+        check_count("the index nesting depth", depth, INDEX_DEPTH_LIMIT)
+        listed = (blob.digest for blob in (*referenced.blobs, *referenced.manifests))
         count = len({*image.manifests, *image.blobs, *listed})
         check_count("the number of blobs in the image", count, IMAGE_BLOBS_LIMIT)
-        for manifest in found.manifests:
+        for manifest in referenced.manifests:
             image.manifests.setdefault(manifest.digest, depth)
-        own = Blob(digest=digest, size_bytes=len(data))
-        image.blobs.update({blob.digest: blob for blob in (own, *found.blobs)})
+        manifest_blob = Blob(digest=digest, size_bytes=len(data))
+        image.blobs.update({blob.digest: blob for blob in (manifest_blob, *referenced.blobs)})
         return data
 
     async def _blob(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
         source = partial(self._read, image)
         blob, scope = image.blobs[digest], self._scope(image)
         await self._request_grant(image, digest)
-        async with contextlib.aclosing(self._transfers.read(scope, source, blob, offset)) as pieces:
-            async for data in pieces:
+        async with contextlib.aclosing(self._transfers.read(scope, source, blob, offset)) as chunks:
+            async for data in chunks:
                 yield data
 
     async def _request_grant(self, image: _Image, digest: str) -> None:
-        """Avoid a second download of a blob that the same registry has given to another login."""
+        """Avoid downloading a blob again if it was pulled from the same registry with other
+        credentials.
+        """
         name = image.name
         if self.info is None or not await self._work.in_thread(
             self._store.is_from, name.server, digest
@@ -341,32 +362,32 @@ class PulledImages(ReadOnly):
             await self._work.in_thread(self._store.grant, name.server, image.login_name, digest)
 
     async def _read(self, image: _Image, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
-        """See `transfers.Source`."""
+        """Stream a blob from the first source that has it; see `transfers.Source`."""
         problems = []
         await self._locate(image)
-        for who, found in self._ways(image, digest, offset):
-            is_begun = False
+        for source, content in self._ways(image, digest, offset):
+            has_data = False
             try:
-                async with contextlib.aclosing(found) as pieces:
-                    async for data in pieces:
-                        is_begun = True
+                async with contextlib.aclosing(content) as chunks:
+                    async for data in chunks:
+                        has_data = True
                         yield data
-                if is_begun:
+                if has_data:
                     return
             except LimitExceeded:
                 raise
             except (CallError, StreamBroken, Rejected, Retryable) as error:
-                if is_begun:
-                    raise StreamBroken(f"{who}: {error}") from error
-                log.info("blob=%s from=%s given=no why=%s", digest, who, error)
-                problems.append(f"{who}: {error}")
-                image.silent.add(who)
+                if has_data:
+                    raise StreamBroken(f"{source}: {error}") from error
+                log.info("blob=%s from=%s given=no why=%s", digest, source, error)
+                problems.append(f"{source}: {error}")
+                image.silent.add(source)
         raise CallError(Code.UNAVAILABLE, "; ".join(problems))
 
     def _ways(
         self, image: _Image, digest: str, offset: int
     ) -> Iterator[tuple[str, AsyncGenerator[bytes, None]]]:
-        """Those that may have a blob, in the order in which to ask them."""
+        """Yield the sources that may have a blob, in the order in which to try them."""
         request = ReadBlobRequest(
             image=image.name.digest,
             digest=digest,
@@ -375,9 +396,9 @@ class PulledImages(ReadOnly):
             login=image.login_name,
         )
         sources = image.sources
-        for address in (each for each in sources.first if each not in image.silent):
+        for address in (peer for peer in sources.first if peer not in image.silent):
             yield address, self._peers.ask(address, request)
-        for address in (each for each in sources.others if each not in image.silent):
+        for address in (peer for peer in sources.others if peer not in image.silent):
             yield address, self._peers.ask(address, replace(request, is_complete=True))
         yield image.name.server, self._ask_registry(image, digest, offset)
 
@@ -385,18 +406,20 @@ class PulledImages(ReadOnly):
         self, image: _Image, digest: str, offset: int
     ) -> AsyncGenerator[bytes, None]:
         assert self.info is not None
-        reach: Reach = reach_of(await self.info())
+        config: Reach = reach_of(await self.info())
         if digest in image.manifests:
             path, limit_bytes = f"manifests/{digest}", DOCUMENT_LIMIT_BYTES
         else:
             path, limit_bytes = f"blobs/{digest}", image.blobs[digest].size_bytes
-        response = self._registries.read(reach, image.name, image.login, path, offset, limit_bytes)
+        response = self._registries.read(config, image.name, image.login, path, offset, limit_bytes)
         async with contextlib.aclosing(response) as chunks:
             async for data in chunks:
                 yield data
 
     async def _locate(self, image: _Image) -> PulledSources:
-        """Where to get an image, as managers have said lately. Raises CallError."""
+        """Return an image's sources, refreshing them from the managers if stale. Raises CallError
+        on failure.
+        """
         now = self._env.now()
         if now - image.located_at > SOURCES_AGE_S:
             request = LocatePulledRequest(digest=image.name.digest)

@@ -1,4 +1,4 @@
-"""Takes the images that clients push: `Execution/Push`, as the leader passes it on."""
+"""Receives images that clients push through `Execution/Push`, as forwarded by the leader."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from skep.worker.images.adapters.store import BlobStore
 log = logging.getLogger(__name__)
 
 Answer = Callable[[PushOutput], Awaitable[None]]
-# Docker sends five at a time.
+# Docker uploads five blobs at a time.
 UPLOADS_LIMIT = 100
 
 
 class Pushes:
-    """See the module."""
+    """Server that writes pushed images to the node's blob store."""
 
     def __init__(self, env: Env, store: BlobStore, work: Work) -> None:
         self._env = env
@@ -65,7 +65,7 @@ class Pushes:
 
 
 class _Push:
-    """The state of one push. Methods block."""
+    """The state of one push. All methods block."""
 
     def __init__(self, store: BlobStore, job: PushJob, id_: str) -> None:
         self.name = job.name
@@ -82,7 +82,12 @@ class _Push:
         return self._store.for_stack(stack if slash else "", self._job.readable)
 
     def take(self, request: PushInput) -> PushOutput | None:
-        """The answer to a request; None if it has none. Raises Rejected, NoRoom."""
+        """Handle a request and return its response, or None if it has no response.
+
+        Raises:
+            Rejected: The request is invalid.
+            NoSpace: The disk is full.
+        """
         if request.part is not None:
             self._append(request.part)
             return None
@@ -91,26 +96,33 @@ class _Push:
         if request.manifest is not None:
             return PushOutput(blobs=self._add(request.manifest))
         if request.layers:
-            # The first question of a push: a full node is known before anything is sent.
+            # This is the first request of a push, so a full node is detected before any data is
+            # sent.
             self._store.check_room(0)
             self._known = self._layers() if self._known is None else self._known
-            known = self._known
-            return PushOutput(layers=tuple(known[each] for each in request.layers if each in known))
-        found = ((digest, self._scope.size(Digest(digest))) for digest in request.find)
+            layers = self._known
+            return PushOutput(
+                layers=tuple(
+                    layers[blob_digest] for blob_digest in request.layers if blob_digest in layers
+                )
+            )
+        sizes = ((digest, self._scope.size(Digest(digest))) for digest in request.find)
         blobs = tuple(
-            Blob(digest=each, size_bytes=size) for each, size in found if size is not None
+            Blob(digest=blob_digest, size_bytes=size)
+            for blob_digest, size in sizes
+            if size is not None
         )
         return PushOutput(blobs=blobs)
 
     def close(self) -> None:
-        """Delete the blobs that haven't arrived as a whole: no other push goes on with them."""
+        """Delete incomplete uploads, which no other push can resume."""
         for part in self._uploads.values():
             self._scope.part(part).unlink(missing_ok=True)
 
     def _part(self, upload: str) -> str:
         if upload not in self._uploads:
             if len(self._uploads) >= UPLOADS_LIMIT:
-                raise Rejected(f"at most {UPLOADS_LIMIT} blobs can be sent at a time")
+                raise Rejected(f"too many concurrent uploads: the limit is {UPLOADS_LIMIT}")
             self._uploads[upload] = f"{self._id}.{next(self._count)}"
         return self._uploads[upload]
 
@@ -125,41 +137,44 @@ class _Push:
         return Blob(digest=end.digest, size_bytes=size)
 
     def _layers(self) -> dict[str, Layer]:
-        """The layers of readable images by their uncompressed digests; those of newer images
-        count."""
-        found: dict[str, Layer] = {}
+        """Return the layers of readable images by uncompressed digest. Newer images take
+        precedence.
+        """
+        by_diff_id: dict[str, Layer] = {}
         for digest in reversed(self._job.readable):
             with contextlib.suppress(OSError, Rejected):
                 for manifest in self._manifests(digest):
                     config = self._scope.read(config_of(manifest))
                     layers = layers_of(manifest, config)
-                    found.update((layer.diff_id, layer) for layer in layers)
-        return found
+                    by_diff_id.update((layer.diff_id, layer) for layer in layers)
+        return by_diff_id
 
     def _manifests(self, digest: str) -> Iterator[bytes]:
-        """An image's manifest, or those of its index."""
+        """Yield an image's manifest, or the manifests in its index."""
         data = self._scope.read(digest)
         parts = references(data).manifests
         yield from (self._scope.read(part.digest) for part in parts) if parts else (data,)
 
     def _add(self, manifest: Manifest) -> tuple[Blob, ...]:
-        """Store a manifest; returns all blobs of the image, the manifest first."""
-        found = {blob.digest: blob for blob in self._blobs_of(manifest.data)}
-        own = self._scope.add(manifest.data)
-        blobs = (own, *found.values())
+        """Store a manifest and return all blobs of the image, with the manifest first."""
+        referenced = {blob.digest: blob for blob in self._blobs_of(manifest.data)}
+        manifest_blob = self._scope.add(manifest.data)
+        blobs = (manifest_blob, *referenced.values())
         if manifest.tag:
-            self._store.add_pushed_image(self._scope, own.digest, blobs)
+            self._store.add_pushed_image(self._scope, manifest_blob.digest, blobs)
         return blobs
 
     def _blobs_of(self, data: bytes, depth: int = 0) -> list[Blob]:
-        """All that a manifest refers to. Raises Rejected unless it is here."""
-        parts, found = references(data), list[Blob]()
+        """Return every blob that a manifest references. Raises Rejected if any is missing."""
+        parts, blobs = references(data), list[Blob]()
         for blob in (*parts.blobs, *parts.manifests):
             if self._scope.size(blob.digest) != blob.size_bytes:
-                raise Rejected(f"the manifest refers to {blob.digest}, which hasn't been sent")
-            found.append(blob)
+                raise Rejected(
+                    f"the manifest references {blob.digest}, which has not been uploaded"
+                )
+            blobs.append(blob)
         for blob in parts.manifests:
             if depth:
-                raise Rejected("an index can't refer to another one")
-            found += self._blobs_of(self._scope.read(blob.digest), depth + 1)
-        return found
+                raise Rejected("nested image indexes are not supported")
+            blobs += self._blobs_of(self._scope.read(blob.digest), depth + 1)
+        return blobs

@@ -1,4 +1,4 @@
-"""Reads manifests and blobs of images at registries, by the distribution specification."""
+"""Reads manifests and blobs from registries, following the OCI distribution specification."""
 
 from __future__ import annotations
 
@@ -21,7 +21,8 @@ from skep.worker.images.core.registry_config import Reach
 K = TypeVar("K")
 V = TypeVar("V")
 
-# Users choose the names of servers and repositories. A TLS context takes about 1 MB.
+# The caches are bounded because users choose server and repository names. A TLS context takes about
+# 1 MB.
 TOKENS_LIMIT, CONTEXTS_LIMIT = 256, 32
 _DIGEST = re.compile("sha256:[0-9a-f]{64}")
 _PATH = re.compile(r"(manifests|blobs)/[A-Za-z0-9_][A-Za-z0-9_.:+-]*")
@@ -35,15 +36,15 @@ _MANIFESTS = ", ".join(
 
 
 class Registries:
-    """See the module."""
+    """HTTP client for image registries, with cached tokens and TLS contexts."""
 
     def __init__(self) -> None:
         self._http = BoundedHttp()
         self._trusted: dict[str, ssl.SSLContext] = {}
-        # The headers `Authorization` that were accepted last.
+        # The most recently accepted `Authorization` headers.
         self._tokens: dict[tuple[str, str, str], str] = {}
 
-    async def read(  # noqa: PLR0913 - a request has so many parts
+    async def read(  # noqa: PLR0913 - all are request parameters
         self,
         reach: Reach,
         name: ImageName,
@@ -52,22 +53,22 @@ class Registries:
         offset: int = 0,
         limit_bytes: int = DOCUMENT_LIMIT_BYTES,
     ) -> AsyncGenerator[bytes, None]:
-        """A repository's "manifests/DIGEST" or "blobs/DIGEST" from an offset on.
+        """Stream a repository's "manifests/DIGEST" or "blobs/DIGEST", starting at `offset`.
 
         Raises:
             LimitExceeded: The response is longer than `limit_bytes`.
-            Rejected: The registry refuses the request, or accepts no connection.
+            Rejected: The registry rejects the request or cannot be reached.
             Retryable: The response is incomplete or too slow.
         """
-        why = ""
+        reason = ""
         for address in reach.addresses(name.server):
             try:
-                async with self._answer(address, reach, name, login, path, offset) as answer:
-                    if answer.status not in (200, 206):
-                        why = why or f"{address} answers {answer.status}"
+                async with self._answer(address, reach, name, login, path, offset) as response:
+                    if response.status not in (200, 206):
+                        reason = reason or f"{address} returned status {response.status}"
                         continue
-                    skipped = offset if answer.status == 200 else 0
-                    async for data in answer.stream(f"the response for {path}", limit_bytes):
+                    skipped = offset if response.status == 200 else 0
+                    async for data in response.stream(f"the response for {path}", limit_bytes):
                         if skipped >= len(data):
                             skipped -= len(data)
                             continue
@@ -75,31 +76,38 @@ class Registries:
                         skipped = 0
                     return
             except (NotConnected, ValueError) as error:
-                why = f"{address}: {error}"
+                reason = f"{address}: {error}"
             except Retryable as error:
                 raise Retryable(f"{address}: {error}") from error
-        raise Rejected(why or f"{name.server} isn't asked")
+        raise Rejected(reason or f"no usable address for registry {name.server}")
 
     async def digest(self, reach: Reach, name: ImageName, login: RegistryLogin | None) -> str:
-        """The digest of an image, by its tag if it has none; "" unless a registry would give the
-        image. Registries don't count such a question as a pull."""
+        """Return an image's digest, resolving its tag if necessary, or "" if the registry does not
+        serve it.
+
+        Uses a HEAD request, which registries do not count as a pull.
+        """
         path = f"manifests/{name.digest or name.tag}"
         for address in reach.addresses(name.server):
             with contextlib.suppress(Retryable, LimitExceeded, ValueError):
-                async with self._answer(address, reach, name, login, path, method="HEAD") as answer:
-                    found = name.digest or answer.headers.get("Docker-Content-Digest", "")
-                    return found if answer.status == 200 and _DIGEST.fullmatch(found) else ""
+                async with self._answer(
+                    address, reach, name, login, path, method="HEAD"
+                ) as response:
+                    digest = name.digest or response.headers.get("Docker-Content-Digest", "")
+                    return digest if response.status == 200 and _DIGEST.fullmatch(digest) else ""
         return ""
 
     async def has_blob(
         self, reach: Reach, name: ImageName, login: RegistryLogin | None, digest: str
     ) -> bool:
-        """Whether a registry says that it would give a blob of this repository to this login."""
+        """Return whether the registry reports that `login` can read a blob in this repository."""
         path = f"blobs/{digest}"
         for address in reach.addresses(name.server):
             with contextlib.suppress(ValueError, Rejected, Retryable):
-                async with self._answer(address, reach, name, login, path, method="HEAD") as answer:
-                    return answer.status == 200
+                async with self._answer(
+                    address, reach, name, login, path, method="HEAD"
+                ) as response:
+                    return response.status == 200
         return False
 
     async def close(self) -> None:
@@ -107,7 +115,7 @@ class Registries:
         await self._http.aclose()
 
     @contextlib.asynccontextmanager
-    async def _answer(  # noqa: PLR0913 - a request has so many parts
+    async def _answer(  # noqa: PLR0913 - all are request parameters
         self,
         address: str,
         reach: Reach,
@@ -117,25 +125,29 @@ class Registries:
         offset: int = 0,
         method: str = "GET",
     ) -> AsyncIterator[Response]:
-        """The answer to a request, with a login or a token if the registry wants one. Raises
-        ValueError for a path that does not end in a single tag or digest."""
+        """Send a request and yield the response, authenticating if the registry requires it.
+
+        Raises ValueError if `path` does not end in a single tag or digest.
+        """
         if not _PATH.fullmatch(path):
-            raise ValueError(f"{path[:100]!r} names no manifest or blob")
+            raise ValueError(f"invalid manifest or blob path {path[:100]!r}")
         tls = False if reach.is_insecure(name.server) else await self._context(address)
         route = Route(tls=tls, proxy=reach.proxy(address), follow_redirects=True)
         key = (address, name.repository, "" if login is None else login.server)
         url = f"{address}/v2/{name.repository}/{path}"
         headers = {"Accept": _MANIFESTS} | ({"Range": f"bytes={offset}-"} if offset else {})
         for is_last in (False, True):
-            known = {"Authorization": self._tokens[key]} if key in self._tokens else {}
-            async with self._http.request(method, url, route, {**headers, **known}) as answer:
-                if answer.status != 401 or is_last:
-                    yield answer
+            auth_headers = {"Authorization": self._tokens[key]} if key in self._tokens else {}
+            async with self._http.request(
+                method, url, route, {**headers, **auth_headers}
+            ) as response:
+                if response.status != 401 or is_last:
+                    yield response
                     return
-                question = answer.headers.get("WWW-Authenticate", "")
-            person = None if login is None else (login.username, login.password)
+                challenge = response.headers.get("WWW-Authenticate", "")
+            credentials = None if login is None else (login.username, login.password)
             scope = f"repository:{name.repository}:pull"
-            token = await authorization(self._http, route, address, question, person, scope)
+            token = await authorization(self._http, route, address, challenge, credentials, scope)
             _remember(self._tokens, key, token, TOKENS_LIMIT)
 
     async def _context(self, address: str) -> ssl.SSLContext:
@@ -147,7 +159,7 @@ class Registries:
 
 
 def _remember(cache: dict[K, V], key: K, value: V, limit: int) -> None:
-    """Add an entry to a cache, in place of the oldest one if the cache is full."""
+    """Add an entry to a cache, evicting the oldest entry if the cache is full."""
     cache.pop(key, None)
     if len(cache) >= limit:
         del cache[next(iter(cache))]

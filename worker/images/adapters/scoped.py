@@ -1,7 +1,8 @@
-"""Access to blobs within one scope. All methods block, and are called in threads.
+"""Access to the blobs of one scope. All methods block and must be called in a thread.
 
-A digest is not a secret: anyone can write it into a manifest. So a blob is readable only in a scope
-that has supplied its content. In any other scope it behaves exactly like a blob that is not stored.
+A digest is not a secret: anyone can put it in a manifest. A blob is therefore readable only in a
+scope that has supplied its content. In any other scope, it behaves exactly as if it were not
+stored.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from skep.domain.download_limits import DOCUMENT_LIMIT_BYTES, check_size
 from skep.domain.rows.images import Blob
 from skep.errors import Rejected, Retryable
 
-# Managers and engines on the same disk stop working without room.
+# Reserve free space, without which managers and engines on the same disk stop working.
 RESERVE_BYTES = 1 << 30
 RESERVE_PART = 20
 _PART_NAME = re.compile(r"[0-9A-Za-z][0-9A-Za-z_.-]{0,127}")
@@ -40,35 +41,37 @@ class BlobFiles:
         self.root, self.blobs, self.parts = root, root / "blobs", root / "parts"
         # A blob must not be deleted between being found and being marked as used.
         self.using = threading.Lock()
-        # Two pushes may bring the same at the same time.
+        # Two pushes may upload the same blob concurrently.
         self._numbers = itertools.count()
 
     def new_part(self, digest: str) -> Path:
-        """Return an unused path for a file that is written at once."""
+        """Return an unused path for a temporary file that is written in one step."""
         part = self.parts / f"{Digest(digest).file_name}.{next(self._numbers)}"
-        part.unlink(missing_ok=True)  # An agent that was killed may have left it.
+        part.unlink(missing_ok=True)  # A killed agent may have left it behind.
         return part
 
     def check_room(self, size: int) -> None:
-        """Raise NoRoom if the disk has no room for `size` bytes."""
+        """Raise NoSpace if the disk cannot hold `size` more bytes."""
         disk = os.statvfs(self.root)
         free, total = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
         if free - size < min(RESERVE_BYTES, total // RESERVE_PART):
-            raise NoRoom(f"{free >> 20} MiB are free")
+            raise NoRoom(f"only {free >> 20} MiB free")
 
 
 @dataclass(frozen=True)
 class Scope:
-    """The blobs that a `ScopedBlobs` may read, and who gets credit for those that it stores."""
+    """The blobs that a `ScopedBlobs` can read, and the scopes that gain access to the blobs it
+    stores.
+    """
 
     key: str
-    """Separates partial blobs, so that no scope can complete what another one has started."""
+    """Isolates partial blobs, so that one scope cannot complete another scope's download."""
     reads: tuple[Path, ...] = ()
     """Directories with a marker for each readable blob."""
     writes: tuple[Path, ...] = ()
     """Directories that get a marker when a blob's content has been verified."""
     listed: frozenset[str] = frozenset()
-    """The digests of further readable blobs, from images of the cluster."""
+    """Digests of additional readable blobs, from images in the built-in registry."""
 
 
 class ScopedBlobs:
@@ -80,7 +83,9 @@ class ScopedBlobs:
         self._scope = scope
 
     def size(self, digest: str) -> int | None:
-        """Return a blob's size in bytes and mark it as used; None if it is not in this scope."""
+        """Return a blob's size in bytes and mark it as used, or return None if it is not in this
+        scope.
+        """
         with self._files.using, contextlib.suppress(FileNotFoundError):
             path = self._find(digest)
             os.utime(path)
@@ -92,8 +97,12 @@ class ScopedBlobs:
         return [blob for blob in blobs if self.size(blob.digest) != blob.size_bytes]
 
     def read(self, digest: str) -> bytes:
-        """Return a manifest or a configuration. Raises FileNotFoundError if it is not in this
-        scope, and LimitExceeded for a larger blob."""
+        """Return the content of a manifest or configuration blob.
+
+        Raises:
+            FileNotFoundError: The blob is not in this scope.
+            LimitExceeded: The blob is too large.
+        """
         path = self._find(digest)
         check_size(f"manifest or configuration {digest}", path.stat().st_size, DOCUMENT_LIMIT_BYTES)
         return path.read_bytes()
@@ -103,18 +112,19 @@ class ScopedBlobs:
         return self._find(digest).open("rb")
 
     def part(self, name: str) -> Path:
-        """Return the path at which a blob arrives. Raises Rejected unless `name` is a plain file
-        name."""
+        """Return the path for a partial blob. Raises Rejected unless `name` is a plain file
+        name.
+        """
         if not _PART_NAME.fullmatch(name):
             raise Rejected(f"{name[:80]!r} is not a valid name for a partial blob")
         return self._files.parts / f"{name}{self._part_suffix}"
 
     def check_room(self, size: int) -> None:
-        """Raise NoRoom if the disk has no room for `size` bytes."""
+        """Raise NoSpace if the disk cannot hold `size` more bytes."""
         self._files.check_room(size)
 
     def append(self, part: Path, data: bytes) -> None:
-        """Add bytes to a blob that arrives. Raises NoRoom."""
+        """Append data to a partial blob. Raises NoSpace if the disk is full."""
         self._files.check_room(len(data))
         try:
             with part.open("ab") as file:
@@ -123,10 +133,11 @@ class ScopedBlobs:
             raise NoRoom(error.strerror) from error
 
     def complete(self, part: Path, digest: str) -> int:
-        """Store a blob that has arrived, durably, and add it to this scope. Returns its size.
+        """Verify and persist a fully received blob, add it to this scope, and return its size.
 
         Raises:
-            Rejected: The part is missing, or has other content and is deleted.
+            Rejected: The partial blob is missing, or does not match the digest and has been
+                deleted.
         """
         name = Digest(digest).file_name
         try:
@@ -134,18 +145,18 @@ class ScopedBlobs:
                 actual = hashlib.file_digest(file, "sha256").hexdigest()
                 if actual != name:
                     part.unlink()
-                    raise Rejected(f"a blob should be {digest}, and is sha256:{actual}")
+                    raise Rejected(f"blob digest mismatch: expected {digest}, got sha256:{actual}")
                 os.fsync(file.fileno())
             size = part.stat().st_size
             for directory in self._scope.writes:
                 mark(directory, digest)
             part.replace(self._files.blobs / name)
         except FileNotFoundError:
-            raise Rejected(f"{digest} was never sent") from None
+            raise Rejected(f"blob {digest} was never uploaded") from None
         return size
 
     def add(self, data: bytes) -> Blob:
-        """Store a small blob in this scope. Raises NoRoom."""
+        """Store a small blob in this scope. Raises NoSpace if the disk is full."""
         digest = compute_digest(data)
         part = self._files.new_part(digest)
         self.append(part, data)
@@ -161,7 +172,7 @@ class ScopedBlobs:
             _touch(directory / name) for directory in self._scope.reads
         ):
             return self._files.blobs / name
-        raise FileNotFoundError(f"{digest} isn't on this node")
+        raise FileNotFoundError(f"blob {digest} not found on this node")
 
 
 def mark(directory: Path, digest: str) -> None:
@@ -171,7 +182,7 @@ def mark(directory: Path, digest: str) -> None:
 
 
 def hash_name(name: str) -> str:
-    """Return a file name for the name of a stack, a login or a registry."""
+    """Return a file name derived from a stack, credential or registry name."""
     return hashlib.sha256(name.encode()).hexdigest()[:32]
 
 

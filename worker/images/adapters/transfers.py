@@ -1,6 +1,6 @@
-"""Blobs that come from other nodes or from registries, and may be read while they arrive.
+"""Downloads blobs from peers or registries, and lets readers stream them while they arrive.
 
-A transfer goes on from where it was cut, also from another node, and after a restart of the agent.
+An interrupted transfer resumes at its offset, even from a different node or after an agent restart.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from skep.worker.images.adapters.store import PIECE_BYTES
 
 log = logging.getLogger(__name__)
 
-# A node that restarts is back by then, and a cluster has another leader.
+# Enough attempts to outlast a node restart or a leader election.
 ATTEMPTS = 8
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.2, 3.0
 
 Source = Callable[[str, int], AsyncIterator[bytes]]
-"""The content of a blob of an image, from an offset on. Raises CallError and StreamBroken."""
+"""Streams a blob from the given offset. Raises CallError or StreamBroken on failure."""
 
 
 class Transfer:
-    """One blob on its way."""
+    """A blob download in progress."""
 
     def __init__(self, blob: Blob, path: Path, size: int) -> None:
         self.blob = blob
@@ -45,18 +45,20 @@ class Transfer:
         self._changed = asyncio.Event()
 
     def arrived(self, size: int) -> None:
-        """More bytes are in the file."""
+        """Record that `size` more bytes have been written to the file."""
         self.have += size
         self.notify()
 
     def notify(self) -> None:
-        """Wake those that wait for more."""
+        """Wake the readers that are waiting for data."""
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def beyond(self, offset: int) -> bool:
-        """Wait until there are bytes after this one; False if none will come. Raises as the
-        transfer does."""
+        """Wait for data past `offset`, and return False if the transfer finished without any.
+
+        Re-raises the transfer's error if it failed.
+        """
         while self.have <= offset:
             if self.work.done():
                 self.work.result()
@@ -66,8 +68,11 @@ class Transfer:
 
 
 class Transfers:
-    """Gets blobs from their sources, each once at a time in a scope. Scopes never share a
-    transfer: its bytes would reach a reader whose own source does not have them."""
+    """Blob downloader that runs at most one transfer per blob and scope.
+
+    Scopes never share a transfer, because a reader would receive data that its own source does not
+    have.
+    """
 
     def __init__(self, env: Env, work: Work) -> None:
         self._env = env
@@ -78,46 +83,48 @@ class Transfers:
     async def read(
         self, scope: ScopedBlobs, source: Source, blob: Blob, offset: int
     ) -> AsyncGenerator[bytes, None]:
-        """A blob's content, wherever it is. Raises Rejected and Retryable."""
+        """Stream a blob, downloading it if necessary. Raises Rejected or Retryable on failure."""
         transfer = await self._begin(scope, source, blob)
         file = await self._work.in_thread(_open_blob, scope, blob, transfer)
         try:
             while offset < blob.size_bytes:
                 if transfer is not None and not await transfer.beyond(offset):
-                    raise Retryable(f"{blob.digest} ended after {offset} bytes")
+                    raise Retryable(f"blob {blob.digest} is truncated after {offset} bytes")
                 data = await self._work.in_thread(partial(_read_at, file.fileno(), offset))
                 if not data:
-                    raise Retryable(f"{blob.digest} ended after {offset} bytes")
+                    raise Retryable(f"blob {blob.digest} is truncated after {offset} bytes")
                 offset += len(data)
                 yield data
         finally:
             file.close()
 
     async def fetch(self, scope: ScopedBlobs, source: Source, blob: Blob) -> None:
-        """Have the whole blob here. Raises Rejected and Retryable."""
+        """Download a blob unless it is already stored. Raises Rejected or Retryable on failure."""
         transfer = await self._begin(scope, source, blob)
         if transfer is not None:
             await asyncio.shield(transfer.work)
 
     async def wait_until_stored(self, scope: ScopedBlobs, blob: Blob) -> None:
-        """Wait for a blob that has arrived as a whole and is still being verified."""
+        """Wait for a fully received blob that is still being verified."""
         transfer = self._open.get(scope.part(Digest(blob.digest).file_name))
         if transfer is not None and transfer.have == transfer.blob.size_bytes:
             await asyncio.wait((transfer.work,))
 
     async def _begin(self, scope: ScopedBlobs, source: Source, blob: Blob) -> Transfer | None:
-        """The blob's transfer; None if it is here."""
+        """Return the blob's transfer, starting one if necessary, or None if the blob is already
+        stored.
+        """
         part = scope.part(Digest(blob.digest).file_name)
         while True:
-            if (known := self._open.get(part)) is not None:
-                return known
-            ended = self._ended_count
+            if (existing := self._open.get(part)) is not None:
+                return existing
+            finished_count = self._ended_count
             size = await self._work.in_thread(scope.size, blob.digest)
             if size == blob.size_bytes:
                 return None
             size = await self._work.in_thread(_begun, part, blob.size_bytes)
-            # Another reader's transfer may have begun meanwhile, or begun and ended.
-            if part not in self._open and ended == self._ended_count:
+            # Another reader's transfer may have started, or even finished, in the meantime.
+            if part not in self._open and finished_count == self._ended_count:
                 break
         transfer = self._open[part] = Transfer(blob, part, size)
         transfer.work = self._work.keep(f"images/{blob.digest}", self._run(scope, source, transfer))
@@ -132,7 +139,9 @@ class Transfers:
         transfer.notify()
 
     async def _run(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
-        """Get the rest of a blob. What has arrived is deleted if it is too large or can't fit."""
+        """Download the rest of a blob. The partial data is deleted if the blob is oversized or does
+        not fit.
+        """
         blob = transfer.blob
         try:
             await self._work.in_thread(scope.check_room, blob.size_bytes - transfer.have)
@@ -144,50 +153,53 @@ class Transfers:
         log.info("blob=%s fetched=yes bytes=%d", blob.digest, blob.size_bytes)
 
     async def _download(self, scope: ScopedBlobs, source: Source, transfer: Transfer) -> None:
-        """Attempts that bring nothing are limited, and all attempts share one `Pace`."""
+        """Download with retries, giving up after too many attempts without progress.
+
+        The minimum transfer rate applies across all attempts.
+        """
         pace = Pace(f"the download of {transfer.blob.digest}", self._env.now())
-        blob, failures, pause_s = transfer.blob, 0, FIRST_PAUSE_S
+        blob, failures, delay_s = transfer.blob, 0, FIRST_PAUSE_S
         while transfer.have < blob.size_bytes:
-            before, why = transfer.have, "the other node has no more of it"
+            previous_bytes, reason = transfer.have, "the source sent no more data"
             try:
                 async for data in source(blob.digest, transfer.have):
                     if transfer.have + len(data) > blob.size_bytes:
-                        raise Rejected(f"{blob.digest} is larger than it should be")
+                        raise Rejected(f"blob {blob.digest} exceeds its declared size")
                     await self._work.in_thread(scope.append, transfer.path, data)
                     transfer.arrived(len(data))
                     if transfer.have < blob.size_bytes:
                         pace.add(len(data), self._env.now())
             except (CallError, StreamBroken) as error:
-                why = str(error)
+                reason = str(error)
             if transfer.have == blob.size_bytes:
                 break
-            if transfer.have > before:
-                failures, pause_s = 0, FIRST_PAUSE_S
+            if transfer.have > previous_bytes:
+                failures, delay_s = 0, FIRST_PAUSE_S
             else:
                 failures += 1
-            log.info("blob=%s at=%d cut why=%s", blob.digest, transfer.have, why)
+            log.info("blob=%s at=%d interrupted why=%s", blob.digest, transfer.have, reason)
             if failures >= ATTEMPTS:
-                raise Retryable(f"no one gives {blob.digest}: {why}")
-            await self._env.clock.sleep(pause_s)
-            pause_s = next_delay(pause_s, LONGEST_PAUSE_S)
+                raise Retryable(f"cannot download {blob.digest} from any source: {reason}")
+            await self._env.clock.sleep(delay_s)
+            delay_s = next_delay(delay_s, LONGEST_PAUSE_S)
 
 
 def _open_blob(scope: ScopedBlobs, blob: Blob, transfer: Transfer | None) -> BinaryIO:
     if transfer is not None:
-        # An open file stays readable after it has got its final name.
+        # An open file remains readable after it is renamed.
         with contextlib.suppress(FileNotFoundError):
             return transfer.path.open("rb")
     return scope.open(blob.digest)
 
 
 def _begun(part: Path, size: int) -> int:
-    """How much of a blob an earlier transfer has left."""
+    """Return how many bytes of a blob an earlier transfer left behind."""
     part.touch()
-    found = part.stat().st_size
-    if found > size:
+    existing_size = part.stat().st_size
+    if existing_size > size:
         part.write_bytes(b"")
         return 0
-    return found
+    return existing_size
 
 
 def _read_at(file: int, offset: int) -> bytes:

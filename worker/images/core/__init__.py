@@ -1,1 +1,1 @@
-"""Reads manifests."""
+"""Pure logic for image distribution."""

@@ -1,4 +1,4 @@
-"""How an engine reaches registries, by its own settings, so that its node's agent does the same."""
+"""The engine's registry configuration, which the agent follows when it contacts registries."""
 
 from __future__ import annotations
 
@@ -14,25 +14,27 @@ from skep.rpc.registries import HUB_SERVER
 
 
 class Reach(Struct, frozen=True, kw_only=True):
-    """`mirrors` are asked before the Docker Hub. `insecure` are servers and ranges of addresses
-    that need no trusted certificate, nor TLS. `proxies` are by the scheme of an address;
-    `no_proxy` has the hosts that need none, as in the environment variable."""
+    """Mirrors, insecure registries and proxies for reaching registries."""
 
     mirrors: tuple[str, ...] = ()
+    """Mirrors that are tried before Docker Hub."""
     insecure: tuple[str, ...] = ("127.0.0.0/8", "::1/128", "localhost")
+    """Servers and address ranges that require neither a trusted certificate nor TLS."""
     proxies: tuple[tuple[str, str], ...] = ()
+    """Proxy for each URL scheme."""
     no_proxy: str = ""
+    """Hosts that bypass the proxy, in the format of the NO_PROXY environment variable."""
 
     def addresses(self, server: str) -> tuple[str, ...]:
-        """The addresses of a registry, the first ones first: "https://ghcr.io"."""
+        """Return a registry's base URLs, such as "https://ghcr.io", in order of preference."""
         if server == DOCKER_HUB:
-            mirrors = (each.rstrip("/") for each in self.mirrors)
+            mirrors = (mirror.rstrip("/") for mirror in self.mirrors)
             return (*mirrors, f"https://{HUB_SERVER}")
         schemes = ("https", "http") if self.is_insecure(server) else ("https",)
         return tuple(f"{scheme}://{server}" for scheme in schemes)
 
     def is_insecure(self, server: str) -> bool:
-        """Whether a registry's certificate may be any, or none."""
+        """Return whether a registry may use an untrusted certificate or plain HTTP."""
         host = urlsplit(f"//{server}").hostname or ""
         if server in self.insecure or host in self.insecure:
             return True
@@ -40,28 +42,33 @@ class Reach(Struct, frozen=True, kw_only=True):
             address = ipaddress.ip_address(host)
         except ValueError:
             return False
-        return any(address in each for each in map(_range, self.insecure) if each is not None)
+        return any(
+            address in network for network in map(_range, self.insecure) if network is not None
+        )
 
     def proxy(self, address: str) -> str | None:
-        """The proxy for this address. Raises ValueError if only the engine knows its password."""
+        """Return the proxy for `address`, or None.
+
+        Raises ValueError if the proxy requires a password, which only the engine knows.
+        """
         parts = urlsplit(address)
         host = parts.hostname or ""
         proxy = dict(self.proxies).get(parts.scheme)
-        # Go's clients never use one for the machine itself.
+        # Go's HTTP client never proxies loopback addresses.
         if not proxy or host == "localhost" or host.startswith("127."):
             return None
         if urllib.request.proxy_bypass_environment(host, {"no": self.no_proxy}):  # type: ignore[attr-defined]
             return None
         if "@" in proxy:
-            raise ValueError("the engine's proxy needs a password")
+            raise ValueError("the engine's proxy requires a password")
         return proxy if "://" in proxy else f"http://{proxy}"
 
 
 def reach_of(info: Mapping[str, Any]) -> Reach:
-    """The settings in an engine's answer to GET /info."""
+    """Extract the registry configuration from an engine's GET /info response."""
     config = info.get("RegistryConfig") or {}
     servers = config.get("IndexConfigs") or {}
-    insecure = [name for name, each in servers.items() if not (each or {}).get("Secure", True)]
+    insecure = [name for name, index in servers.items() if not (index or {}).get("Secure", True)]
     insecure += config.get("InsecureRegistryCIDRs") or ()
     proxies = {"http": info.get("HttpProxy"), "https": info.get("HttpsProxy")}
     return Reach(

@@ -1,1 +1,1 @@
-"""Storage drivers, and what uses them."""
+"""Storage driver implementations and their supporting adapters."""

@@ -1,17 +1,18 @@
-"""Runs GlusterFS's programs in sandboxes.
+"""Runs the GlusterFS processes in sandboxes.
 
-GlusterFS trusts its peers with any path of the machine, and its clients load whatever a server
-describes. So its daemon, its command and its client each see only these parts of the node's storage
-directory, and a key that is not the node's:
+GlusterFS lets its peers access any path on the host, and its clients load whatever a server
+specifies. The daemon, the CLI and the client therefore get a dedicated key instead of the node's,
+and see only these parts of the node's storage directory:
 
-    brick/        the node's copy                     daemon
-    glusterd/     the daemon's state                  daemon; the command reads it
-    run/          its sockets                         daemon, command
-    logs/                                             daemon, command
+    brick/        the node's replica                  daemon
+    glusterd/     daemon state                        daemon; read-only for the CLI
+    run/          daemon sockets                      daemon, CLI
+    logs/                                             daemon, CLI
     client-logs/                                      client
-    keys/         see `keys`                          all read it
+    keys/         see `keys`                          read-only for all
 
-Other nodes control what is in the writable ones: follow no link there, and execute nothing."""
+Other nodes control the writable directories, so never follow symlinks or execute files in them.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +42,7 @@ from skep.worker.storage.adapters.syscalls import FUSE_DEV_IOC_CLONE
 from skep.worker.storage.core import gluster
 
 DAEMON, CLIENT = "daemon", "client"
-# The client's user, which no stack gets.
+# The user that the client runs as. It is never assigned to a stack.
 CLIENT_UID = TASK_UIDS.start - 1
 END_DEADLINE_S = 10.0
 PROBE_DEADLINE_S, PROBE_PAUSE_S = 30.0, 60.0
@@ -49,15 +50,17 @@ OUTPUT_LIMIT_BYTES = 16 << 20
 LOG_LIMIT_BYTES = 16 << 20
 
 _STATE, _LOGS = "/var/lib/glusterd", "/var/log/glusterfs"
-# What glusterd must remember. Hook scripts are not among it.
+# The glusterd state to preserve. Hook scripts are deliberately excluded.
 _STATE_NAMES = ("glusterd.info", "options", "peers", "vols")
 _COPIED = ("/etc/hosts", "/etc/resolv.conf", "/etc/glusterfs/glusterd.vol")
 # See tzfile(5).
 _UTC_ZONE = "TZif" + "\0" * 32 + "\0\0\0\1\0\0\0\4" + "\0" * 6 + "UTC\0"
-# A sandbox's first process: it reaps orphans, and ends, with all others, when the program does.
+# Init process of a sandbox. It reaps orphans, and exits with all other processes when the command
+# exits.
 _INIT = 'exec 3<&0 </dev/null; trap "kill -TERM -1; wait" TERM; "$@" & wait $!'
-# The daemon's first process restarts it instead, so that the node's copy keeps running. If nothing
-# else runs, as when the daemon cannot start at all, it ends, and the agent reports that.
+# The daemon's init process restarts the daemon instead, so that the brick keeps running. If nothing
+# else is running, for example because the daemon cannot start at all, it exits and the agent
+# reports the failure.
 _RESTARTING_INIT = """
 trap "kill -TERM -1; wait; exit" TERM
 pause=1
@@ -70,44 +73,49 @@ while :; do
     pause=$((pause < 32 ? 2 * pause : pause))
 done
 """
-# The first process of a pid namespace does not get signals as others do.
+# Run the command under a shell, because PID 1 of a namespace does not receive signals normally.
 _COMMAND = ("/bin/sh", "-c", 'gluster "$@"; exit', "sh")
-# The client may not mount, and so runs this in place of its helper. It attaches the client's
-# descriptor to the mount that the agent has made, which is descriptor 3.
+# The client is not allowed to mount, so it runs this script in place of its mount helper. The
+# script attaches the client's descriptor to the mount that the agent created, which is descriptor
+# 3.
 _MOUNT_HELPER = f"""#!/usr/bin/perl
 open(my $device, "+<&=", $ENV{{_FUSE_DEVFD}}) or die "$!";
 my $mounted = pack("L", 3);
 ioctl($device, {FUSE_DEV_IOC_CLONE}, $mounted) or die "$!";
 """
-# Those that the client itself would use.
+# The mount options that the client would use itself.
 _FUSE_OPTIONS = (
     "default_permissions,allow_other,max_read=131072,rootmode=40000,user_id=0,group_id=0"
 )
 
 
 class Process(Protocol):
-    """A started program."""
+    """A started process."""
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process ID."""
 
     @property
     def pidfd(self) -> int:
-        """A descriptor that becomes readable when it ends."""
+        """A file descriptor that becomes readable when the process exits."""
 
     def reap(self) -> int:
-        """Wait for its end, and return its exit code."""
+        """Wait for the process to exit and return its exit code."""
 
 
 Launch = Callable[[tuple[str, ...], Sequence[int]], Process]
-"""Starts a command with these stdin, stdout and stderr, as root and without the agent's
-restrictions. Raises OSError."""
+"""Starts a command with the given stdin, stdout and stderr, as root and outside the agent's
+sandbox. Raises OSError on failure.
+"""
 
 
 class Confined:
-    """The confined programs of the node whose storage directory is `directory`. They outlive the
-    agent. Without `launch`, they can only be found and ended. Methods block and raise OSError."""
+    """The sandboxed GlusterFS processes of the node with storage directory `directory`.
+
+    The processes outlive the agent. Without `launch`, they can only be found and stopped. Methods
+    block and raise OSError on failure.
+    """
 
     def __init__(self, directory: Path, launch: Launch | None = None) -> None:
         self._directory = directory
@@ -119,16 +127,16 @@ class Confined:
         self.state = directory / "glusterd"
 
     def is_running(self, name: str) -> bool:
-        """Whether the DAEMON or the CLIENT runs."""
+        """Return whether the DAEMON or CLIENT process is running."""
         return self._find(name) is not None
 
     def is_daemon_listening(self) -> bool:
-        """Whether glusterd has started, and has not exited since."""
+        """Return whether glusterd has started and is still running."""
         return self.is_running(DAEMON) and os.path.lexists(self._directory / "run/glusterd.socket")
 
     def start_daemon(self, program: str) -> None:
-        """Start glusterd, which starts the node's copy."""
-        # Its pid files are from another pid namespace.
+        """Start glusterd, which in turn starts the node's brick."""
+        # Old PID files refer to a different PID namespace.
         delete(self._directory / "run")
         writable = {
             str(self._directory / "brick"): self._make("brick"),
@@ -138,10 +146,10 @@ class Confined:
         }
         with contextlib.suppress(FileExistsError):
             os.mknod(self.state / "secure-access")
-        with _memory_file() as nothing:
+        with _memory_file() as empty_stdin:
             sandbox = Sandbox(writable, self._key_directories(), _common_files())
-            self._start(DAEMON, sandbox, (program, "--no-daemon"), nothing)
-        # For admins. Pipes keep their terminal out of its reach.
+            self._start(DAEMON, sandbox, (program, "--no-daemon"), empty_stdin)
+        # A wrapper script for admins. The pipes keep the sandbox from accessing their terminal.
         script = self._directory / "gluster"
         command = shlex.join(_wrap(self._command_sandbox(), _COMMAND))
         script.write_text(f'#!/bin/sh\n: | {command} --mode=script "$@" 2>&1 | cat -v\n')
@@ -156,7 +164,7 @@ class Confined:
             f"{_STATE}/secure-access": "",
             "/usr/bin/fusermount-glusterfs": _MOUNT_HELPER,
         }
-        # It reads the groups of each caller from /proc.
+        # The client reads each caller's groups from /proc.
         sandbox = Sandbox({_LOGS: logs}, self._key_directories(), files, CLIENT_UID, True)
         with open("/dev/fuse", "r+b", buffering=0) as device:
             libc = ctypes.CDLL(None, use_errno=True)
@@ -169,25 +177,30 @@ class Confined:
     def run_command(
         self, arguments: Sequence[str], given: str, deadline_s: float
     ) -> tuple[int, str, str]:
-        """Run `gluster`; return its exit code, output and errors. Raises Retryable at the
-        deadline."""
+        """Run `gluster` and return its exit code, stdout and stderr. Raises Retryable on
+        timeout.
+        """
         argv = _wrap(self._command_sandbox(), (*_COMMAND, *arguments))
         return self._run(argv, given, deadline_s)
 
     def find_sandbox_error(self) -> str:
-        """Return why no sandbox can be created here, and what to do; "" if one can. A success is
-        remembered, and a failure for PROBE_PAUSE_S."""
+        """Return why a sandbox cannot be created and how to fix it, or "" if it can.
+
+        A success is cached forever, and a failure for PROBE_RETRY_S.
+        """
         if time.monotonic() < self._probe_at:
             return self._sandbox_error
         try:
             argv = _wrap(Sandbox({}, {}, _common_files()), ("/bin/true",))
             code, _, errors = self._run(argv, "", PROBE_DEADLINE_S)
         except (OSError, Retryable) as error:
-            code, errors = 1, f"it cannot be confined: {error}"
+            code, errors = 1, f"cannot create its sandbox: {error}"
         if code == 0:
             self._sandbox_error, self._probe_at = "", math.inf
         else:
-            reason = errors.strip().rpartition("\n")[2][:200] or f"its sandbox exits with {code}"
+            reason = (
+                errors.strip().rpartition("\n")[2][:200] or f"its sandbox exited with code {code}"
+            )
             self._sandbox_error = (
                 f'{reason}; fix that, or set "confine_storage": false in agent.json'
             )
@@ -198,17 +211,17 @@ class Confined:
         with _memory_file() as stdin, _memory_file() as stdout, _memory_file() as stderr:
             os.pwrite(stdin, given.encode(), 0)
             assert self._launch is not None
-            running = self._launch(argv, (stdin, stdout, stderr))
-            has_ended = _wait(running.pidfd, deadline_s)
-            if not has_ended:
-                signal.pidfd_send_signal(running.pidfd, signal.SIGKILL)
-            code = running.reap()
-            if not has_ended:
+            process = self._launch(argv, (stdin, stdout, stderr))
+            has_exited = _wait(process.pidfd, deadline_s)
+            if not has_exited:
+                signal.pidfd_send_signal(process.pidfd, signal.SIGKILL)
+            code = process.reap()
+            if not has_exited:
                 raise Retryable(f"gluster: no response within {deadline_s:g} s")
             return code, _read(stdout), _read(stderr)
 
     def end(self, name: str) -> None:
-        """End the DAEMON or the CLIENT, with all that it has started."""
+        """Stop the DAEMON or CLIENT process and all of its descendants."""
         if (pid := self._find(name)) is None:
             return
         with contextlib.suppress(ProcessLookupError):
@@ -222,15 +235,15 @@ class Confined:
                 os.close(pidfd)
 
     def describe_failure(self, name: str) -> str:
-        """Say why the DAEMON or the CLIENT has ended, or where to find out."""
+        """Return why the DAEMON or CLIENT process exited, or where to find its logs."""
         logs = self._directory / ("logs" if name == DAEMON else "client-logs")
         return self.find_sandbox_error() or f"see {logs} and {self._directory / name}.out"
 
     def copy_ports(self) -> Iterator[int]:
-        """The ports of the copies that run here."""
+        """Yield the ports of the bricks running on this node."""
         if (pid := self._find(DAEMON)) is None:
             return
-        # They are daemons, and so children of the sandbox's first process.
+        # Brick processes daemonize, which makes them children of the sandbox's init process.
         for child in (child for first in _list_children(pid) for child in _list_children(first)):
             with contextlib.suppress(OSError):
                 command_line = Path(f"/proc/{child}/cmdline").read_text(errors="replace")
@@ -239,7 +252,9 @@ class Confined:
                     yield port
 
     def trim_logs(self) -> None:
-        """Empty the logs that exceed LOG_LIMIT_BYTES. logrotate must not work there as root."""
+        """Truncate logs that exceed LOG_LIMIT_BYTES. It is not safe to run logrotate on them as
+        root.
+        """
         for name in ("logs", "client-logs"):
             with contextlib.suppress(OSError):
                 for entry in walk_beneath(self._directory / name):
@@ -252,7 +267,7 @@ class Confined:
         return Sandbox(writable, readable, _common_files())
 
     def _key_directories(self) -> dict[str, str]:
-        # The first also hides the node's key, which unconfined programs get there.
+        # The first path also hides the node's key, which is stored there for unconfined processes.
         paths = ("/usr/lib/ssl", "/etc/ssl") if Path("/usr/lib/ssl").is_dir() else ("/etc/ssl",)
         return dict.fromkeys(paths, str(self.keys))
 
@@ -269,9 +284,9 @@ class Confined:
         path = self._directory / f"{name}.out"
         path.unlink(missing_ok=True)
         with path.open("xb") as output:
-            running = self._launch(argv, (stdin, output.fileno(), output.fileno()))
-        self._children[name] = running
-        (self._directory / f"{name}.process").write_text(f"{running.pid} {_identify(running.pid)}")
+            process = self._launch(argv, (stdin, output.fileno(), output.fileno()))
+        self._children[name] = process
+        (self._directory / f"{name}.process").write_text(f"{process.pid} {_identify(process.pid)}")
 
     def _find(self, name: str) -> int | None:
         try:
@@ -282,8 +297,10 @@ class Confined:
 
 
 def move_state(source: Path, target: Path) -> None:
-    """Move glusterd's state, if `source` has a volume's, while no glusterd runs. Repeating it
-    completes an interrupted move. Raises OSError."""
+    """Move glusterd's state to `target` if `source` has the volume. glusterd must not be running.
+
+    Calling this again completes an interrupted move. Raises OSError on failure.
+    """
     if not (source / "vols" / gluster.VOLUME).exists():
         return
     target.mkdir(mode=0o700, exist_ok=True)
@@ -296,7 +313,7 @@ def move_state(source: Path, target: Path) -> None:
         elif (source / name).is_file():
             shutil.copyfile(source / name, target / name)
     os.sync()
-    # At once, so that no part of it is taken for the whole.
+    # Rename atomically, so that partly deleted state is never mistaken for complete state.
     delete(source / "moved")
     (source / "vols").rename(source / "moved")
     for name in (*_STATE_NAMES, "moved"):
@@ -314,7 +331,7 @@ def _wrap(sandbox: Sandbox, command: Sequence[str]) -> tuple[str, ...]:
 
 def _common_files() -> dict[str, str]:
     files = {"/etc/passwd": "root:x:0:0::/:/bin/sh\n", "/etc/group": "root:x:0:\n"}
-    # Without it, logging changes errno, and the client does not run its mount helper.
+    # Without this file, logging overwrites errno and the client does not run its mount helper.
     files["/etc/localtime"] = _UTC_ZONE
     # Geo-replication would run commands that peers configure.
     for pattern in ("lib/*/glusterfs/gsyncd", "libexec/glusterfs/gsyncd"):
@@ -326,8 +343,9 @@ def _common_files() -> dict[str, str]:
 
 
 def _identify(pid: int) -> str:
-    """Return the boot and start time of a process, since its pid may be reused; "" if it has
-    ended."""
+    """Return the boot ID and start time of a process, which guard against PID reuse, or "" if it
+    has exited.
+    """
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -348,7 +366,7 @@ def _wait(pidfd: int, deadline_s: float) -> bool:
 
 @contextlib.contextmanager
 def _memory_file() -> Iterator[int]:
-    """A file that is nowhere on the machine, so that its owner and mode do not matter."""
+    """Yield an anonymous in-memory file, for which ownership and mode do not matter."""
     fd = os.memfd_create("gluster")
     try:
         yield fd

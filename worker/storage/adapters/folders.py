@@ -1,10 +1,10 @@
-"""Volumes that are folders: on this node, or in one that all nodes share.
+"""Directory-backed volumes, either on this node or on storage that all nodes share.
 
-The folder of all volumes is made once, when the storage is set up, and never by a node that uses
-it. So nothing can be mounted from, or written to, the folder underneath a file system that is not
-mounted: there is none of that name.
+The `volumes` directory is created once when the storage is set up, and never by a node that uses
+it. If the shared file system is not mounted, that directory does not exist, so nothing can be
+mounted from or written to the underlying mount point.
 
-Any node can put a link in place of a directory that all nodes share, so none is followed.
+Any node can replace a shared directory with a symlink, so symlinks are never followed.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from skep.runtime.beneath import open_beneath
 from skep.worker.storage.core.driver import DriverPlaces, MountSource, VolumeSpec
 
 VOLUMES = "volumes"
-# As Docker's.
+# The same mode that Docker uses.
 MODE = 0o755
-# A volume is renamed before its files are deleted, so that no task finds half of them.
+# A volume is renamed before it is deleted, so that no task sees it partly deleted.
 _REMOVED = ".removed-"
 
 
 class Folders:
-    """See `skep.worker.storage.core.driver.StorageDriver`. `root` has the folder of all volumes."""
+    """A `StorageDriver` that stores each volume as a directory under `root`/volumes."""
 
     def __init__(self, root: Path) -> None:
         self._folder = root / VOLUMES
@@ -36,12 +36,12 @@ class Folders:
     def ready(self) -> str:
         try:
             with self._open_volumes() as volumes:
-                # Opening alone may not reach the file system's servers.
+                # Opening the directory does not necessarily contact the file system's servers.
                 os.stat(volumes)
         except FileNotFoundError:
-            return f"{self._folder} isn't there"
+            return f"{self._folder} does not exist"
         except OSError as error:
-            # Such as a file system that has lost its servers.
+            # For example, a file system that has lost its servers.
             return f"{self._folder}: {error.strerror}"
         return ""
 
@@ -61,7 +61,7 @@ class Folders:
         return MountSource(str(self._path(volume)))
 
     def unmount(self, volume: VolumeSpec) -> None:
-        """See `StorageDriver.unmount`."""
+        """Do nothing, because `mount` mounts nothing on the node."""
 
     def remove(self, volume: VolumeSpec) -> None:
         path = self._path(volume)
@@ -79,8 +79,8 @@ class Folders:
 
     def _path(self, volume: VolumeSpec) -> Path:
         if not VOLUME_NAME.fullmatch(volume.name):
-            # Templates have made it.
-            raise Rejected(f"{volume.name[:80]!r} can't be a volume's name")
+            # The name was produced by a template.
+            raise Rejected(f"invalid volume name {volume.name[:80]!r}")
         return self._folder / volume.name
 
 
@@ -92,22 +92,25 @@ class Shared(Folders):
 
 
 def delete(folder: Path, parent: str | None = None) -> None:
-    """Delete a folder that tasks have filled, if it is there. They may have nested folders deeper
-    than Python's own function can follow. A relative path starts at `parent`. Raises OSError."""
-    # Each file could have an error of its own, so the program ends with the first ones.
+    """Recursively delete a directory written by tasks, if it exists. Raises OSError on failure.
+
+    Uses `rm` because tasks can nest directories more deeply than `shutil.rmtree` can handle. A
+    relative path is resolved against `parent`.
+    """
+    # Every file could produce an error, so stop after the first few.
     script = 'rm -rf -- "$0" 2>&1 | head -c 500'
-    done = subprocess.run(
+    result = subprocess.run(
         ("sh", "-c", script, str(folder)),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         cwd=parent,
     )
-    if done.stdout:
-        raise OSError(errno.EIO, done.stdout.decode(errors="replace").splitlines()[0])
+    if result.stdout:
+        raise OSError(errno.EIO, result.stdout.decode(errors="replace").splitlines()[0])
 
 
 class NoShared(Folders):
-    """The shared driver of a node that has no shared storage."""
+    """The shared driver on a node that has no shared storage."""
 
     def ready(self) -> str:
         return "this cluster has no shared storage; see docs/storage.md"
@@ -117,12 +120,12 @@ class NoShared(Folders):
 
 
 def local(places: DriverPlaces) -> Folders:
-    """Volumes of this node alone, for tasks without a container."""
-    folder = Path(places.own)
-    (folder / VOLUMES).mkdir(parents=True, exist_ok=True, mode=0o700)
-    return Folders(folder)
+    """Return the driver for node-local volumes of tasks without a container."""
+    directory = Path(places.own)
+    (directory / VOLUMES).mkdir(parents=True, exist_ok=True, mode=0o700)
+    return Folders(directory)
 
 
 def shared(places: DriverPlaces) -> Folders:
-    """Volumes that all nodes share."""
+    """Return the driver for volumes that all nodes share."""
     return Shared(Path(places.shared)) if places.shared else NoShared(Path())

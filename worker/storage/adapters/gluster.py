@@ -1,10 +1,11 @@
-"""Runs Gluster on this machine: the node's copy, changes of all copies, and the mount.
+"""Manages GlusterFS on this machine: the node's brick, changes to the replica set, and the mount.
 
-Its programs outlive the agent, since tasks need the mount. What it should do comes from the
-managers, and is kept for a start without them.
+The GlusterFS processes outlive the agent, because tasks need the mount. The desired state comes
+from the managers, and is persisted so that the node can start without them.
 
-They are confined, unless the admin has opted out. Those that release 0.2.0 has started keep running
-unconfined until the machine restarts, since only the admin knows when a copy may be interrupted.
+The processes are sandboxed unless the admin has opted out. Processes started by 0.2.0 keep running
+unconfined until the machine restarts, because only the admin knows when it is safe to interrupt a
+replica.
 """
 
 from __future__ import annotations
@@ -39,46 +40,54 @@ from skep.worker.storage.core import gluster
 
 log = logging.getLogger(__name__)
 
-# Where that of Debian 12 looks for them, and where all others do.
+# Key directories: Debian 12's GlusterFS uses the first, and all other builds use the second.
 KEYS = (Path("/usr/lib/ssl"), Path("/etc/ssl"))
 STATE = Path("/var/lib/glusterd")
 MOUNTS = Path("/run/skep-shared")
 PID_FILE = Path("/run/glusterd.pid")
 BRICKS = Path("/run/gluster/vols")
 SYSTEMD = Path("/run/systemd/system")
-# A change waits for all storing nodes, one of which may be away.
+# A change waits for all storage nodes, one of which may be down.
 COMMAND_DEADLINE_S = 150.0
-# Others answer there at once, unless they are away.
+# A peer that is up accepts connections immediately.
 ANSWER_S = 2.0
 MOUNT_DEADLINE_S = 10.0
-NOT_MOUNTED = "GlusterFS can't be mounted; see /var/log/glusterfs"
+NOT_MOUNTED = "cannot mount GlusterFS; see /var/log/glusterfs"
 OPTED_OUT = "confine_storage is false in its agent.json"
 NEEDS_RESTART = "it was started unconfined; restart the machine"
-CANNOT_RESTART = "it was started unconfined, and would not start again"
-OLD_MANAGERS = "it has the node's key until all managers are upgraded"
+CANNOT_RESTART = "it was started unconfined and would fail to restart"
+OLD_MANAGERS = "it uses the node's key until all managers are upgraded"
 PERIOD_S = 0.1
 FIRST_HEAL_S, LONGEST_HEAL_S = 4.0, 60.0
-# File systems keep the time of the kernel's last tick.
+# Margin for file timestamps, which have the resolution of a kernel tick.
 CLOCK_STEP_S = 0.1
 # A change needs a dozen commands at most.
 COMMANDS_LIMIT = 40
 
 
 class Outcome(NamedTuple):
-    """How a look at the storage went: the node's report about its copy, if it has one; why shared
-    volumes can't be used, or ""; whether they were mounted anew; and why GlusterFS is not confined,
-    or ""."""
+    """The result of one reconciliation of the storage."""
 
     report: StorageReport | None
+    """The node's report on its replica, if it has one."""
     why: str = ""
+    """The reason why shared volumes are unusable, or ""."""
     is_remounted: bool = False
+    """Whether the volume was just mounted."""
     why_unconfined: str = ""
+    """The reason why GlusterFS is not confined, or ""."""
 
 
 class Gluster:
-    """See the module. Methods block. `folder` is the agent's, `mount` where volumes are to be, and
-    `identity` the folder with the node's certificates. Without `confined`, programs are started as
-    services of the machine."""
+    """Controller of GlusterFS on this node. All methods block.
+
+    Args:
+        node_id: ID of this node.
+        directory: The agent's storage directory.
+        mount: Mount point for the shared volumes.
+        identity: Directory that holds the node's certificates.
+        confined: The sandboxed processes. If None, GlusterFS runs as a host service.
+    """
 
     def __init__(
         self,
@@ -89,7 +98,7 @@ class Gluster:
         confined: Confined | None = None,
     ) -> None:
         self._confines = confined is not None
-        # An earlier agent may have started confined programs in any case.
+        # A previous agent may have started confined processes regardless of the current setting.
         self._confined = confined or Confined(folder)
         self.keys = OwnKeys(identity, self._confined.keys, CLIENT_UID)
         self._is_service_disabled = False
@@ -106,16 +115,16 @@ class Gluster:
 
     @property
     def program(self) -> str:
-        """The program that stores, if it is installed."""
+        """The path of glusterd, or "" if it is not installed."""
         return shutil.which("glusterd", path=f"{os.environ.get('PATH', '')}:/usr/sbin") or ""
 
     @property
     def needs_own_keys(self) -> bool:
-        """Whether confined programs run here, or will."""
+        """Whether confined processes run on this node now or will in the future."""
         return bool(self.program) and (self._confines or self._confined.is_running(CLIENT))
 
     def load(self) -> StorageDirective | None:
-        """The managers' last directive, if it is known. They send it again in each session."""
+        """Return the last saved directive, or None. The managers resend it in every session."""
         path = self._folder / "pool.json"
         try:
             return msgspec.json.decode(path.read_bytes(), type=StorageDirective)
@@ -126,35 +135,37 @@ class Gluster:
             return None
 
     def save(self, wanted: StorageDirective) -> None:
-        """Keep what the managers want."""
+        """Persist the managers' directive."""
         self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        new = self._folder / "pool.json.new"
-        new.write_bytes(msgspec.json.encode(wanted))
-        new.rename(self._folder / "pool.json")
+        temporary = self._folder / "pool.json.new"
+        temporary.write_bytes(msgspec.json.encode(wanted))
+        temporary.rename(self._folder / "pool.json")
 
     def keep(self, wanted: StorageDirective) -> Outcome:
-        """Bring this node's part of the storage nearer to what is wanted. Raises Retryable."""
+        """Move this node's part of the storage toward the desired state. Raises Retryable on
+        failure.
+        """
         if not self.program:
-            return Outcome(None, "GlusterFS isn't installed: apt-get install glusterfs-server")
-        # The directive may have been saved by, or come from, release 0.2.0.
+            return Outcome(None, "GlusterFS is not installed: apt-get install glusterfs-server")
+        # The directive may have been saved or sent by version 0.2.0.
         if (validated := wanted.without_invalid_addresses()) is None:
             return Outcome(None, "no storage node has a valid address")
         wanted = validated
         self._secure()
-        report, trouble = None, ""
+        report, problem = None, ""
         try:
             report = self._keep_copy(wanted)
         except Retryable as error:
-            trouble = str(error)
+            problem = str(error)
         except (ParseError, LookupError, ValueError, struct.error) as error:
-            # Other nodes control its responses and the attributes in its copy.
-            trouble = f"gluster: its data is invalid: {error}"
+            # Other nodes control GlusterFS's responses and the attributes in the brick.
+            problem = f"gluster: invalid data: {error}"
         is_remounted = self._keep_mounted(wanted)
-        if trouble and not _is_mounted(self._mount):
-            raise Retryable(trouble)
-        if trouble and trouble != self._trouble:
-            log.warning("storage=copies not changed yet why=%s", trouble)
-        self._trouble = trouble
+        if problem and not _is_mounted(self._mount):
+            raise Retryable(problem)
+        if problem and problem != self._trouble:
+            log.warning("storage=replicas not updated yet why=%s", problem)
+        self._trouble = problem
         if wanted.coordinator_id == self._node_id:
             self._make_volumes_folder()
         self._confined.trim_logs()
@@ -174,38 +185,42 @@ class Gluster:
 
     def _check_keys(self) -> None:
         if not self.keys.exist:
-            raise Retryable("GlusterFS has no certificate from the managers yet")
+            raise Retryable("waiting for the managers to issue a certificate for GlusterFS")
 
-    # ------------------------------------------------------------------------------- storing
+    # ------------------------------------------------------------------------------ replicas
 
     def _keep_copy(self, wanted: StorageDirective) -> StorageReport | None:
-        """This node's copy, and as the coordinator those of all. Raises Retryable."""
-        places = [n for n, brick in enumerate(wanted.bricks) if brick.node_id == self._node_id]
-        if not places:
+        """Reconcile this node's replica and, on the coordinator, the replica set. Raises Retryable
+        on failure.
+        """
+        indexes = [n for n, brick in enumerate(wanted.bricks) if brick.node_id == self._node_id]
+        if not indexes:
             if (self._folder / "brick").exists():
                 self._retire()
             return None
         self._serve(wanted)
-        # Written when a first copy gets others, until they have what it has.
+        # This file exists from when replicas are added to a single brick until they have caught up.
         growing = self._folder / "growing"
-        matters = wanted.serial, wanted.bricks, wanted.members, growing.exists()
-        if wanted.coordinator_id == self._node_id and matters != self._done:
+        inputs = wanted.serial, wanted.bricks, wanted.members, growing.exists()
+        if wanted.coordinator_id == self._node_id and inputs != self._done:
             self._change(wanted, growing)
-            self._done = matters
-        self._accuse_new_copies(wanted, places[0])
+            self._done = inputs
+        self._accuse_new_copies(wanted, indexes[0])
         if growing.exists():
             self._complete(growing)
-        report = self._checked(wanted, places[0])
-        self._heal([wanted.bricks[place].address for place in report.behind])
+        report = self._checked(wanted, indexes[0])
+        self._heal([wanted.bricks[index].address for index in report.behind])
         return report
 
     def _accuse_new_copies(self, wanted: StorageDirective, own: int) -> None:
-        """Have new copies healed. Every surviving node does so before it reports, since any one of
-        them may be lost next. Raises Retryable."""
+        """Mark new replicas for healing. Raises Retryable on failure.
+
+        Every surviving node does this before it reports, because any of them could fail next.
+        """
         node_ids = [brick.node_id for brick in wanted.bricks]
         is_applied = wanted.serial in (wanted.applied, self._applied)
         try:
-            places = accuse_new_copies(
+            replicas = accuse_new_copies(
                 self._folder / "brick",
                 self._folder / "copies",
                 node_ids,
@@ -213,14 +228,16 @@ class Gluster:
                 is_applied=is_applied,
             )
         except OSError as error:
-            raise Retryable(f"new copies can't be marked as empty: {error}") from error
-        if places:
-            log.info("storage=accused places=%s", places)
+            raise Retryable(f"cannot mark new replicas as empty: {error}") from error
+        if replicas:
+            log.info("storage=accused places=%s", replicas)
             self._heal_at = 0.0
 
     def _secure(self) -> None:
-        """Have Gluster encrypt everything, and accept only the cluster's nodes. Raises Retryable if
-        the machine uses it for something else."""
+        """Configure GlusterFS to encrypt all traffic and accept only the cluster's nodes.
+
+        Raises Retryable if the machine uses GlusterFS for something else.
+        """
         if not _is_mounted(self._mount):
             _check_unused()
         if self._confines:
@@ -228,18 +245,20 @@ class Gluster:
             if not self._has_unconfined_programs():
                 self._remove_node_keys()
                 return
-        for folder in KEYS:
-            if folder.is_dir():
-                write_keys(self._identity, folder)
+        for directory in KEYS:
+            if directory.is_dir():
+                write_keys(self._identity, directory)
         STATE.mkdir(exist_ok=True)
         secure = STATE / "secure-access"
         if not secure.exists():
             secure.touch()
-            # It reads this file only when it starts.
+            # glusterd reads this file only at startup.
             self._stop_daemon()
 
     def _disable_service(self) -> None:
-        """Keep the machine's own glusterd from starting again, and stop it unless it stores."""
+        """Disable the host's glusterd service, and stop it unless it is serving the cluster's
+        volume.
+        """
         if self._is_service_disabled or _list_foreign_volumes():
             return
         if not _has_unconfined_daemon():
@@ -249,15 +268,15 @@ class Gluster:
         self._is_service_disabled = True
 
     def _remove_node_keys(self) -> None:
-        if any([remove_keys(self._identity, folder) for folder in KEYS]):
+        if any([remove_keys(self._identity, directory) for directory in KEYS]):
             (STATE / "secure-access").unlink(missing_ok=True)
 
     def _serve(self, wanted: StorageDirective) -> None:
-        """Have Gluster run here, for this cluster's nodes alone."""
+        """Ensure that GlusterFS is running and reachable only from this cluster's nodes."""
         _check_unused()
-        # Others than those of a copy may be any program's.
+        # Restrict only the ports in use by bricks, because other ports may belong to any process.
         ports = {GLUSTER_PORT, *_copy_ports(), *self._confined.copy_ports()}
-        rules = gluster.gateway_rules([each.address for each in wanted.members], ports)
+        rules = gluster.gateway_rules([member.address for member in wanted.members], ports)
         if rules != self._rules:
             _run("nft", "-f", "-", given=rules)
             self._rules = rules
@@ -267,7 +286,7 @@ class Gluster:
                 self._start_confined_daemon()
             if self._confined.is_running(DAEMON) and not self._confined.is_daemon_listening():
                 raise Retryable(
-                    f"glusterd isn't running; {self._confined.describe_failure(DAEMON)}"
+                    f"glusterd is not running; {self._confined.describe_failure(DAEMON)}"
                 )
         elif not _is_running(PID_FILE, "glusterd"):
             log.info("glusterd=starting")
@@ -284,11 +303,11 @@ class Gluster:
         self._end_unconfined_copy()
         move_state(STATE, self._confined.state)
         self._confined.start_daemon(self.program)
-        ends = time.monotonic() + MOUNT_DEADLINE_S
+        deadline = time.monotonic() + MOUNT_DEADLINE_S
         while not self._confined.is_daemon_listening():
-            if not self._confined.is_running(DAEMON) or time.monotonic() > ends:
+            if not self._confined.is_running(DAEMON) or time.monotonic() > deadline:
                 raise Retryable(
-                    f"glusterd hasn't started; {self._confined.describe_failure(DAEMON)}"
+                    f"glusterd failed to start; {self._confined.describe_failure(DAEMON)}"
                 )
             time.sleep(PERIOD_S)
 
@@ -299,7 +318,9 @@ class Gluster:
             _end(PID_FILE)
 
     def _retire(self) -> None:
-        """Another node has taken this one's place. Its copy is kept aside, until the next time."""
+        """Retire this node's replica after it has been replaced. Its data is kept until the next
+        retirement.
+        """
         log.info("storage=retiring")
         self._end_copy()
         for name in ("vols", "peers"):
@@ -312,7 +333,7 @@ class Gluster:
         (self._folder / "brick").rename(former)
 
     def _end_copy(self) -> None:
-        """End all programs that store here."""
+        """Stop all processes that serve this node's replica."""
         self._confined.end(DAEMON)
         self._end_unconfined_copy()
         _run("nft", "-f", "-", given="table inet skep-storage\ndelete table inet skep-storage\n")
@@ -325,8 +346,9 @@ class Gluster:
                 _end(path)
 
     def _gluster(self, *arguments: str, given: str = "", is_checked: bool = True) -> str:
-        """The output of GlusterFS's command, which is confined if its daemon is. Raises
-        Retryable."""
+        """Run `gluster`, confined if its daemon is, and return its output. Raises Retryable on
+        failure.
+        """
         arguments = ("--mode=script", *arguments)
         if not self._confines or _has_unconfined_daemon():
             return _run("gluster", *arguments, given=given, is_checked=is_checked)
@@ -336,35 +358,39 @@ class Gluster:
         return output
 
     def _seen(self) -> tuple[str, str]:
-        """Gluster's answers about its volume and about its peers. Starting its command takes longer
-        than both questions."""
+        """Return the XML output of `volume info` and `peer status`.
+
+        Both run in one invocation, because starting the command takes longer than the queries.
+        """
         output = self._gluster("--xml", given="volume info\npeer status\n", is_checked=False)
-        _, *answers = output.split("<?xml")
-        if len(answers) != 2:
+        _, *responses = output.split("<?xml")
+        if len(responses) != 2:
             raise Retryable(f"gluster: {gluster.why(output)}")
-        volume, peers = answers
+        volume, peers = responses
         return f"<?xml{volume}", f"<?xml{peers}"
 
     def _check_replaceable(self, brick: str, connected: Sequence[str]) -> None:
-        """Raise Retryable if a brick may have files that others need: managers have decided by
-        reports that are seconds old."""
+        """Raise Retryable if a brick may have files that other replicas still need.
+
+        The managers decided to replace it based on reports that are several seconds old.
+        """
         if not gluster.is_at(brick, connected):
-            # Nothing is written without both of the others, and the question would take long.
+            # Writes then require both other replicas, and the heal query would be slow.
             return
         summary = self._gluster("--xml", "volume", "heal", gluster.VOLUME, "info", "summary")
         if reason := gluster.why_not_replace(summary, brick):
             raise Retryable(reason)
 
     def _change(self, wanted: StorageDirective, growing: Path) -> None:
-        """Give Gluster's volume the copies that are wanted."""
-        folder = str(self._folder / "brick" / "files")
+        """Reconfigure the GlusterFS volume to have the desired replicas."""
+        brick_path = str(self._folder / "brick" / "files")
         has_new_peers = False
         for _ in range(COMMANDS_LIMIT):
             info, peers = self._seen()
             _check_peers(peers)
             command = gluster.next_command(
                 wanted,
-                folder,
+                brick_path,
                 gluster.read_volume(info),
                 gluster.read_peers(peers),
                 is_growing=growing.exists(),
@@ -375,29 +401,36 @@ class Gluster:
             if command[1] == "probe":
                 has_new_peers = True
             elif has_new_peers:
-                # A change that begins at once may wait for them for minutes.
-                raise Retryable("Gluster has only just met new nodes")
+                # A change started immediately after a probe can block on the new peers for minutes.
+                raise Retryable("waiting for new GlusterFS peers to connect")
             if command[1] == "add-brick":
                 growing.touch()
             if command[1] == "replace-brick":
                 self._check_replaceable(command[3], gluster.connected(peers))
             log.info("gluster=%s", " ".join(command))
             self._gluster(*command)
-        raise Retryable("Gluster doesn't come to an end with its changes")
+        raise Retryable("GlusterFS configuration did not converge")
 
     def _complete(self, growing: Path) -> None:
-        """Have new copies get what nodes wrote to the first one alone, before they knew of the
-        others: Gluster has no note of it. Raises Retryable while there may be more."""
+        """Mark for healing the writes that reached only the first replica, which GlusterFS does not
+        track.
+
+        Clients make such writes until they learn of the new replicas. Raises Retryable while more
+        can occur.
+        """
         status = self._gluster("--xml", "volume", "status", gluster.VOLUME, "clients")
         if not gluster.have_same_clients(status):
-            raise Retryable("not all nodes write to the new copies yet")
-        lacking = accuse_changed(self._folder / "brick", growing.stat().st_mtime - CLOCK_STEP_S)
-        log.info("storage=grown lacking=%d", lacking)
+            raise Retryable("not all nodes are writing to the new replicas yet")
+        count = accuse_changed(self._folder / "brick", growing.stat().st_mtime - CLOCK_STEP_S)
+        log.info("storage=grown lacking=%d", count)
         growing.unlink()
 
     def _heal(self, behind: Sequence[str]) -> None:
-        """Have Gluster give the copies at these addresses what they lack. By itself it does so when
-        one returns, which it sometimes misses, and every ten minutes."""
+        """Trigger a heal of the replicas at the addresses in `behind`.
+
+        GlusterFS heals on its own only every ten minutes and when a replica returns, which it
+        sometimes misses.
+        """
         now = time.monotonic()
         if not behind:
             self._heal_pause_s, self._heal_at = FIRST_HEAL_S, now + FIRST_HEAL_S
@@ -406,26 +439,29 @@ class Gluster:
             self._heal_pause_s = next_delay(self._heal_pause_s, LONGEST_HEAL_S)
             with contextlib.suppress(Retryable):
                 _, peers = self._seen()
-                # It would only keep others from changing the copies.
+                # Healing a disconnected replica would only block changes to the replica set.
                 if not set(behind) <= set(gluster.connected(peers)):
                     return
                 _check_peers(peers)
                 self._gluster("volume", "heal", gluster.VOLUME)
 
     def _checked(self, wanted: StorageDirective, own: int) -> StorageReport:
-        """Reports which other copies lack changes that this one has."""
+        """Return a report of which other replicas are missing changes that this replica has."""
         if wanted.applied != wanted.serial:
             return StorageReport(applied=self._applied)
-        others = [place for place in range(len(wanted.bricks)) if place != own]
+        other_indexes = [index for index in range(len(wanted.bricks)) if index != own]
         try:
-            behind = find_behind(self._folder / "brick", others)
+            behind = find_behind(self._folder / "brick", other_indexes)
         except OSError as error:
-            raise Retryable(f"this node's copy can't be read: {error}") from error
+            raise Retryable(f"cannot read this node's replica: {error}") from error
         return StorageReport(applied=self._applied, checked=wanted.round, behind=behind)
 
     def stop(self) -> None:
-        """Unmount the volume and end what runs here, while there is no agent. The node's copy
-        stays, and the next agent continues with it. Raises Retryable."""
+        """Unmount the volume and stop GlusterFS while no agent is running. Raises Retryable on
+        failure.
+
+        The node's replica is preserved for the next agent.
+        """
         if _is_mounted(self._mount):
             _run("umount", "--lazy", str(self._mount))
         _end(self._folder / "client.pid")
@@ -433,13 +469,15 @@ class Gluster:
         if (self._folder / "brick").exists():
             self._end_copy()
         self._remove_node_keys()
-        for each in (self._mount, MOUNTS):
+        for directory in (self._mount, MOUNTS):
             with contextlib.suppress(OSError):
-                each.rmdir()
+                directory.rmdir()
 
     def leave(self) -> None:
-        """Stop, and forget the node's copy, before the agent's folder is deleted. Raises
-        Retryable."""
+        """Stop GlusterFS and retire the node's replica, before the agent's directory is deleted.
+
+        Raises Retryable on failure.
+        """
         self.stop()
         if (self._folder / "brick").exists():
             self._retire()
@@ -447,7 +485,7 @@ class Gluster:
     # ------------------------------------------------------------------------------ mounting
 
     def _keep_mounted(self, wanted: StorageDirective) -> bool:
-        """Mount the volume, unless it is; whether it was mounted now."""
+        """Mount the volume if necessary, and return whether this call mounted it."""
         pid_file = self._folder / "client.pid"
         is_mounted = _is_mounted(self._mount)
         has_client = self._confined.is_running(CLIENT) or _is_running(pid_file, str(self._mount))
@@ -457,13 +495,13 @@ class Gluster:
             return False
         if is_mounted:
             _run("umount", "--lazy", str(self._mount))
-        # By this path, the node's users could run programs in all volumes, and with the rights of
-        # their owners.
+        # Otherwise, local users could use this path to run binaries in any volume with their
+        # owners' permissions.
         MOUNTS.mkdir(exist_ok=True)
         MOUNTS.chmod(0o700)
         self._mount.mkdir(parents=True, exist_ok=True)
-        log.info("storage=mounting why=%s", "its client has ended" if is_mounted else "new")
-        # The node's own copy first: it answers even while others are away.
+        log.info("storage=mounting why=%s", "client exited" if is_mounted else "new")
+        # Try the local replica first, because it responds even while other nodes are down.
         bricks = sorted(wanted.bricks, key=lambda brick: brick.node_id != self._node_id)
         options = (
             *(f"--volfile-server={brick.address}" for brick in bricks),
@@ -482,71 +520,78 @@ class Gluster:
         self._check_keys()
         try:
             self._confined.start_client(options, source, self._mount)
-            # It returns when the client serves the mount, or has ended.
+            # This blocks until the client serves the mount or exits.
             _run("stat", "--file-system", str(self._mount))
         except (Retryable, OSError) as error:
             self._confined.end(CLIENT)
             _run("umount", "--lazy", str(self._mount), is_checked=False)
             hint = error if isinstance(error, OSError) else self._confined.describe_failure(CLIENT)
-            raise Retryable(f"GlusterFS can't be mounted; {hint}") from None
+            raise Retryable(f"cannot mount GlusterFS; {hint}") from None
 
     def _mount_unconfined(self, options: Sequence[str]) -> None:
         try:
             _run("glusterfs", *options, str(self._mount))
         except Retryable:
-            # It writes the reason to its log alone.
+            # The client writes the reason only to its log.
             raise Retryable(NOT_MOUNTED) from None
-        ends = time.monotonic() + MOUNT_DEADLINE_S
+        deadline = time.monotonic() + MOUNT_DEADLINE_S
         while not _is_mounted(self._mount):
-            if time.monotonic() > ends:
+            if time.monotonic() > deadline:
                 raise Retryable(NOT_MOUNTED)
             time.sleep(PERIOD_S)
 
     def _make_volumes_folder(self) -> None:
-        """Make the folder of all volumes in what is mounted, and never underneath."""
+        """Create the `volumes` directory on the mounted file system, never on the bare mount
+        point.
+        """
         if not _is_mounted(self._mount):
             return
-        folder = os.open(self._mount, os.O_RDONLY | os.O_DIRECTORY)
+        mount_fd = os.open(self._mount, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            # It may have been unmounted since, and the descriptor shows what was opened.
-            if os.fstat(folder).st_dev != self._mount.parent.stat().st_dev:
+            # The volume may have been unmounted since the check, so verify what the descriptor
+            # refers to.
+            if os.fstat(mount_fd).st_dev != self._mount.parent.stat().st_dev:
                 with contextlib.suppress(FileExistsError):
-                    os.mkdir(VOLUMES, 0o700, dir_fd=folder)
+                    os.mkdir(VOLUMES, 0o700, dir_fd=mount_fd)
         finally:
-            os.close(folder)
+            os.close(mount_fd)
 
 
 def _check_unused() -> None:
-    """Raise Retryable if this machine's Gluster has volumes that aren't Skep's."""
-    if others := _list_foreign_volumes():
-        raise Retryable(f"this machine's Gluster has volumes of its own: {', '.join(others)}")
+    """Raise Retryable if this machine has GlusterFS volumes that Skep does not manage."""
+    if foreign := _list_foreign_volumes():
+        raise Retryable(
+            f"this machine has GlusterFS volumes that Skep does not manage: {', '.join(foreign)}"
+        )
 
 
 def _list_foreign_volumes() -> tuple[str, ...]:
-    there = STATE / "vols"
-    return gluster.own_volumes(os.listdir(there) if there.is_dir() else ())
+    directory = STATE / "vols"
+    return gluster.own_volumes(os.listdir(directory) if directory.is_dir() else ())
 
 
 def _has_unconfined_daemon() -> bool:
-    """Whether the machine's own glusterd runs, and has the cluster's volume."""
+    """Return whether the host's glusterd service is running and has the cluster's volume."""
     return _is_running(PID_FILE, "glusterd") and (STATE / "vols" / gluster.VOLUME).exists()
 
 
 def _is_mounted(folder: Path) -> bool:
-    """Whether something is mounted there. It isn't asked, since it may not answer."""
+    """Return whether `directory` is a mount point, without accessing it, since that could hang."""
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     return any(line.split()[4] == str(folder) for line in lines)
 
 
 def _check_peers(peers: str) -> None:
-    """Raise Retryable if Gluster has yet to notice that a peer is away. It notices within half a
-    minute if nothing is sent; a change made before would wait for the peer for ten minutes, and all
-    others for that change."""
+    """Raise Retryable if a peer is down but GlusterFS still considers it connected.
+
+    GlusterFS notices within half a minute if the connection is idle. A change started before then
+    would wait ten minutes for the peer, and block all other changes.
+    """
     for address in gluster.connected(peers):
         try:
             socket.create_connection((address, GLUSTER_PORT), ANSWER_S).close()
         except OSError:
-            raise Retryable(f"Gluster has yet to notice that {address} is away") from None
+            raise Retryable(f"waiting for GlusterFS to detect that {address} is down") from None
 
 
 def _pid_of(pid_file: Path) -> int:
@@ -557,7 +602,7 @@ def _pid_of(pid_file: Path) -> int:
 
 
 def _is_running(pid_file: Path, word: str) -> bool:
-    """Whether the process of a file still runs, whose command line has this word."""
+    """Return whether the process in `pid_file` is running and has `word` in its command line."""
     pid = _pid_of(pid_file)
     try:
         return pid > 0 and word in Path(f"/proc/{pid}/cmdline").read_text()
@@ -566,7 +611,7 @@ def _is_running(pid_file: Path, word: str) -> bool:
 
 
 def _copy_ports() -> Iterator[int]:
-    """The ports of the copies that run here."""
+    """Yield the ports of the unconfined bricks running on this node."""
     for pid_file in BRICKS.glob("*/*.pid"):
         with contextlib.suppress(OSError):
             line = Path(f"/proc/{_pid_of(pid_file)}/cmdline").read_text()
@@ -575,24 +620,24 @@ def _copy_ports() -> Iterator[int]:
 
 
 def _end(pid_file: Path) -> None:
-    """End a process of Gluster, and wait for it."""
+    """Terminate a GlusterFS process and wait for it to exit."""
     pid = _pid_of(pid_file)
     if not _is_running(pid_file, "gluster"):
         return
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, 15)
-    ends = time.monotonic() + MOUNT_DEADLINE_S
-    while _is_running(pid_file, "gluster") and time.monotonic() < ends:
+    deadline = time.monotonic() + MOUNT_DEADLINE_S
+    while _is_running(pid_file, "gluster") and time.monotonic() < deadline:
         time.sleep(PERIOD_S)
 
 
 def _run(*command: str, given: str = "", is_checked: bool = True) -> str:
-    """A command's output. Raises Retryable with the reason if it fails."""
+    """Run a command and return its output. Raises Retryable with the reason if it fails."""
     environ = {**os.environ, "PATH": f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin"}
-    # Not by pipes, which daemons keep open.
+    # Use files instead of pipes, which daemons would keep open.
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 command,
                 input=given,
                 stdout=output,
@@ -606,7 +651,7 @@ def _run(*command: str, given: str = "", is_checked: bool = True) -> str:
             raise Retryable(f"{command[0]}: {error}") from error
         output.seek(0)
         errors.seek(0)
-        said = output.read()
-        if done.returncode and is_checked:
-            raise Retryable(f"{command[0]}: {gluster.why(errors.read() or said)}")
-        return said
+        stdout = output.read()
+        if result.returncode and is_checked:
+            raise Retryable(f"{command[0]}: {gluster.why(errors.read() or stdout)}")
+        return stdout

@@ -1,10 +1,10 @@
-"""The keys and certificates of GlusterFS: its own, and those it trusts.
+"""Manages the TLS key, certificate and trusted roots of GlusterFS.
 
-It reads these files for each new connection, and keeps the connections that it has: another
-certificate or another root interrupts no mount.
+GlusterFS reads these files for each new connection and keeps existing connections open, so rotating
+a certificate or root does not interrupt any mount.
 
-Other nodes can read what a confined GlusterFS can, so it has a key of its own, which Skep accepts
-for nothing. An unconfined one has the node's.
+Other nodes can read anything that a confined GlusterFS can, so it gets a dedicated key that Skep
+does not accept for anything else. An unconfined GlusterFS uses the node's key.
 """
 
 from __future__ import annotations
@@ -17,16 +17,18 @@ from skep.domain.identity import IssuedIdentity
 from skep.identity import certificates
 from skep.identity.adapters.credentials import replace_file
 
-# Roots first: what is presented next may be signed by the newest one.
+# Roots are written first, because the new certificate may be signed by the latest root.
 ENDINGS = ("ca", "key", "pem")
 _END = b"-----END CERTIFICATE-----\n"
-# How often managers of release 0.2.0 are asked again.
+# How often to retry the request if the managers run version 0.2.0.
 RETRY_S = 60.0
 
 
 class OwnKeys:
-    """The keys of a confined GlusterFS in `directory`, which belongs to the user `uid`. `identity`
-    is the node's directory. Methods block and raise OSError."""
+    """The keys of a confined GlusterFS, stored in `directory` and owned by user `uid`.
+
+    `identity` is the node's identity directory. Methods block and raise OSError on failure.
+    """
 
     def __init__(self, identity: Path, directory: Path, uid: int) -> None:
         self._identity = identity
@@ -42,11 +44,13 @@ class OwnKeys:
 
     @property
     def are_nodes(self) -> bool:
-        """Whether it has the node's key, because the managers could not certify its own."""
+        """Whether GlusterFS uses the node's key, because the managers could not certify a dedicated
+        key.
+        """
         return _read(self._directory / "glusterfs.key") == _read(self._identity / "key.pem")
 
     def key_to_certify(self) -> bytes:
-        """Return the public key (PEM) if it needs a certificate now, or else b""."""
+        """Return the public key (PEM) if it needs a new certificate, or b"" otherwise."""
         has_roots = _read(self._directory / "glusterfs.ca") == _read(self._identity / "ca.pem")
         if self.exist and has_roots and not (self.are_nodes and time.monotonic() > self._retry_at):
             return b""
@@ -55,14 +59,17 @@ class OwnKeys:
         return certificates.public_key(self._key.read_bytes())
 
     def accept(self, issued: IssuedIdentity) -> None:
-        """Install the managers' response. Those of release 0.2.0 send no certificate."""
+        """Install the certificate that the managers issued. Version 0.2.0 managers do not issue
+        one.
+        """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         os.chown(self._directory, self._uid, self._uid)
         if not issued.storage:
             self._retry_at = time.monotonic() + RETRY_S
             write_keys(self._identity, self._directory)
             return
-        # Roots first, but not identical to the node's until the end: an interruption is noticed.
+        # Write the roots first, but make them differ from the node's until the last step, so that
+        # an interruption is detected.
         roots = self._directory / "glusterfs.ca"
         replace_file(roots, issued.roots + b"\n")
         replace_file(self._directory / "glusterfs.key", self._key.read_bytes())
@@ -75,31 +82,43 @@ def _read(path: Path) -> bytes:
 
 
 def write_keys(identity: Path, folder: Path) -> None:
-    """Take what the node has in its `identity` folder. Raises OSError."""
+    """Copy the node's key and certificates from `identity` to `directory`. Raises OSError on
+    failure.
+    """
     contents = (
         (identity / "ca.pem").read_bytes(),
         (identity / "key.pem").read_bytes(),
         _presented(identity),
     )
-    for ending, data in zip(ENDINGS, contents, strict=True):
-        path = folder / f"glusterfs.{ending}"
+    for extension, data in zip(ENDINGS, contents, strict=True):
+        path = folder / f"glusterfs.{extension}"
         if not path.exists() or path.read_bytes() != data:
             replace_file(path, data)
 
 
 def remove_keys(identity: Path, folder: Path) -> bool:
-    """Delete what was taken from there; whether there was anything. Raises OSError."""
-    own, taken = identity / "key.pem", folder / "glusterfs.key"
-    if not own.exists() or not taken.exists() or own.read_bytes() != taken.read_bytes():
+    """Delete the files that `write_keys` copied, and return whether there were any.
+
+    Raises OSError on failure.
+    """
+    node_key, copied_key = identity / "key.pem", folder / "glusterfs.key"
+    if (
+        not node_key.exists()
+        or not copied_key.exists()
+        or node_key.read_bytes() != copied_key.read_bytes()
+    ):
         return False
-    for ending in ENDINGS:
-        (folder / f"glusterfs.{ending}").unlink(missing_ok=True)
+    for extension in ENDINGS:
+        (folder / f"glusterfs.{extension}").unlink(missing_ok=True)
     return True
 
 
 def _presented(identity: Path) -> bytes:
-    """The certificate that lives as long as the root, so that GlusterFS doesn't depend on renewals.
-    While roots are exchanged, the other one has beside it what nodes need that trust only the
-    older root."""
-    _, _, beside = (identity / "cert.pem").read_bytes().partition(_END)
-    return (identity / "renewal.pem").read_bytes() + beside
+    """Return the certificate that is valid as long as the root, so that GlusterFS needs no
+    renewals.
+
+    During a root rotation, it is followed by the extra certificates in cert.pem, which nodes that
+    trust only the old root need.
+    """
+    _, _, intermediates = (identity / "cert.pem").read_bytes().partition(_END)
+    return (identity / "renewal.pem").read_bytes() + intermediates

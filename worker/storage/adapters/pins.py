@@ -1,14 +1,15 @@
-"""Local paths for shared volumes, which no other node can redirect.
+"""Pins shared volumes to local paths that other nodes cannot redirect.
 
-A container engine takes a path and follows the links in it, and any node can put a link in place
-of a shared volume's directory. So the engine gets a bind mount that was made from an open
-directory. Each volume has:
+A container engine follows symlinks in the paths it is given, and any node can replace a shared
+volume's directory with a symlink. The engine therefore gets a bind mount that was created from an
+open directory. Each volume has:
 
-    current      a link to the newest mount: the path that the engine gets
-    mount-*      the mounts; a volume that was recreated or remounted gets another
-    tasks/ID     the tasks that need them
+    current      symlink to the latest mount; the path that is passed to the engine
+    mount-*      bind mounts; a recreated or remounted volume gets a new one
+    tasks/ID     the tasks that use the mounts
 
-They are in /run, because whatever deletes the agent's directory would delete the volumes' files."""
+Pins are in /run, because deleting the agent's directory would otherwise delete the volumes' data.
+"""
 
 from __future__ import annotations
 
@@ -28,21 +29,26 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Pins:
-    """The pinned volumes of the node whose own storage is in `own`. Methods block, need root, and
-    raise OSError."""
+    """The pinned volumes of the node with local storage directory `local_dir`.
+
+    Methods block, require root, and raise OSError on failure.
+    """
 
     def __init__(self, own: str) -> None:
         digest = hashlib.sha256(os.fsencode(os.path.realpath(own))).hexdigest()
         self._directory = PINS / digest[:16]
-        # Never held while a file server is asked, which may not answer.
+        # Never held while accessing a file server, which could hang.
         self._lock = threading.Lock()
 
     def pin(self, name: str, directory: str, task_id: str) -> str:
-        """Return a path that leads to what `directory` is now, until the task is released."""
+        """Return a path that refers to the current target of `directory` until the task is
+        released.
+        """
         volume = self._directory / name
         current = volume / "current"
         with self._lock:
-            # Other users could run the volumes' programs, with their owners' permissions.
+            # Otherwise, local users could run binaries in the volumes with their owners'
+            # permissions.
             PINS.mkdir(mode=0o700, exist_ok=True)
             (volume / "tasks").mkdir(parents=True, exist_ok=True)
             (volume / "tasks" / task_id).touch()

@@ -1,11 +1,12 @@
-"""Runs a program that other nodes may control: `python -m ...sandbox SETTINGS COMMAND...`.
+"""Runs an untrusted command in a sandbox: `python -m ...sandbox SETTINGS COMMAND...`.
 
-SETTINGS is a `Sandbox` as a JSON list. The program sees the machine's programs and libraries
-read-only, and the directories that it is given. It cannot execute files or open devices in those;
-it can execute what it writes to its standard streams, if they are files. It shares the machine's
-network, but no processes, IPC objects or sockets in the file system. It is the first process of a
-pid namespace, and a child of this one, which must start as root. This module imports little, since
-each command of GlusterFS goes through it."""
+SETTINGS is a `Sandbox` encoded as a JSON list. The command, which other nodes may control, sees the
+host's binaries and libraries read-only, plus the directories it is given. It cannot execute files
+or open devices in those directories, but it can execute what it writes to its standard streams if
+they are files. It shares the host's network, but not its processes, IPC objects or file system
+sockets. It runs as PID 1 of a new namespace and as a child of this process, which must start as
+root. This module keeps its imports small because every GlusterFS command goes through it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ _ROOT = "/mnt"
 _SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64")
 _RESERVED_PORTS = "net/ipv4/ip_local_reserved_ports"
 _DEVICES = {"null": (1, 3), "zero": (1, 5), "random": (1, 8), "urandom": (1, 9), "fuse": (10, 229)}
-# CHOWN, DAC_OVERRIDE, FOWNER, FSETID and MKNOD for the files of all users; SYS_ADMIN for their
+# CHOWN, DAC_OVERRIDE, FOWNER, FSETID and MKNOD to manage all users' files, and SYS_ADMIN for their
 # `trusted.*` attributes.
 _CAPABILITIES = (0, 1, 3, 4, 27, 21)
 _RDONLY, _NOSUID, _NODEV, _NOEXEC, _REMOUNT, _BIND = 1, 2, 4, 8, 32, 0x1000
@@ -40,30 +41,34 @@ _NEW_PIDS, _PR_SET_PDEATHSIG = 0x20000000, 1
 _PR_CAPBSET_READ, _PR_CAPBSET_DROP, _CAPABILITY_VERSION = 23, 24, 0x20080522
 _LANDLOCK_CREATE, _LANDLOCK_ADD_RULE, _LANDLOCK_RESTRICT = 444, 445, 446
 _LANDLOCK_VERSION, _RULE_PATH_BENEATH, _SCOPE_ABSTRACT_SOCKETS = 1, 1, 1
-# All rights from EXECUTE to REFER.
+# All access rights from EXECUTE through REFER.
 _FILE_ACCESS, _ACCESS_TRUNCATE = (1 << 14) - 1, 1 << 14
-# Linux 5.19, 6.2 and 6.12. Before the first, no file can be moved to another directory.
+# Linux 5.19, 6.2 and 6.12. Before 5.19, Landlock does not allow moving a file to another directory.
 _ABI_WITH_REFER, _ABI_WITH_TRUNCATE, _ABI_WITH_SCOPES = 2, 3, 6
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Sandbox(NamedTuple):
-    """A confined program's view. `writable` and `readable` map its directories to the machine's.
-    `files` maps paths to the text of read-only files, which may hide the machine's programs. With
-    `uid` 0 it has the capabilities of a file server, otherwise none. If it `sees_processes`, its
-    /proc lists the machine's; `uid` must then be one that nothing else uses."""
+    """What a sandboxed command can see and do."""
 
     writable: Mapping[str, str]
+    """Maps writable directories in the sandbox to host directories."""
     readable: Mapping[str, str]
+    """Maps read-only directories in the sandbox to host directories."""
     files: Mapping[str, str]
+    """Maps paths to the contents of read-only files, which may shadow host binaries."""
     uid: int = 0
+    """User to run as. User 0 gets the capabilities of a file server; other users get none."""
     sees_processes: bool = False
+    """Whether /proc lists the host's processes. If so, nothing else may use `uid`."""
 
 
 def main() -> None:
-    """Run the command, and exit with its code, or with EXIT_NOT_CONFINED. SIGTERM is passed on; if
-    this process is killed, so is everything inside."""
+    """Run the command and exit with its exit code, or with EXIT_NOT_CONFINED if the sandbox fails.
+
+    SIGTERM is forwarded to the command. If this process is killed, so is everything in the sandbox.
+    """
     sandbox, command = Sandbox(*json.loads(sys.argv[1])), sys.argv[2:]
     try:
         syscalls = SyscallFilter()
@@ -79,7 +84,7 @@ def main() -> None:
             syscalls.load()
             os.execve(command[0], command, {"PATH": PATH})
     except OSError as error:
-        print(f"it cannot be confined: {error}", file=sys.stderr)
+        print(f"cannot create its sandbox: {error}", file=sys.stderr)
         sys.exit(EXIT_NOT_CONFINED)
     signal.signal(signal.SIGTERM, lambda number, _: os.kill(child, number))
     os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) & 0xFF)
@@ -88,7 +93,7 @@ def main() -> None:
 def _enter(sandbox: Sandbox) -> None:
     if not sandbox.sees_processes:
         _mount_proc()
-    # Without a controlling terminal, it cannot interfere with an admin's.
+    # Drop the controlling terminal, so that the command cannot interfere with an admin's terminal.
     os.setsid()
     os.chdir(_ROOT)
     _check(_libc.pivot_root(b".", b"."), "pivot_root")
@@ -96,15 +101,17 @@ def _enter(sandbox: Sandbox) -> None:
     os.chdir("/")
     _enter_landlock_domain()
     _drop_privileges(sandbox.uid)
-    # Only now, since a change of user resets it.
+    # Set this last, because changing the user resets it.
     _check(_libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)), "prctl")
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
 
 
 def _mount_proc() -> None:
-    """Mount the processes of the caller's pid namespace, and hide the rest of /proc. GlusterFS
-    needs cpuinfo, the reserved ports, and to write the names of its threads."""
+    """Mount /proc for the caller's PID namespace, and hide everything but the process entries.
+
+    GlusterFS also needs to read cpuinfo and the reserved ports, and to write its thread names.
+    """
     _mount("proc", f"{_ROOT}/proc", _INERT, "proc")
     for entry in list(os.scandir(f"{_ROOT}/proc")):
         if entry.name == "cpuinfo":
@@ -116,7 +123,7 @@ def _mount_proc() -> None:
 
 
 def _build_root(sandbox: Sandbox) -> None:
-    # Opened first, since they may be below _ROOT.
+    # Open these first, because they may be under _ROOT.
     directories = [
         (target, os.open(source, os.O_PATH | os.O_DIRECTORY), flags)
         for sources, flags in ((sandbox.writable, _INERT), (sandbox.readable, _INERT | _RDONLY))
@@ -130,7 +137,7 @@ def _build_root(sandbox: Sandbox) -> None:
             _bind(path, path, _RDONLY | _NOSUID | _NODEV)
     for path in ("/dev", "/proc", "/tmp", "/run", "/var", "/mnt", "/empty"):
         os.mkdir(_ROOT + path)
-    # Admins keep configuration there.
+    # Hide /usr/local, where admins may keep configuration.
     if os.path.isdir("/usr/local"):
         _bind(f"{_ROOT}/empty", "/usr/local", _INERT | _RDONLY)
     os.symlink("/run", f"{_ROOT}/var/run")
@@ -143,7 +150,7 @@ def _build_root(sandbox: Sandbox) -> None:
         files = {f"/settings/{_RESERVED_PORTS}": ports.read(), **sandbox.files}
     for number, (path, text) in enumerate(files.items()):
         _add_file(path, text, f"/file-{number}")
-    # Last, so that nothing is done as root in a directory that the program has written to.
+    # Mount these last, so that root never operates in a directory that the command has written to.
     for target, fd, flags in directories:
         _bind(f"/proc/self/fd/{fd}", target, flags)
         os.close(fd)
@@ -174,12 +181,15 @@ def _mount(source: str, target: str, flags: int, kind: str = "", options: str = 
 
 
 def _enter_landlock_domain() -> None:
-    """Deny opening anything outside the sandbox's root, even through a directory descriptor from
-    another sandbox, or through /proc/PID of a process with the same user. Also hide abstract Unix
-    sockets, which belong to the network, where the kernel can. See landlock(7)."""
+    """Deny access to files outside the sandbox's root; see landlock(7).
+
+    This also covers access through a directory descriptor from another sandbox, or through
+    /proc/PID of a process with the same user. If the kernel supports it, abstract Unix sockets,
+    which belong to the network namespace, are hidden too.
+    """
     abi = _libc.syscall(_LANDLOCK_CREATE, None, ctypes.c_size_t(0), _LANDLOCK_VERSION)
     if abi < _ABI_WITH_REFER:
-        raise OSError("Landlock of Linux 5.19 or later is missing or disabled")
+        raise OSError("Landlock is missing or disabled (requires Linux 5.19 or later)")
     scopes = _SCOPE_ABSTRACT_SOCKETS if abi >= _ABI_WITH_SCOPES else 0
     access = _FILE_ACCESS | (_ACCESS_TRUNCATE if abi >= _ABI_WITH_TRUNCATE else 0)
     attributes = struct.pack("QQQ", access, 0, scopes)
@@ -194,12 +204,12 @@ def _enter_landlock_domain() -> None:
 
 
 def _drop_privileges(uid: int) -> None:
-    kept = _CAPABILITIES if uid == 0 else ()
+    retained = _CAPABILITIES if uid == 0 else ()
     mask = 0
     for capability in range(64):
         if _libc.prctl(_PR_CAPBSET_READ, ctypes.c_ulong(capability)) != 1:
             continue
-        if capability in kept:
+        if capability in retained:
             mask |= 1 << capability
         else:
             _check(_libc.prctl(_PR_CAPBSET_DROP, ctypes.c_ulong(capability)), "prctl")

@@ -1,4 +1,4 @@
-"""A node's storage: finds the driver of a volume, and says what tasks mount of it."""
+"""A node's storage: looks up volume drivers and resolves the mount sources for tasks."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from skep.worker.storage.core.entering import path_below
 
 # Docker's `local` driver with options: NFS, CIFS, or anything else that mount(2) can mount.
 #
-# The options mean what they mean to Docker, which passes them to the kernel as they are.
+# As in Docker, the options are passed to the kernel unchanged.
 
 _ADDRESS = "addr="
 
 
 class Mounted:
-    """See `skep.worker.storage.core.driver.StorageDriver`."""
+    """A `StorageDriver` equivalent to Docker's `local` driver with mount options."""
 
     def __init__(self, _places: DriverPlaces) -> None:
         pass
@@ -41,35 +41,35 @@ class Mounted:
         return ""
 
     def create(self, volume: VolumeSpec) -> None:
-        """See `StorageDriver.create`."""
+        """Do nothing, because the file system already exists."""
 
     def mount(self, volume: VolumeSpec) -> MountSource:
         device = lookup(volume.options, "device")
         if not device:
-            raise Rejected(f"volume {volume.name}: the option 'device' says what to mount")
-        words = (lookup(volume.options, "o") or "").split(",")
+            raise Rejected(f"volume {volume.name}: the 'device' option is required")
+        options = (lookup(volume.options, "o") or "").split(",")
         return MountSource(
             device=device,
             type=lookup(volume.options, "type") or "none",
-            options=",".join(filter(None, map(_resolved, words))),
+            options=",".join(filter(None, map(_resolved, options))),
         )
 
     def unmount(self, volume: VolumeSpec) -> None:
-        """See `StorageDriver.unmount`."""
+        """Do nothing, because `mount` mounts nothing on the node."""
 
     def remove(self, volume: VolumeSpec) -> None:
-        raise Rejected(f"volume {volume.name}: its files are not Skep's to delete")
+        raise Rejected(f"cannot delete the data of volume {volume.name}: it is not managed by Skep")
 
 
 def _resolved(option: str) -> str:
-    """The kernel wants an address where people write a name."""
+    """Resolve the host name in an `addr=` option, because the kernel requires an IP address."""
     if not option.startswith(_ADDRESS):
         return option
     name = option.removeprefix(_ADDRESS)
     try:
         return _ADDRESS + str(socket.getaddrinfo(name, None)[0][4][0])
     except OSError as error:
-        raise Retryable(f"{name} can't be resolved: {error.strerror}") from None
+        raise Retryable(f"cannot resolve {name}: {error.strerror}") from None
 
 
 Make = Callable[[DriverPlaces], StorageDriver]
@@ -80,8 +80,10 @@ _OWN: Mapping[str, Make] = {LOCAL: local, _MOUNTED: Mounted, SHARED: shared}
 
 
 class Storage:
-    """See the module. Methods block, and raise what drivers raise. `places` are the folders for
-    drivers."""
+    """The storage drivers of one node. `places` holds the directories that drivers can use.
+
+    Methods block and propagate the drivers' errors.
+    """
 
     def __init__(self, places: DriverPlaces) -> None:
         self.places = places
@@ -89,18 +91,19 @@ class Storage:
         self._pins = Pins(places.own)
 
     def driver(self, name: str, *, has_options: bool = False) -> StorageDriver | None:
-        """The driver of this name; None if it is none of Skep's, but perhaps a container
-        engine's."""
+        """Return a driver by name, or None if it is not a Skep driver. It may then be a container
+        engine's driver.
+        """
         name = name or LOCAL
         if name == LOCAL and has_options:
             name = _MOUNTED
         if name not in self._drivers:
-            make = _OWN.get(name) or _installed(name)
-            self._drivers[name] = None if make is None else make(self.places)
+            factory = _OWN.get(name) or _installed(name)
+            self._drivers[name] = None if factory is None else factory(self.places)
         return self._drivers[name]
 
     def is_engines(self, mount: Mount) -> bool:
-        """Whether a container engine mounts it by itself."""
+        """Return whether the container engine handles this mount itself."""
         return (
             mount.kind is not MountKind.VOLUME
             or mount.driver in ("", LOCAL)
@@ -108,16 +111,19 @@ class Storage:
         )
 
     def source(self, mount: Mount, owner: tuple[int, int] | None = None) -> MountSource:
-        """The source to mount for a task's volume, which is created first if necessary. A new one
-        belongs to `owner`. Other nodes can redirect the path of a shared volume: use it only
-        through `open_directory`, `pin` or `skep.worker.storage.core.entering`."""
-        if mount.source and (why := why_invalid_name(mount.source)):
-            raise Rejected(why)
+        """Return the mount source for a task's volume, creating the volume for `owner` if
+        necessary.
+
+        Other nodes can redirect the path of a shared volume, so access it only through
+        `open_directory`, `pin` or `skep.worker.storage.core.entering`.
+        """
+        if mount.source and (reason := why_invalid_name(mount.source)):
+            raise Rejected(reason)
         driver = self.driver(mount.driver, has_options=bool(mount.driver_options))
         if driver is None:
             raise Rejected(
-                f"volume {mount.source}: this node has no storage driver '{mount.driver}'; it may "
-                "be one of a container engine, or the package with it is missing"
+                f"volume {mount.source}: storage driver '{mount.driver}' not found on this node; "
+                "it may be a container engine driver, or its package may not be installed"
             )
         volume = VolumeSpec(
             name=mount.source, options=mount.driver_options, labels=mount.labels, owner=owner
@@ -127,17 +133,24 @@ class Storage:
 
     @contextlib.contextmanager
     def open_directory(self, device: str) -> Iterator[str]:
-        """Yield a path to a source's directory that other nodes cannot redirect, valid in this
-        process. Raises OSError, also if a link is in place of a shared volume."""
-        if below := path_below(self.places.shared, device):
-            with open_beneath(self.places.shared, below) as directory:
+        """Yield a path to a source's directory that other nodes cannot redirect.
+
+        The path is valid only in this process. Raises OSError on failure, including when a shared
+        volume has been replaced by a symlink.
+        """
+        if relative := path_below(self.places.shared, device):
+            with open_beneath(self.places.shared, relative) as directory:
                 yield directory
         else:
             yield device
 
     def pin(self, mount: Mount, task_id: str) -> MountSource:
-        """Like `source`, but other nodes cannot redirect it, so a container engine may get it. It
-        is valid until `release`. An agent that is not root cannot mount, and only checks it."""
+        """Return a mount source that other nodes cannot redirect, and that is safe to pass to a
+        container engine.
+
+        The source is valid until `release`. A non-root agent cannot mount, so it only validates the
+        path.
+        """
         source = self.source(mount)
         if not path_below(self.places.shared, source.device):
             return source
@@ -147,31 +160,35 @@ class Storage:
                     return source
                 return source._replace(device=self._pins.pin(mount.source, directory, task_id))
         except OSError as error:
-            why = (
-                "a link or file is in its place" if error.errno == errno.ENOTDIR else error.strerror
+            reason = (
+                "it has been replaced by a symlink or file"
+                if error.errno == errno.ENOTDIR
+                else error.strerror
             )
-            raise Retryable(f"volume {mount.source}: {source.device}: {why}") from error
+            raise Retryable(f"volume {mount.source}: {source.device}: {reason}") from error
 
     def release(self, task_id: str) -> None:
-        """Undo `pin` for all volumes of a task. Raises Retryable."""
+        """Undo `pin` for all volumes of a task. Raises Retryable on failure."""
         try:
             if os.geteuid() == 0:
                 self._pins.release(task_id)
         except OSError as error:
-            raise Retryable(f"its shared volumes can't be unmounted: {error}") from error
+            raise Retryable(f"cannot unmount the task's shared volumes: {error}") from error
 
     def why_not_ready(self, name: str = SHARED) -> str:
-        """Why volumes of this driver can't be used at present; "" if they can."""
+        """Return the reason why a driver's volumes are currently unusable, or "" if they are
+        usable.
+        """
         driver = self.driver(name)
-        return f"there is no storage driver '{name}'" if driver is None else driver.ready()
+        return f"storage driver '{name}' not found" if driver is None else driver.ready()
 
 
 def _installed(name: str) -> Make | None:
-    """A driver of another package."""
-    # Few nodes need it, and it takes 2 MB.
+    """Return the factory of a driver that another package provides, or None."""
+    # Imported lazily: few nodes need it, and it uses 2 MB of memory.
     from importlib.metadata import entry_points
 
-    found: Make | None = None
-    for each in entry_points(group=ENTRY_POINTS, name=name):
-        found = each.load()
-    return found
+    factory: Make | None = None
+    for entry_point in entry_points(group=ENTRY_POINTS, name=name):
+        factory = entry_point.load()
+    return factory

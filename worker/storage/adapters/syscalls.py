@@ -13,7 +13,7 @@ import termios
 
 FUSE_DEV_IOC_CLONE = 0x8004E500
 
-# Names that an architecture lacks are skipped.
+# System calls that do not exist on an architecture are skipped.
 _ALLOWED = """
     accept accept4 access alarm arch_prctl bind brk capget chdir chmod chown clock_getres
     clock_gettime clock_nanosleep close close_range connect copy_file_range creat dup dup2 dup3
@@ -39,10 +39,10 @@ _ALLOW, _ERRNO = 0x7FFF0000, 0x00050000
 _MASKED_EQUAL, _ALL_BITS = 7, 0xFFFFFFFF
 _NAMESPACE_FLAGS = 0x7E020000
 _PR_SET_NAME = 15
-# Advice from 32 on is privileged.
+# madvise values of 32 and above are privileged.
 _PRIVILEGED_ADVICE = 0xFFFFFFE0
 _IOCTLS = (termios.FIONREAD, termios.FIONBIO, termios.FIOCLEX, FUSE_DEV_IOC_CLONE)
-# A call, and (argument, mask, value) for each condition under which it is allowed.
+# Each entry is a system call and the (argument, mask, value) conditions under which it is allowed.
 _CONDITIONAL = (
     ("clone", ((0, _NAMESPACE_FLAGS, 0),)),
     ("prctl", ((0, _ALL_BITS, _PR_SET_NAME),)),
@@ -66,7 +66,9 @@ class _Comparison(ctypes.Structure):
 
 
 class SyscallFilter:
-    """The filter. Create it while the machine's libraries are visible. Raises OSError."""
+    """The seccomp filter. Create it while the host's libraries are visible. Raises OSError on
+    failure.
+    """
 
     def __init__(self) -> None:
         self._library = ctypes.CDLL("libseccomp.so.2")
@@ -81,7 +83,7 @@ class SyscallFilter:
         self._add(_ERRNO | errno.EPERM, "mount", ())
 
     def load(self) -> None:
-        """Apply it to this process and its descendants, and set no_new_privs."""
+        """Apply the filter to this process and its descendants, and set no_new_privs."""
         _check(self._library.seccomp_load(self._context))
 
     def _add(self, action: int, name: str, conditions: tuple[tuple[int, int, int], ...]) -> None:

@@ -1,1 +1,1 @@
-"""The interface of storage drivers."""
+"""The storage driver interface and pure storage logic."""

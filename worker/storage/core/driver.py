@@ -1,7 +1,8 @@
-"""The interface of storage drivers.
+"""The storage driver interface.
 
-A driver is a small class. Packages of others offer theirs as an entry point of the group
-`skep.storage`, named like the driver: a function that takes `DriverPlaces` and returns it.
+A driver is a small class. A third-party package registers one as an entry point in the
+`skep.storage` group, under the driver's name. The entry point is a function that takes
+`DriverPlaces` and returns the driver.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ ENTRY_POINTS = "skep.storage"
 
 
 class DriverPlaces(NamedTuple):
-    """The folders that drivers may use: `own` for what exists on this node alone, and `shared`,
-    which all nodes see, or "" if there is none."""
+    """The directories that drivers can use."""
 
     own: str
+    """Directory for node-local data."""
     shared: str = ""
+    """Directory that all nodes share, or "" if there is none."""
 
 
 class VolumeSpec(Struct, frozen=True, kw_only=True):
-    """A volume. `owner` is the user and the group to whom the files of a new one belong; without it
-    they are root's."""
+    """A volume. `owner` is the user and group that own a new volume's files, and defaults to
+    root.
+    """
 
     name: str
     options: Pairs = ()
@@ -32,8 +35,10 @@ class VolumeSpec(Struct, frozen=True, kw_only=True):
 
 
 class MountSource(NamedTuple):
-    """The source of a mount, in the words of mount(8) and of Docker's `local` driver. By default it
-    is a folder of the node, `device`."""
+    """The source of a mount, in the terms of mount(8) and Docker's `local` driver.
+
+    The default is a bind mount of the node directory `device`.
+    """
 
     device: str
     type: str = "none"
@@ -41,21 +46,29 @@ class MountSource(NamedTuple):
 
 
 class StorageDriver(Protocol):
-    """Keeps volumes. Its methods may block, and are called in threads. They raise Rejected for what
-    can never work on this node, and Retryable for what may later."""
+    """A provider of volumes.
+
+    Methods may block and are called in threads. They raise Rejected for permanent failures on this
+    node, and Retryable for temporary failures.
+    """
 
     def ready(self) -> str:
-        """Why no volume can be used on this node at present; "" if they can."""
+        """Return the reason why volumes are currently unusable on this node, or "" if they are
+        usable.
+        """
 
     def create(self, volume: VolumeSpec) -> None:
-        """Create a volume, unless it exists. Called before each task that uses it."""
+        """Create a volume if it does not exist. Called before each task that uses it."""
 
     def mount(self, volume: VolumeSpec) -> MountSource:
-        """The source to mount into a task. It is mounted for each task, and unmounted at the task's
-        end; what this method itself mounts on the node stays until `unmount`."""
+        """Return the source to mount into a task.
+
+        The source is mounted for each task and unmounted when the task exits. Anything that this
+        method mounts on the node stays mounted until `unmount`.
+        """
 
     def unmount(self, volume: VolumeSpec) -> None:
-        """Undo what `mount` did on this node. No task uses the volume."""
+        """Undo the effects of `mount` on this node. Called only when no task uses the volume."""
 
     def remove(self, volume: VolumeSpec) -> None:
-        """Delete a volume's files. No task of any node uses it."""
+        """Delete a volume's data. Called only when no task on any node uses it."""

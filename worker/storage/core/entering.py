@@ -1,8 +1,9 @@
-"""Shell commands that enter a shared volume without following a link.
+"""Builds shell commands that change into a shared volume without following symlinks.
 
-Any node can replace `volumes` or `volumes/NAME` in the shared directory with a symbolic link, at
-any moment. So a script enters the directory first, asks the kernel where it is, and from then on
-names it only as `.`."""
+Any node can replace `volumes` or `volumes/NAME` in the shared directory with a symlink at any time.
+A script therefore changes into the directory first, verifies its physical path, and from then on
+refers to it only as `.`.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +12,20 @@ from shlex import quote
 
 
 def path_below(shared: str, device: str) -> str:
-    """Return the path of `device` relative to the shared directory; "" if it is not below it, or if
-    `shared` is ""."""
+    """Return the path of `device` relative to `shared`, or "" if it is outside or `shared` is
+    empty.
+    """
     path = PurePosixPath(device)
     is_below = shared != "" and PurePosixPath(shared) in path.parents
     return str(path.relative_to(shared)) if is_below else ""
 
 
 def enter_command(shared: str, below: str) -> str:
-    """Return a command that changes to the directory `below` in `shared`, and fails with a message
-    if a link led there. `shared` itself is the admin's choice, and may contain links."""
+    """Return a command that changes to the directory `relative` in `shared`.
+
+    The command fails with a message if the path goes through a symlink. `shared` itself is chosen
+    by the admin and may contain symlinks.
+    """
     message = quote(f"{shared}/{below} is reached through a symbolic link")
     return (
         f'{{ cd -P -- {quote(shared)} && _skep_path="$(pwd -P)"/{quote(below)} && '
