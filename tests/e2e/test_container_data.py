@@ -275,7 +275,7 @@ def test_a_lost_volume_continues_only_with_files_that_exist(site: Site) -> None:
     site.skep("volume", "backup", volume, archive)
     site.skep("node", "rm", "--force", home)
     rejected = site.cluster.run("volume", "restore", volume, "--existing", "--node", other)
-    assert (rejected.returncode, "no files on this node" in rejected.stderr) == (5, True)
+    assert (rejected.returncode, "no data on this node" in rejected.stderr) == (5, True)
     assert site.cluster.running("bank_db") == []
     site.skep("volume", "restore", volume, archive)
     site.skep("service", "wait", "bank_db")

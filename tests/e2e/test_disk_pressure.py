@@ -162,7 +162,7 @@ def test_a_growing_volume_causes_warnings_and_costs_only_replaceable_images(
 
         eventually(is_image_removed, CONVERGED_S, "the image of a live registry is removed")
     node.fill_volume(87)
-    warning = f"the disk of {node.docker.data} is over 85% full"
+    warning = f"the disk containing {node.docker.data} is over 85% full"
     eventually(lambda: warning in node.cluster.run("node", "ls").stderr, CONVERGED_S, "it warns")
     assert warning in node.cluster.skep("service", "why", "shop_db")
     assert warning in node.deploy(0, command=idle)

@@ -776,7 +776,7 @@ def test_a_shared_volume_begins_as_the_engines_own_do(tmp_path: Path, docker: Do
         await bench.engine.remove(TaskId("t3"))
 
         sleeper = assignment("t4", *SLEEP, mounts=mounts, image=image)
-        with pytest.raises(Retryable, match="a link or file is in its place"):
+        with pytest.raises(Retryable, match="it has been replaced by a symlink or file"):
             await bench.engine.prepare(sleeper, NODE)
         (tmp_path / "volumes").rename(tmp_path / "away")
         with pytest.raises(Retryable, match="No such file or directory"):

@@ -152,7 +152,7 @@ def be_removed(manager: Machine, worker: Machine) -> None:
     assert not _runs(LAST_S)
     worker.start("agent")
     assert worker.processes.pop("agent").wait(SOON_S) == 2
-    assert "was removed from this cluster; to have this machine join" in worker.log("agent")
+    assert "was removed from this cluster; to rejoin the cluster" in worker.log("agent")
 
 
 def keep_the_only_content(manager: Machine, worker: Machine, folder: str) -> None:

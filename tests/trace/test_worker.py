@@ -72,7 +72,7 @@ def test_the_life_of_a_published_task_with_a_health_test() -> None:
             save at 0.035
         0.02 done: prepare t1
             t1: preparing -> ready, prepared
-            t1: ready -> starting, wanted running
+            t1: ready -> starting, start requested
             start t1
         0.02 done: start t1, pid 101
             wait t1
@@ -147,7 +147,7 @@ def test_a_restarted_agent_adopts_what_runs() -> None:
     assert play.text == trace(
         """
         100 the agent begins; its engine holds runs running, ended ended, orphan running
-            ended: running -> failed, process ended
+            ended: running -> failed, process exited
             save at 100.025
             wait runs
             save term 1, ended failed #6, runs running #5
@@ -195,7 +195,7 @@ def test_a_leader_changes_and_the_old_one_comes_back() -> None:
         """
         10 the session is lost
         11 t1 ends with 1
-            t1: running -> failed, process ended
+            t1: running -> failed, process exited
             save at 11.025
         11.025 time to save
             save t1 failed #6
@@ -208,7 +208,7 @@ def test_a_leader_changes_and_the_old_one_comes_back() -> None:
             report to s2: t1 failed #6
         12 the leader has stored batch 2
         13 the leader of term 1 opens session s3
-            leave s3: its term 1 is over: 2 was accepted
+            leave s3: stale leader term 1: already accepted term 2
         13 the leader assigns t9 (wanted running)
         """
     )

@@ -497,9 +497,9 @@ def test_a_health_check_that_has_not_succeeded_yet() -> None:
     service = replace(WEB, spec=replace(SPEC, task=replace(SPEC.task, run=run)))
     _, found = answer([task(age_s=3, status={"state": TaskState.STARTING})], service)
     assert found == "web.1: task task1-003-xy on w1 was started 3 s ago, and is not healthy yet"
-    failing = {"state": TaskState.STARTING, "message": "its health check fails: refused"}
+    failing = {"state": TaskState.STARTING, "message": "health check failing: refused"}
     _, slow = answer([task(age_s=3, status=failing)], service)
-    assert slow == f"{found}: its health check fails: refused"
+    assert slow == f"{found}: health check failing: refused"
 
 
 def test_a_task_that_is_to_go_says_nothing_of_its_slot() -> None:

@@ -172,7 +172,7 @@ class Play:
 
     def silent(self, silent_s: float) -> None:
         event = LeaderChecked(silent_s)
-        self._step(f"no leader has answered for {silent_s:g} s", event)
+        self._step(f"no response from a leader for {silent_s:g} s", event)
 
     def flush(self) -> None:
         self._step("time to save", SaveDue())

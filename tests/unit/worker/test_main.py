@@ -199,7 +199,7 @@ def test_a_task_that_must_never_run_twice_ends_without_a_leader(
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"managers": []}, "managers: at least one control address is needed"),
+        ({"managers": []}, "managers: at least one control address is required"),
         ({"managers": ["127.0.0.1:1"], "identity": "/nowhere"}, "this node has no identity yet"),
         ({"managers": ["127.0.0.1:1"], "colour": "blue"}, "unknown field `colour`"),
     ],

@@ -60,7 +60,7 @@ def test_without_a_netproxy_the_notes_say_so(
 ) -> None:
     monkeypatch.setattr(description, "PATIENCE_S", 0.15)
     [(name, text)] = asyncio.run(network_notes(_env(tmp_path), _address()))
-    assert (name, "did not answer" in text) == ("network.plane", True)
+    assert (name, "did not respond" in text) == ("network.plane", True)
 
 
 def test_an_older_netproxy_has_no_notes(tmp_path: Path) -> None:

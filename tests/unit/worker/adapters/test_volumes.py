@@ -173,7 +173,7 @@ def test_zeros_are_not_taken_for_the_end_of_an_archive(tmp_path: Path) -> None:
             (foreign[:8192], "is truncated"),
             (bytes(20480), "has no entries"),
             (backup[:cut].ljust(len(backup), b"\0"), "last entries are missing"),
-            (bytes(8192) + foreign[8192:], "continues after zeros"),
+            (bytes(8192) + foreign[8192:], "data follows a zeroed header"),
         ):
             end = await restore(volumes, archive)
             assert (why in end.problem, end.is_partial) == (True, False), end
@@ -353,12 +353,12 @@ def test_volume_programs_reach_no_devices_and_no_files_of_the_node(
 
 def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
     async def body(volumes: VolumeWork) -> None:
-        with pytest.raises(Rejected, match="not shared"):
+        with pytest.raises(Rejected, match="not a shared volume"):
             await volumes.begin(job(VolumeAction.DELETE, driver=""))
         done = await volumes.begin(job(VolumeAction.DELETE))
         assert (await done.receive()).exit_code == 0
         assert not (tmp_path / "volumes/data").exists()
-        with pytest.raises(Rejected, match="has no files on this node"):
+        with pytest.raises(Rejected, match="has no data on this node"):
             await volumes.begin(job(VolumeAction.BACKUP))
 
     on_volumes(tmp_path, body)

@@ -92,7 +92,7 @@ def test_a_known_term_is_accepted_at_once() -> None:
 def test_a_lower_term_is_left() -> None:
     core = core_at_term(7)
     assert core.step(at(0.0), SessionOpened(S1, 6)) == [
-        LeaveSession(S1, "its term 6 is over: 7 was accepted")
+        LeaveSession(S1, "stale leader term 6: already accepted term 7")
     ]
     assert (
         core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
@@ -121,7 +121,7 @@ def test_a_leader_that_floods_a_worker_with_a_slow_disk_is_left() -> None:
         last = core.step(
             at(0.1), MessageReceived(S1, LeaderMessage(drained=Drained(task_ids=(T1,))))
         )
-    assert last == [LeaveSession(S1, "the disk is too slow to save its term")]
+    assert last == [LeaveSession(S1, "the disk is too slow to save the leader's term")]
 
 
 def test_saved_state_is_written_again_before_it_counts() -> None:
@@ -148,7 +148,7 @@ def test_a_gap_ends_the_session() -> None:
     core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
     late = whole(sequence=3, kind=AssignmentKind.INCREMENT)
     assert core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=late))) == [
-        LeaveSession(S1, "set 2 was due, 3 came")
+        LeaveSession(S1, "expected assignment set 2, got 3")
     ]
 
 
@@ -325,7 +325,7 @@ def test_intermediate_states_are_saved_late_or_with_the_next_one() -> None:
     assert play.text.splitlines() == [
         "0 done: prepare t1",
         "    t1: preparing -> ready, prepared",
-        "    t1: ready -> starting, wanted running",
+        "    t1: ready -> starting, start requested",
         "    start t1",
         "    save at 0.2",
         "0 done: start t1, pid 101",

@@ -154,7 +154,7 @@ def test_files_arrive_before_the_first_call_and_are_removed_after_the_last_task(
             save at 0.025
         0 done: prepare t1
             t1: preparing -> ready, prepared
-            t1: ready -> starting, wanted running
+            t1: ready -> starting, start requested
             start t1
         0 the leader changes t1 (wanted shutdown)
             take in no a

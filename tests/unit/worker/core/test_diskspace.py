@@ -45,7 +45,7 @@ def test_warnings_start_before_the_limit_and_do_not_flap() -> None:
     alarms = DiskAlarms(85)
     warnings = [alarms.update([usage(p)]).warning for p in (79, 80.1, 78.5, 77, 91, 89, 87, 97)]
     steps = (0, 80, 80, 0, 90, 90, 85, 95)
-    assert warnings == [f"the disk of /state is over {s}% full" if s else "" for s in steps]
+    assert warnings == [f"the disk containing /state is over {s}% full" if s else "" for s in steps]
 
 
 def test_inodes_cause_warnings_and_problems_even_if_nothing_is_reclaimed() -> None:
@@ -59,15 +59,15 @@ def test_a_disk_counts_as_full_until_it_has_clearly_more_space() -> None:
     problems = [
         alarms.update([DiskUsage("/state", 1, GIB, free * MIB)]).problem for free in (8, 7, 9, 11)
     ]
-    full = "the disk of /state is full; free some space"
+    full = "the disk containing /state is full; free some space"
     assert problems == ["", full, full, ""]
 
 
 def test_a_full_engine_disk_blocks_only_containers_unless_the_agent_shares_it() -> None:
     docker = usage(100, path="/docker")
     assert DiskAlarms(85).update([usage(1)], [docker]) == DiskCondition(
-        warning="the disk of /docker is full", is_engine_disk_full=True
+        warning="the disk containing /docker is full", is_engine_disk_full=True
     )
     assert DiskAlarms(85).update([docker], [docker]) == DiskCondition(
-        problem="the disk of /docker is full; free some space", is_engine_disk_full=True
+        problem="the disk containing /docker is full; free some space", is_engine_disk_full=True
     )

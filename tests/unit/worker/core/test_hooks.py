@@ -167,7 +167,7 @@ def test_a_hook_has_the_grace_period_and_no_longer() -> None:
 
 def test_nothing_runs_for_a_program_that_has_ended_by_itself() -> None:
     task = running(pre_stop=HOOK)
-    assert task.ended(0) == moves("process ended", S.RUNNING, S.COMPLETE)
+    assert task.ended(0) == moves("process exited", S.RUNNING, S.COMPLETE)
     task.acknowledge()
     assert task.want(DesiredState.REMOVE) == [task.call(Call.REMOVE)]
 
@@ -199,7 +199,7 @@ def test_who_can_t_wait_gets_no_hook() -> None:
 
 def test_a_task_that_may_be_replaced_already_gets_no_hook() -> None:
     task = running(pre_stop=HOOK)
-    task.machine.stop_reason = "no leader has answered"
+    task.machine.stop_reason = "no response from a leader"
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
 
 

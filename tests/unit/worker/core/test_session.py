@@ -259,7 +259,7 @@ def test_a_leader_of_a_lower_term_is_refused() -> None:
     core.step(0.0, AgentStarted(5))
     core.step(0.0, Connected(core.connection))
     effects = core.step(0.0, FrameReceived(core.connection, welcome(4)))
-    assert effects == [Disconnect("term 4 is over: 5 was accepted"), SetTimer(0.1)]
+    assert effects == [Disconnect("stale leader term 4: already accepted term 5"), SetTimer(0.1)]
 
 
 def test_a_raised_term_is_in_the_next_registration() -> None:
@@ -279,7 +279,7 @@ def test_a_format_that_is_not_known_is_refused() -> None:
     core.step(0.0, Connected(core.connection))
     effects = core.step(0.0, FrameReceived(core.connection, welcome(format_=9)))
     assert effects == [
-        Disconnect(f"m1 has session format 9, this is {SESSION_FORMAT}"),
+        Disconnect(f"m1 uses session format 9, but this node uses {SESSION_FORMAT}"),
         SetTimer(0.1),
     ]
 
@@ -290,7 +290,7 @@ def test_a_manager_that_does_not_answer_the_registration_first_is_left() -> None
     core.step(0.0, Connected(core.connection))
     early = LeaderMessage(stored=StatusesStored(number=1))
     assert core.step(0.0, FrameReceived(core.connection, early)) == [
-        Disconnect("m1 did not answer the registration first"),
+        Disconnect("m1 sent a message before its registration response"),
         SetTimer(0.1),
     ]
 
@@ -307,8 +307,8 @@ def test_a_manager_that_accepts_and_stays_silent_is_left() -> None:
 def test_the_agent_can_leave_its_session_and_no_other() -> None:
     core = in_session()
     assert core.step(1.0, LeaveSession(SessionId("s0"), "late")) == []
-    assert core.step(1.0, LeaveSession(S1, "set 2 was due, 3 came")) == [
-        Disconnect("set 2 was due, 3 came", is_lost=True),
+    assert core.step(1.0, LeaveSession(S1, "expected assignment set 2, got 3")) == [
+        Disconnect("expected assignment set 2, got 3", is_lost=True),
         SessionClosed(),
         SetTimer(1.1),
     ]

@@ -46,7 +46,7 @@ def test_a_task_waits_for_one_of_its_slot_that_is_to_stop(new: Assignment) -> No
     assert starts(play) == []
     task = play.core.task(new.task.id)
     assert task is not None
-    assert task.status.message == "waits until task old of its slot has stopped"
+    assert task.status.message == "waiting for task old in the same slot to stop"
     end(play, "old")
     play.now = 10.4
     play.due(Call.START, "new")
@@ -176,7 +176,7 @@ def test_a_task_that_must_never_run_twice_stops_when_no_leader_answers() -> None
     assert db is not None
     assert (db.status.state, db.status.error) == (
         TaskState.SHUTDOWN,
-        "no leader has answered for 30 s",
+        "no response from a leader for 30 s",
     )
 
 

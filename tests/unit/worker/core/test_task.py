@@ -126,7 +126,7 @@ def test_a_prepared_task_is_started() -> None:
     task.begin()
     assert task.done(Call.PREPARE) == [
         *moves("prepared", S.PREPARING, S.READY),
-        *moves("wanted running", S.READY, S.STARTING),
+        *moves("start requested", S.READY, S.STARTING),
         task.call(Call.START),
     ]
 
@@ -188,7 +188,7 @@ def test_a_task_wanted_ready_waits_there() -> None:
     task.begin()
     assert task.done(Call.PREPARE) == moves("prepared", S.PREPARING, S.READY)
     effects = task.want(DesiredState.RUNNING)
-    assert effects == [*moves("wanted running", S.READY, S.STARTING), task.call(Call.START)]
+    assert effects == [*moves("start requested", S.READY, S.STARTING), task.call(Call.START)]
 
 
 def test_the_desired_state_never_goes_backward() -> None:
@@ -301,7 +301,7 @@ def test_a_task_ends_without_a_request(
     code: int, reason: str, state: TaskState, error: str
 ) -> None:
     task = running()
-    assert task.ended(code, reason=reason) == moves("process ended", S.RUNNING, state)
+    assert task.ended(code, reason=reason) == moves("process exited", S.RUNNING, state)
     assert (task.status.error, task.status.exit_code, task.status.pid) == (error, code, None)
 
 
@@ -357,7 +357,7 @@ def test_the_stop_may_return_before_the_wait() -> None:
 
 def test_a_task_that_never_started_is_shut_down_at_once() -> None:
     task = Driver(assignment(desired=DesiredState.SHUTDOWN))
-    assert task.begin() == moves("wanted stopped", S.ASSIGNED, S.SHUTDOWN)
+    assert task.begin() == moves("stop requested", S.ASSIGNED, S.SHUTDOWN)
 
 
 def test_a_preparation_under_way_is_cancelled_by_the_stop() -> None:
@@ -365,7 +365,7 @@ def test_a_preparation_under_way_is_cancelled_by_the_stop() -> None:
     task.begin()
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
     assert task.failed(Call.PREPARE, "too late", is_retryable=True) == []
-    assert task.done(Call.STOP) == moves("wanted stopped", S.PREPARING, S.SHUTDOWN)
+    assert task.done(Call.STOP) == moves("stop requested", S.PREPARING, S.SHUTDOWN)
 
 
 def test_a_task_that_starts_before_its_stop_has_its_exit_code() -> None:
@@ -407,7 +407,7 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
     # It may be connected to networks, whose addresses are reused once it is over.
     assert task.drop() == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == [
-        *moves("wanted stopped", S.READY, S.SHUTDOWN),
+        *moves("stop requested", S.READY, S.SHUTDOWN),
         task.call(Call.REMOVE),
     ]
     assert task.status.message == "never started"
@@ -596,7 +596,7 @@ def test_a_slow_start_says_why_although_failures_do_not_count_yet() -> None:
         task.due(Call.PROBE, now)
         task.probed(f"refused at {now}", now)
         seen.append(task.status.message)
-    fails = "its health check fails: refused at 10.0"
+    fails = "health check failing: refused at 10.0"
     assert seen == ["starting", "starting", fails, fails]
     task.probed(None, 41.0)
     assert (task.status.state, task.status.message) == (S.RUNNING, "healthy")
@@ -609,7 +609,7 @@ def test_an_end_before_the_first_success_is_a_failure_whatever_the_code() -> Non
     task.started()
     task.ended(0)
     assert task.status.state is S.FAILED
-    assert task.status.error == "ended before it was healthy: exit code 0"
+    assert task.status.error == "exited before becoming healthy: exit code 0"
 
 
 def test_an_engine_that_cannot_test_counts_as_a_failed_test() -> None:
@@ -679,7 +679,7 @@ def test_a_task_may_end_while_the_agent_is_down(
 def test_a_task_that_its_engine_has_lost_is_not_started_again(state: TaskState) -> None:
     task = Driver(assignment(), state)
     assert task.begin() == moves("lost", state, S.FAILED)
-    assert task.status.error == "the engine has lost it"
+    assert task.status.error == "task not found in the engine"
 
 
 @pytest.mark.parametrize(
@@ -701,7 +701,7 @@ def test_an_interrupted_call_is_repeated(state: TaskState, is_prepared: bool, ca
 def test_a_ready_task_continues_from_there() -> None:
     task = Driver(assignment(), S.READY)
     assert task.begin(0.0, existing("t1", ExistingState.PREPARED)) == [
-        *moves("wanted running", S.READY, S.STARTING),
+        *moves("start requested", S.READY, S.STARTING),
         task.call(Call.START),
     ]
 
@@ -742,7 +742,7 @@ def test_an_illegal_move_raises_with_the_history() -> None:
         task.begin(0.0, existing("t1", ExistingState.RUNNING))
     assert str(raised.value).splitlines() == [
         "task=t1 from=new to=pending writer=worker",
-        "0.000 begun existing=running",
+        "0.000 added existing=running",
     ]
 
 

@@ -104,7 +104,7 @@ def test_indexes_are_limited_in_depth_and_in_total(
         for _ in range(limits.INDEX_DEPTH_LIMIT):
             chain.insert(0, encode_index(chain[0]))
         await read_manifests(cluster, *chain)
-        with pytest.raises(RegistryError, match="nesting of indexes exceeds"):
+        with pytest.raises(RegistryError, match="index nesting depth exceeds"):
             await read_manifests(cluster, encode_index(chain[0]), *chain)
         monkeypatch.setattr("skep.worker.images.adapters.pull_cache.IMAGE_BLOBS_LIMIT", 4)
         with pytest.raises(RegistryError, match="number of blobs in the image exceeds"):

@@ -86,7 +86,7 @@ def test_a_needed_image_is_deleted_only_while_its_registry_serves_it(tmp_path: P
             assert not await may_delete(images, IMAGE.digest)
             assert await may_delete(images, NEWER.digest, include_needed=False)
             managers.are_up = False
-            with pytest.raises(Retryable, match="can't check which images are needed"):
+            with pytest.raises(Retryable, match="cannot check which images are needed"):
                 await may_delete(images, NEWER.digest)
 
     asyncio.run(body())

@@ -102,7 +102,7 @@ def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
         assert await stage.read(node, stage.layer, 1_000_003) == LAYER[1_000_003:]
         other = tmp_path / "images/blobs" / stage.other.digest.removeprefix("sha256:")
         os.utime(other, (0, 0))
-        with pytest.raises(CallError, match="isn't on this node"):
+        with pytest.raises(CallError, match="not found on this node"):
             await stage.read(node, stage.other)
         assert other.stat().st_mtime == 0, "a file of another image counts as used"
 

@@ -177,7 +177,7 @@ def test_the_engine_reads_a_pushed_blob_only_under_its_image_s_name(tmp_path: Pa
             assert await images.manifest("bank/web", CANARY.digest) == CANARY.manifest
             assert await images.manifest("shop/web", CANARY.digest) is None
             assert await images.size("shop/web", BLOBS[1].digest) is None
-            with pytest.raises(Rejected, match="hasn't been sent"):
+            with pytest.raises(Rejected, match="has not been uploaded"):
                 images.store.add_pushed_image(images.store.for_stack("shop"), own.digest, BLOBS)
 
     asyncio.run(body())

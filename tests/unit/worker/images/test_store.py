@@ -110,10 +110,10 @@ def test_a_blob_is_no_secret_to_those_who_may_read_its_image_and_to_no_others(
     find = PushInput(find=(digest_of(LAYER),), number=1)
     assert push(store, find, name="bank/web")[0].blobs == ()
     stolen = push(store, PushInput(manifest=Manifest(data=MANIFEST, tag="1")), name="bank/web")
-    assert "hasn't been sent" in stolen[0].problem
+    assert "has not been uploaded" in stolen[0].problem
     index = json.dumps({"manifests": [described(MANIFEST)]}).encode()
     stolen = push(store, PushInput(manifest=Manifest(data=index, tag="1")), name="bank/web")
-    assert "hasn't been sent" in stolen[0].problem
+    assert "has not been uploaded" in stolen[0].problem
     (found,) = push(store, find, name="shop-pr-1/db", readable=digest_of(MANIFEST))
     assert len(found.blobs) == 1
     (found,) = push(
@@ -124,16 +124,16 @@ def test_a_blob_is_no_secret_to_those_who_may_read_its_image_and_to_no_others(
 
 def test_nothing_incomplete_becomes_an_image(store: BlobStore) -> None:
     wrong = push(store, *sent(LAYER, digest=digest_of(b"other")))
-    assert "a blob should be" in wrong[0].problem
+    assert "blob digest mismatch" in wrong[0].problem
     alone = push(store, *sent(LAYER), PushInput(manifest=Manifest(data=MANIFEST, tag="1")))
-    assert f"refers to {digest_of(CONFIG)}, which hasn't been sent" in alone[1].problem
+    assert f"references {digest_of(CONFIG)}, which has not been uploaded" in alone[1].problem
     for data in (b"", b"{}", b"[]", b'{"layers": [{"digest": "../x", "size": 1}]}'):
         (answer,) = push(store, PushInput(manifest=Manifest(data=data, tag="1")))
         assert answer.problem
 
 
 def test_a_full_disk_is_named(store: BlobStore) -> None:
-    with mock.patch.object(BlobFiles, "check_room", side_effect=NoRoom("0 MiB are free")):
+    with mock.patch.object(BlobFiles, "check_room", side_effect=NoRoom("0 MiB free")):
         answers = push(store, PushInput(layers=("sha256:plain",)), *sent(LAYER))
     assert all(answer.is_full for answer in answers[:2])
     assert answers[0].problem == "node w1 has no space left for images"
@@ -167,7 +167,7 @@ def test_a_blob_with_other_content_is_refused(store: BlobStore) -> None:
     scope = store.for_stack("shop")
     part = scope.part("x")
     scope.append(part, b"abc")
-    with pytest.raises(Rejected, match="a blob should be"):
+    with pytest.raises(Rejected, match="blob digest mismatch"):
         scope.complete(part, digest_of(b"abd"))
     assert not part.exists()
 

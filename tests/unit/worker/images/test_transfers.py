@@ -101,7 +101,7 @@ def test_many_readers_get_what_arrives_once(tmp_path: Path) -> None:
 
 def test_it_gives_up_on_nodes_that_have_nothing_and_begins_again_later(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
-        with pytest.raises(Retryable, match="no one gives"):
+        with pytest.raises(Retryable, match="cannot download"):
             await transfers.fetch(node.scope, node.read, BLOB)
         assert node.offsets == [0, *[2000] * ATTEMPTS]
         await transfers.fetch(node.scope, node.read, BLOB)

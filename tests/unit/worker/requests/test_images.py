@@ -51,7 +51,7 @@ def test_each_question_gets_a_digest_or_a_reason() -> None:
             "of web:1": ("sha256:a", ""),
             "of web:2": ("", "there is none"),
             "of x": ("", "it needs a login"),
-            "of web:3": ("", "this node has no Docker engine to ask a registry by"),
+            "of web:3": ("", "cannot query the registry: this node has no Docker engine"),
         }
         assert len(served._images) == 1
         served.end_session()

@@ -160,8 +160,8 @@ def test_answers_are_read() -> None:
     [
         (("Connected", "Connected", "Connected"), 0, ""),
         # The lost one may have what another one misses.
-        (("Connected", "Connected", "Connected"), 3, "copies lack 3 files"),
-        (("Connected", "Connected", "-"), 0, "c:/store is away"),
+        (("Connected", "Connected", "Connected"), 3, "3 files are waiting to be healed"),
+        (("Connected", "Connected", "-"), 0, "c:/store is not connected"),
     ],
 )
 def test_a_copy_is_replaced_only_if_no_other_needs_it(

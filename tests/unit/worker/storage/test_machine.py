@@ -52,7 +52,7 @@ def test_a_gluster_with_volumes_of_its_own_is_left_alone(
 ) -> None:
     (tmp_path / "state/vols/theirs").mkdir(parents=True)
     (tmp_path / "keys-12/glusterfs.key").write_text("theirs")
-    with pytest.raises(Retryable, match="volumes of its own: theirs"):
+    with pytest.raises(Retryable, match="volumes that Skep does not manage: theirs"):
         storage.keep(WANTED)
     storage.leave()
     assert [path.read_text() for path in tmp_path.glob("keys-*/*")] == ["theirs"]

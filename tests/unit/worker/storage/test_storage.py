@@ -53,7 +53,7 @@ def test_a_shared_volume_is_a_folder_that_is_made_once(storage: Storage, folder:
 def test_nothing_is_made_where_the_storage_is_not_mounted(storage: Storage, folder: Path) -> None:
     """Files would land on the node's own disk, and vanish when the storage returns."""
     (folder / "shared/volumes").rmdir()
-    assert "isn't there" in storage.why_not_ready()
+    assert "does not exist" in storage.why_not_ready()
     with pytest.raises(Retryable, match="No such file or directory"):
         storage.source(volume())
     assert not list((folder / "shared").iterdir())
@@ -129,7 +129,7 @@ def test_a_pinned_volume_cannot_be_redirected(storage: Storage, folder: Path) ->
         data.rename(folder / "shared/volumes/moved")
         data.symlink_to(host)
         assert os.listdir(pinned) == ["old"]
-        with pytest.raises(Retryable, match="a link or file is in its place"):
+        with pytest.raises(Retryable, match="it has been replaced by a symlink or file"):
             storage.pin(volume(), "t2")
         # A volume that is created again has the same path, and so the same name in the engine.
         data.unlink()
@@ -153,7 +153,7 @@ def test_options_mean_what_they_mean_to_docker(storage: Storage) -> None:
     assert storage.source(nfs) == MountSource(":/export", "nfs", "addr=127.0.0.1,rw")
     named = volume(driver="local", type="nfs", o="addr=localhost", device=":/export")
     assert storage.source(named).options in ("addr=127.0.0.1", "addr=::1")
-    with pytest.raises(Rejected, match="'device' says what to mount"):
+    with pytest.raises(Rejected, match="'device' option is required"):
         storage.source(volume(driver="local", type="nfs"))
 
 
@@ -186,5 +186,5 @@ def test_drivers_of_other_packages(
     assert storage.source(volume(driver="tape")).device == "/tape/data"
     assert not storage.is_engines(volume(driver="tape"))
     assert storage.is_engines(volume(driver="rexray"))
-    with pytest.raises(Rejected, match="no storage driver 'rexray'"):
+    with pytest.raises(Rejected, match="storage driver 'rexray' not found"):
         storage.source(volume(driver="rexray"))
