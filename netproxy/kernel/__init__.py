@@ -1,5 +1,6 @@
-"""The data plane that works in the kernel. It needs root.
+"""The kernel data plane. Requires root.
 
-`adapters.plane` applies what `core.plan` wants. The parts have packages of their own: `links`,
-`wireguard`, `vips` (virtual addresses) and `ingress` (published ports); `nft` and `bpf` are tools.
+`adapters.plane` applies the desired state that `core.plan` computes. Each component has a separate
+package: `links`, `wireguard`, `vips` (virtual IPs) and `ingress` (published ports). `nft` and `bpf`
+are shared libraries.
 """

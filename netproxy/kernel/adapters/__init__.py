@@ -1,1 +1,1 @@
-"""Brings the parts of the kernel plane together, and removes what they leave."""
+"""Wiring and cleanup for the components of the kernel data plane."""

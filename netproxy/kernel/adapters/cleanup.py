@@ -1,6 +1,6 @@
-"""Lists and removes what one node's netproxy has in the kernel.
+"""Listing and removal of the kernel resources that a node's netproxy has created.
 
-It is found by tags and by the node's own folder, whatever was once wanted.
+Resources are discovered by their tags and from the node's directory, not from any desired state.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ PROC = Path("/proc")
 KINDS = {
     "bridge": "bridges",
     "vxlan": "VXLAN devices",
-    "veth": "virtual cables",
+    "veth": "veth pairs",
     "wireguard": "WireGuard devices",
-    "tun": "WireGuard devices of wireguard-go",
+    "tun": "wireguard-go devices",
 }
 
 
@@ -46,9 +46,13 @@ KINDS = {
 
 
 def look(config: NodeConfig) -> tuple[str, ...]:
-    """One line for each thing that is there. The process must be in the node's own namespace.
+    """Return a one-line description of each kernel resource that belongs to the node.
 
-    Raises OSError and Retryable if the kernel can't be read.
+    The process must be in the node's network namespace.
+
+    Raises:
+        OSError: Failed to read the kernel state.
+        Retryable: Failed to read the nftables ruleset.
     """
     return tuple(_left(config))
 
@@ -57,41 +61,41 @@ def _left(config: NodeConfig) -> Iterator[str]:
     for path in (config.sandbox, config.tunnel):
         if netns.is_namespace(path):
             counts = Counter(link.kind for link in netns.run_inside(path, _links))
-            each = [f"{counts[kind]} {name}" for kind, name in KINDS.items() if counts[kind]]
-            yield f"network namespace {path} ({', '.join(each) or 'empty'})"
+            summaries = [f"{counts[kind]} {name}" for kind, name in KINDS.items() if counts[kind]]
+            yield f"network namespace {path} ({', '.join(summaries) or 'empty'})"
     for task_id in config.task_ids():
         yield f"network namespace of task {task_id}"
     for link in _links():
         if parse_tag(link.alias, config.node) is not None:
             yield f"interface {link.name}"
     table = ingress.table_of(config.node)
-    with contextlib.suppress(Rejected):  # without libnftables there are no tables
+    with contextlib.suppress(Rejected):  # no libnftables, so no tables
         if Nft().has(table):
             yield f"nftables table ip {table}"
-    if cgroup.root() is not None and (folder := bpf_vips.folder_of(config.node)).exists():
+    if cgroup.root() is not None and (directory := bpf_vips.folder_of(config.node)).exists():
         programs: list[str] = []
-        with contextlib.suppress(OSError):  # without bpf(2) there are no programs
-            programs = cgroup.program_names(folder, bpf_vips.ALL_ATTACH_TYPES)
-        yield f"control group {folder} ({len(programs)} BPF programs)"
+        with contextlib.suppress(OSError):  # no bpf(2), so no programs
+            programs = cgroup.program_names(directory, bpf_vips.ALL_ATTACH_TYPES)
+        yield f"cgroup {directory} ({len(programs)} BPF programs)"
 
 
 def namespaces(config: NodeConfig) -> dict[str, Path]:
-    """The files of the tasks' namespaces, by task."""
+    """Return the paths of the tasks' network namespaces, keyed by task ID."""
     paths = {task_id: config.tasks / task_id for task_id in config.task_ids()}
     return {task_id: path for task_id, path in paths.items() if netns.is_namespace(path)}
 
 
-# ------------------------------------------------------------------------------------ removing
+# ------------------------------------------------------------------------------------- removal
 
 
 async def clean(config: NodeConfig) -> tuple[str, ...]:
-    """Remove everything that the node's plane has left in the kernel; returns what failed."""
+    """Remove all of the node's kernel resources and return any error messages."""
     loop, problems = asyncio.get_running_loop(), list[str]()
-    for what, work in (("rules", _clean_rules), ("networks", clean_links)):
+    for component, cleanup in (("rules", _clean_rules), ("networks", clean_links)):
         try:
-            problems += await loop.run_in_executor(None, work, config)
+            problems += await loop.run_in_executor(None, cleanup, config)
         except (OSError, Rejected, Retryable) as error:
-            problems.append(f"{what}: {error}")
+            problems.append(f"{component}: {error}")
     return tuple(problems)
 
 
@@ -102,9 +106,12 @@ def _clean_rules(config: NodeConfig) -> tuple[str, ...]:
 
 
 def clean_links(config: NodeConfig) -> tuple[str, ...]:
-    """Remove all interfaces, namespaces and files of a node, and nothing else of the machine.
+    """Remove the node's interfaces, namespaces and files, leaving the rest of the host untouched.
 
-    No `Links` of the node may be open. Raises OSError; the next call removes what is left then.
+    The node must not have an open `Links` instance.
+
+    Raises:
+        OSError: A removal failed. Call again to remove the remaining resources.
     """
 
     def enter_and_clean() -> None:
@@ -116,8 +123,8 @@ def clean_links(config: NodeConfig) -> tuple[str, ...]:
 
 
 def _clean_links(config: NodeConfig) -> None:
-    own = (config.sandbox, config.tunnel)
-    for path in own:
+    node_namespaces = (config.sandbox, config.tunnel)
+    for path in node_namespaces:
         if netns.is_namespace(path):
             netns.run_inside(path, _drop_everything)
     _drop_tagged(config.node)
@@ -126,24 +133,25 @@ def _clean_links(config: NodeConfig) -> None:
         if netns.is_namespace(path):
             netns.run_inside(path, lambda: _drop_tagged(config.node))
         netns.remove(path)
-    for path in own:
+    for path in node_namespaces:
         netns.remove(path)
     program.end(interface_name(WIREGUARD, config.node))
     for path in _held_by_processes():
-        # A namespace without a file exists as long as its processes, which may end meanwhile.
+        # A namespace without a bind mount disappears when its processes exit, which can happen at
+        # any time.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
             netns.run_inside(path, lambda: _drop_tagged(config.node))
-    for folder in (config.tasks, config.home):
+    for directory in (config.tasks, config.home):
         try:
-            folder.rmdir()
+            directory.rmdir()
         except OSError as error:
-            # Other programs keep files there, too.
+            # Other processes also store files in these directories.
             if error.errno not in (errno.ENOTEMPTY, errno.ENOENT):
                 raise
 
 
 def _drop_everything() -> None:
-    """In a sandbox or a tunnel, where all is the node's, tagged or not."""
+    """Delete all links, tagged or not, in the current sandbox or tunnel namespace."""
     with Netlink() as netlink:
         indexes = [link.index for link in messages.links(netlink) if link.kind in KINDS]
         netlink.ask(messages.drop_links(indexes), but_for=(errno.ENODEV,))
@@ -154,20 +162,20 @@ def _drop_tagged(node: str) -> None:
         for link in messages.links(netlink):
             is_unfinished = link.name == interface_name(WIREGUARD, node)
             if is_unfinished or parse_tag(link.alias, node) is not None:
-                # One by one: this namespace may have groups of its own.
+                # Delete links individually, because this namespace may already use link groups.
                 netlink.ask([messages.drop_link(link.index)], but_for=(errno.ENODEV,))
 
 
 def _held_by_processes() -> list[Path]:
-    """One file for each network namespace that some process is in, but for our own."""
-    found: dict[int, Path] = {}
+    """Return one path for each network namespace in use by a process, excluding the current one."""
+    paths_by_inode: dict[int, Path] = {}
     for pid in os.listdir(PROC):
         if pid.isdigit():
             path = PROC / pid / "ns/net"
-            with contextlib.suppress(OSError):  # it has ended
-                found.setdefault(os.stat(path).st_ino, path)
-    found.pop(os.stat(netns.OWN).st_ino, None)
-    return list(found.values())
+            with contextlib.suppress(OSError):  # the process has exited
+                paths_by_inode.setdefault(os.stat(path).st_ino, path)
+    paths_by_inode.pop(os.stat(netns.OWN).st_ino, None)
+    return list(paths_by_inode.values())
 
 
 def _links() -> tuple[LinkRecord, ...]:

@@ -1,10 +1,12 @@
-"""The connections of this node and its tasks to those of a lost one; see
-`skep.netproxy.core.dataplane.Connections`.
+"""Resets connections between this node (or its tasks) and the tasks of a lost node.
 
-They are found in each task's namespace by the addresses at their other end, and by the node that a
-client came in by. In the node's own namespace are those of its programs, such as the relay, and
-those of published ports. The latter have no socket here. The kernel has to forget them, and
-`challenge` has their clients send a packet, which another task gets and answers by a reset.
+Implements `skep.netproxy.core.dataplane.Connections`.
+
+In a task's namespace, connections are matched by peer address or by the ingress node that the
+client connected through. The node's namespace holds the connections of host processes, such as the
+relay, and those forwarded by published ports. Forwarded connections have no local socket, so their
+conntrack entries are deleted and `challenge` prompts each client to send a packet. That packet
+reaches a different task, which responds with a reset.
 """
 
 from __future__ import annotations
@@ -31,22 +33,25 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Nothing listens there, and a refusal is an answer. Tasks have no firewall.
+# Nothing listens on this port, but a refused connection proves that the host is up. Tasks have no
+# firewall.
 DISCARD_PORT = 9
 TASKS_TRIED = 2
-# Challenges may get lost, so there are two.
+# Challenges are sent twice, in case the first is lost.
 AGAIN_S = 1.0
-# Of each lost node; the rest ends by keepalives, if at all.
+# Limit per lost node. Any further connections are closed only by TCP keepalive, if it is enabled.
 REMEMBERED_LIMIT = 10_000
 
 Namespace = str | None
-"""A task's, by its file; None is the node's."""
+"""Path of a task's network namespace, or None for the node's namespace."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Lost:
-    """How to recognize connections to a lost node's tasks: by the other end's address, or by the
-    mark of those that came in by that node."""
+    """Criteria that match connections to a lost node's tasks.
+
+    A connection matches by its peer address, or by its mark if it entered through that node.
+    """
 
     hosts: frozenset[str]
     mark: int
@@ -55,8 +60,11 @@ class _Lost:
 
 @dataclass(frozen=True, slots=True)
 class _Reset:
-    """The connections that were reset, as this end would address the other one, and the clients of
-    published ports."""
+    """The connections that were reset in one namespace.
+
+    `connections` are addressed from the local end to the peer. `clients` are the affected clients
+    of published ports.
+    """
 
     ended: tuple[Ends, ...] = ()
     clients: tuple[Ends, ...] = ()
@@ -64,7 +72,10 @@ class _Reset:
 
 
 class TaskConnections:
-    """See the module. `state` returns the plan and the tasks' links."""
+    """Kernel implementation of `Connections`.
+
+    `state` returns the current plan and the links of each task.
+    """
 
     def __init__(
         self, env: Env, state: Callable[[], tuple[KernelPlan, Mapping[str, tuple[TaskLink, ...]]]]
@@ -74,95 +85,108 @@ class TaskConnections:
         self._ended: dict[NodeId, dict[Namespace, tuple[Ends, ...]]] = {}
 
     async def answers(self, node: LostNode, deadline_s: float) -> bool:
-        """See `Connections.answers`. A stopped program's port refuses, and so does any other, but
-        for firewalls. They let netproxy's port for metrics pass, and what is inside of the
-        networks."""
+        """Return whether the lost node's host still responds on the network.
+
+        Any closed port refuses connections unless a firewall drops them. The probes therefore
+        target netproxy's metrics port and addresses inside the overlay networks, which firewalls
+        allow.
+        """
         plan, _ = self._state()
-        places = [(node.node.address, NETPROXY_METRICS_PORT)]
+        targets = [(node.node.address, NETPROXY_METRICS_PORT)]
         if plan.ingress is not None:
             tasks = sorted(node.tasks.get(plan.ingress.network_id, ()))[:TASKS_TRIED]
-            places += [(host, DISCARD_PORT) for host in (node.node.ingress_address, *tasks)]
-        tries = [self._env.spawn("lost", is_alive(*each, deadline_s)) for each in places if each[0]]
+            targets += [(host, DISCARD_PORT) for host in (node.node.ingress_address, *tasks)]
+        probes = [
+            self._env.spawn("lost", is_alive(*probe, deadline_s)) for probe in targets if probe[0]
+        ]
         try:
-            for done in asyncio.as_completed(tries):
+            for done in asyncio.as_completed(probes):
                 if await done:
                     return True
             return False
         finally:
-            for each in tries:
-                each.cancel()
+            for probe in probes:
+                probe.cancel()
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
         plan, tasks = self._state()
-        own = node.node
-        number = next((s.number for s in plan.sources if s.address == own.ingress_address), 0)
-        # Tasks that connect to a published port appear as their node.
-        of_node = frozenset(filter(is_address, (own.address, own.ingress_address)))
+        entry = node.node
+        number = next((s.number for s in plan.sources if s.address == entry.ingress_address), 0)
+        # Connections from tasks to a published port have the node's address as their source.
+        node_addresses = frozenset(filter(is_address, (entry.address, entry.ingress_address)))
         jobs: dict[Namespace, partial[_Reset]] = {}
         for path, links in tasks.items():
-            hosts = of_node.union(*(node.tasks.get(NetworkId(a.network_id), ()) for a in links))
+            hosts = node_addresses.union(
+                *(node.tasks.get(NetworkId(a.network_id), ()) for a in links)
+            )
             jobs[path] = partial(_reset_in, path, _Lost(hosts, number, int(silent_s * 1000)))
         if plan.ingress is not None:
             hosts = node.tasks.get(plan.ingress.network_id, frozenset())
             jobs[None] = partial(_reset_in, None, _Lost(hosts, 0, int(silent_s * 1000)))
-        done = dict(await asyncio.to_thread(run_each, jobs.items()))
-        ended = self._ended.setdefault(own.node_id, {})
-        room = REMEMBERED_LIMIT
-        for namespace, each in done.items():
-            ended[namespace] = each.ended[:room]
-            room -= len(ended[namespace])
-        await self._challenge({path: each.clients for path, each in done.items()})
-        count = sum(len(each.ended) for each in done.values())
-        log.info("node=%s reset=%d", own.node_id, count)
-        for each in done.values():
-            if each.error is not None:
-                raise each.error
+        results = dict(await asyncio.to_thread(run_each, jobs.items()))
+        remembered = self._ended.setdefault(entry.node_id, {})
+        capacity = REMEMBERED_LIMIT
+        for namespace, result in results.items():
+            remembered[namespace] = result.ended[:capacity]
+            capacity -= len(remembered[namespace])
+        await self._challenge({path: result.clients for path, result in results.items()})
+        count = sum(len(result.ended) for result in results.values())
+        log.info("node=%s reset=%d", entry.node_id, count)
+        for result in results.values():
+            if result.error is not None:
+                raise result.error
 
     async def finish(self, node_id: NodeId) -> None:
         await self._challenge(self._ended.pop(node_id, {}))
 
     async def _challenge(self, ends: Mapping[Namespace, tuple[Ends, ...]]) -> None:
-        jobs = [(path, partial(_challenge_in, path, each)) for path, each in ends.items() if each]
+        jobs = [
+            (path, partial(_challenge_in, path, connections))
+            for path, connections in ends.items()
+            if connections
+        ]
 
-        async def again() -> None:
+        async def retry() -> None:
             await self._env.clock.sleep(AGAIN_S)
             await asyncio.to_thread(run_each, jobs)
 
         if jobs:
             await asyncio.to_thread(run_each, jobs)
-            self._env.spawn("challenge", again())
+            self._env.spawn("challenge", retry())
 
 
 def _reset_in(namespace: Namespace, lost: _Lost) -> _Reset:
     try:
         return run_inside(namespace, partial(_reset, lost, has_clients=namespace is None))
     except FileNotFoundError:
-        return _Reset()  # The task has ended.
+        return _Reset()  # The task has exited.
     except OSError as error:
         return _Reset(error=error)
 
 
 def _reset(lost: _Lost, *, has_clients: bool) -> _Reset:
     flows = {flow.client: flow for flow in conntrack.translated(lost.hosts)}
-    own: set[Ends] = set()
+    local: set[Ends] = set()
 
     def is_lost(ends: Ends) -> bool:
         if (plain := ends._replace(mark=0)) in flows:
-            own.add(plain)
+            local.add(plain)
             return True
         return ends.peer_host in lost.hosts or (bool(lost.mark) and ends.mark == lost.mark)
 
-    ended, failed = [], None
+    connections, failure = [], None
     try:
         for ends in resets.destroy(is_lost, lost.silent_ms):
             flow = flows.get(ends._replace(mark=0))
-            ended.append(ends if flow is None else _reversed(flow.backend))
+            connections.append(ends if flow is None else _reversed(flow.backend))
     except OSError as error:
-        failed = error
-    passed = [flow for client, flow in flows.items() if client not in own] if has_clients else []
-    conntrack.forget(passed)
-    ended += [_reversed(flow.backend) for flow in passed]
-    return _Reset(tuple(ended), tuple(_reversed(flow.client) for flow in passed), failed)
+        failure = error
+    forwarded = (
+        [flow for client, flow in flows.items() if client not in local] if has_clients else []
+    )
+    conntrack.forget(forwarded)
+    connections += [_reversed(flow.backend) for flow in forwarded]
+    return _Reset(tuple(connections), tuple(_reversed(flow.client) for flow in forwarded), failure)
 
 
 def _reversed(ends: Ends) -> Ends:
@@ -170,5 +194,5 @@ def _reversed(ends: Ends) -> Ends:
 
 
 def _challenge_in(namespace: Namespace, ends: tuple[Ends, ...]) -> None:
-    with contextlib.suppress(OSError):  # The task has ended.
+    with contextlib.suppress(OSError):  # The task has exited.
         run_inside(namespace, partial(resets.challenge, ends))

@@ -1,7 +1,7 @@
-"""Applies plans to a node's links and its relay.
+"""Applies plans to a node's links and relay.
 
-They get only what differs from the last plan, and all of it after a failure or after another
-program has changed the kernel.
+Only the parts that changed since the previous plan are applied. Everything is reapplied after a
+failure or an external change to the kernel state.
 """
 
 from __future__ import annotations
@@ -18,44 +18,45 @@ from skep.netproxy.relay.core.protocol import Listener
 
 
 class Connectivity:
-    """The links and the relay of one node. One call at a time."""
+    """Reconciler for the links and the relay of one node. Calls must not overlap."""
 
     def __init__(self, links: Links, relay: Relay) -> None:
         self._links = links
         self._relay = relay
-        # What was last applied to them; None: apply it again.
+        # The last applied state, or None if it must be reapplied.
         self._connected: tuple[object, ...] | None = None
         self._served: tuple[Listener, ...] | None = None
-        # This node's own end of the ingress network.
+        # This node's link to the ingress network.
         self._own_end: TaskLink | None = None
 
     async def connect(self, plan: KernelPlan) -> tuple[str, ...]:
-        """Set up networks and their peers, and this node's own end of the ingress network;
-        returns what failed, for people."""
-        wanted = (plan.networks, plan.peers, plan.tunnel)
+        """Set up the networks, their peers and the node's ingress link, and return any error
+        messages.
+        """
+        desired = (plan.networks, plan.peers, plan.tunnel)
         problems: tuple[str, ...] = ()
         try:
-            # A tunnel is checked every time, since its process may have died.
-            if plan.tunnel is not None or wanted != self._connected:
+            # Always check the tunnel, because its process may have died.
+            if plan.tunnel is not None or desired != self._connected:
                 self._connected = None
                 problems = await self._links.apply(plan)
-                self._connected = None if problems else wanted
+                self._connected = None if problems else desired
             if plan.ingress is not None and plan.ingress_address:
-                end = link_to(plan.ingress, plan.ingress_address, HOST_INGRESS)
-                if end != self._own_end:
+                link = link_to(plan.ingress, plan.ingress_address, HOST_INGRESS)
+                if link != self._own_end:
                     self._own_end = None
-                    # Another program may have removed the interfaces of both.
+                    # Another process may have deleted the egress and ingress interfaces.
                     await self._links.repair_egress()
-                    await self._links.ensure_ingress(end)
-                    self._own_end = end
+                    await self._links.ensure_ingress(link)
+                    self._own_end = link
         except (OSError, Retryable, Rejected) as error:
             problems = (f"networks: {error}",)
         return of_networks(plan, problems)
 
     async def serve(self, plan: KernelPlan) -> tuple[str, ...]:
-        """Have the relay serve its part; returns what failed, for people."""
-        is_whole = len(self._relay.worker_pids) == self._relay.worker_count
-        if plan.listeners is self._served and is_whole:
+        """Apply the plan's listeners to the relay and return any error messages."""
+        has_all_workers = len(self._relay.worker_pids) == self._relay.worker_count
+        if plan.listeners is self._served and has_all_workers:
             return ()
         self._served = None
         problems = of_all_ports(await self._relay.serve(plan.listeners), WORKER)
@@ -63,15 +64,17 @@ class Connectivity:
         return problems
 
     def invalidate(self) -> None:
-        """Apply all to the links next time: they have failed at something."""
+        """Force the links to be reapplied next time, after a link operation has failed."""
         self._connected = None
 
     def forget(self) -> None:
-        """Apply everything next time: another program has changed the kernel."""
+        """Force everything to be reapplied next time, after an external change to the kernel
+        state.
+        """
         self._connected = self._served = self._own_end = None
 
 
 def of_networks(plan: KernelPlan, problems: tuple[str, ...]) -> tuple[str, ...]:
-    """Mark the problems of networks that concern all published ports."""
-    own = (f"network {plan.ingress.network_id}: ",) if plan.ingress is not None else ()
-    return of_all_ports(problems, "networks: ", *own)
+    """Mark the network errors that affect all published ports."""
+    prefixes = (f"network {plan.ingress.network_id}: ",) if plan.ingress is not None else ()
+    return of_all_ports(problems, "networks: ", *prefixes)

@@ -1,7 +1,7 @@
-"""The kernel's counters of the node's services, read when metrics are scraped.
+"""Per-service kernel counters, read when metrics are scraped.
 
-The scraper reads them on its own thread, so that neither the event loop nor a change of rules waits
-for them. All that the threads share are descriptors, which stay open until `close`.
+The scraper reads them on its own thread so that it blocks neither the event loop nor rule updates.
+The threads share only file descriptors, which stay open until `close`.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ T = TypeVar("T", VipStats, TrafficStats)
 
 @dataclass(frozen=True, slots=True)
 class Owners:
-    """The service that each address and port belongs to."""
+    """The name of the service that owns each virtual IP and published port."""
 
     vips: Mapping[VipKey, str]
-    ports: Mapping[str, str]  # by "80/tcp"
+    ports: Mapping[str, str]  # keyed by port, such as "80/tcp"
 
 
 class Counters:
-    """The counters of published ports and virtual addresses; `read` may be called by any thread."""
+    """Counters for published ports and virtual IPs. `read` is thread-safe."""
 
     def __init__(self, ports: Ingress, vips: VipMode) -> None:
         self._ports = ports
@@ -42,8 +42,10 @@ class Counters:
         self._lock = threading.Lock()
 
     def read(self, owners: Owners) -> Stats:
-        """The present counters, or the last ones if the kernel can't be read. Blocks for some
-        milliseconds."""
+        """Return the current counters, or the previous values if the kernel cannot be read.
+
+        Blocks for a few milliseconds.
+        """
         with self._lock:
             if not self._is_closed:
                 try:
@@ -53,7 +55,9 @@ class Counters:
             return self._last
 
     def close(self) -> None:
-        """Read no more, since the descriptors are about to be closed. Waits for a reader."""
+        """Wait for any read in progress and disable further reads, so the descriptors can be
+        closed.
+        """
         with self._lock:
             self._is_closed = True
 
@@ -64,18 +68,20 @@ class Counters:
             vips=_by_service(VipStats, vips.connects, owners),
             traffic=_by_service(TrafficStats, vips.traffic, owners),
             ports=tuple(
-                replace(each, service_name=owners.ports[each.port])
-                for each in ports
-                if each.port in owners.ports
+                replace(port, service_name=owners.ports[port.port])
+                for port in ports
+                if port.port in owners.ports
             ),
             strays=strays + vips.strays,
         )
 
 
 def _by_service(kind: type[T], counters: Mapping[VipKey, T], owners: Owners) -> dict[str, T]:
-    """The sums over all virtual addresses of a service, which has one on each of its networks."""
-    counted = defaultdict(list)
-    for key, each in counters.items():
+    """Sum the counters by service. A service has one virtual IP on each of its networks."""
+    rows_by_service = defaultdict(list)
+    for key, stats in counters.items():
         if name := owners.vips.get(key):
-            counted[name].append(astuple(each))
-    return {name: kind(*map(sum, zip(*each, strict=True))) for name, each in counted.items()}
+            rows_by_service[name].append(astuple(stats))
+    return {
+        name: kind(*map(sum, zip(*stats, strict=True))) for name, stats in rows_by_service.items()
+    }

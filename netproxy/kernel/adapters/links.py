@@ -1,8 +1,8 @@
-"""The link layer of one node: its overlay networks, its tasks' namespaces, and the ways in and out.
+"""The link layer of a node: overlay networks, task namespaces, and ingress and egress links.
 
-One thread does all the work, in order, so that nothing waits on the caller's event loop. That
-thread is in the node's own network namespace; work in another namespace gets a thread that ends
-with it.
+All operations run sequentially on one worker thread, so they never block the caller's event loop.
+That thread stays in the node's network namespace. Operations in other namespaces use a short-lived
+thread.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ UNTRIED = Encryption()
 
 
 class Links:
-    """The open link layer of one node; made by `open`.
+    """A handle to the link layer of one node. Create it with `open`.
 
-    Closing it, or the process's death, changes nothing in the kernel.
+    Kernel state is unaffected when the handle is closed or the process dies.
     """
 
     def __init__(self, config: NodeConfig, encryption: Encryption) -> None:
@@ -48,7 +48,7 @@ class Links:
 
     @classmethod
     async def open(cls, config: NodeConfig, encryption: Encryption = UNTRIED) -> Links:
-        """Find the node's sandbox, or make it. Raises Rejected and OSError."""
+        """Open the node's sandbox, creating it if needed. Raises Rejected or OSError."""
         links = cls(config, encryption)
         try:
             await links._do(links._open)
@@ -58,7 +58,7 @@ class Links:
         return links
 
     async def close(self) -> None:
-        """Close it after the work under way; idempotent."""
+        """Close the handle once pending operations have finished. Idempotent."""
         opened, self._opened = self._opened, None
         if opened is not None:
             await self._do(opened[0].close)
@@ -66,22 +66,27 @@ class Links:
 
     @property
     def gateway(self) -> Gateway:
-        """The node's end of the tasks' way out."""
+        """The node's gateway on the egress network."""
         return self._parts[1].gateway
 
     async def apply(self, plan: KernelPlan) -> tuple[str, ...]:
-        """Have exactly the plan's networks, peers and tunnel; returns what failed, for people.
-        Applying the same plan tries that again."""
+        """Reconcile networks, peers and the tunnel with the plan, and return any error messages.
+
+        Applying the same plan again retries the steps that failed.
+        """
         return await self._do(self._apply, plan)
 
     async def ensure_ingress(self, link: TaskLink) -> None:
-        """Give the node itself that address on a network, in place of any other. Raises Retryable,
-        Rejected and OSError."""
+        """Attach the node to a network with the given address, replacing any previous attachment.
+
+        Raises Retryable, Rejected or OSError.
+        """
         await self._do(lambda: ensure_ingress(self._parts[0], link))
 
     async def repair_egress(self) -> None:
-        """Make what is missing of the tasks' way out, if there was one. Raises OSError and
-        Rejected."""
+        """Recreate missing parts of the egress network, if it was set up. Raises OSError or
+        Rejected.
+        """
         await self._do(lambda: self._parts[1].repair())
 
     async def attach(
@@ -92,8 +97,11 @@ class Links:
         has_egress: bool,
         takes_any_source: bool = False,
     ) -> TaskNamespace:
-        """See `Tasks.attach`. The task's networks must have been applied."""
-        self._leaving = set()  # tasks that leave from now on leave after this
+        """Set up a task's namespace and links; see `Tasks.attach`.
+
+        The task's networks must already have been applied.
+        """
+        self._leaving = set()  # later detach calls must run after this attach
         return await self._do(
             lambda: self._parts[2].attach(
                 task_id, links, has_egress=has_egress, takes_any_source=takes_any_source
@@ -101,35 +109,39 @@ class Links:
         )
 
     async def detach(self, task_id: str) -> None:
-        """Remove a task's namespace and links, as far as they exist.
+        """Remove a task's namespace and links, if they exist.
 
-        Tasks that leave at the same time are removed together, in the time that one takes. Raises
-        Rejected and OSError.
+        Concurrent calls are batched, and a batch takes about as long as a single removal. Raises
+        Rejected or OSError.
         """
         self._config.task(task_id)
         self._leaving.add(task_id)
         await self._do(self._detach, self._leaving)
 
     async def attached(self) -> tuple[TaskNamespace, ...]:
-        """The tasks that have a namespace, also a half-made one, by id. Raises OSError."""
+        """Return all task namespaces, including incomplete ones, sorted by task ID. Raises
+        OSError.
+        """
         return await self._do(self._parts[2].attached)
 
     async def observe(self) -> ObservedLinks:
-        """Reads the sandbox again; the next `apply` starts from the result. Raises OSError."""
+        """Reread the sandbox state, which the next `apply` then starts from. Raises OSError."""
         return await self._do(self._parts[0].read)
 
     async def differences(
         self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
     ) -> tuple[str, ...]:
-        """How the kernel, read again, differs from the plan and from these tasks' links, for
-        people. Raises OSError."""
+        """Reread the kernel state and describe how it differs from the plan and the tasks' links.
+
+        Raises OSError.
+        """
         return await self._do(self._differences, plan, tasks)
 
-    # ------------------------------------------------------------------- on the thread of its own
+    # ----------------------------------------------------------------------- on the worker thread
 
     @property
     def _parts(self) -> tuple[Sandbox, Egress, Tasks]:
-        assert self._opened is not None, "it is closed"
+        assert self._opened is not None, "links are closed"
         return self._opened
 
     async def _do(self, work: Callable[..., T], *args: object) -> T:
@@ -152,7 +164,7 @@ class Links:
         try:
             sandbox.ensure_read()
         except OSError as error:
-            return (f"the sandbox of node {self._config.node} can't be read: {error}",)
+            return (f"failed to read the sandbox of node {self._config.node}: {error}",)
         underlay = self._underlay(plan.tunnel)
         if underlay.tunnel:
             assert self._wireguard is not None
@@ -161,9 +173,11 @@ class Links:
                 self._wireguard.ensure(plan.tunnel)
             except (OSError, ValueError) as error:
                 underlay = replace(underlay, tunnel="", hindrance=str(error))
-        wanted, problems = wanted_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
-        problems.extend(sandbox.execute(diff(wanted, sandbox.overlays)))
-        if self._wireguard is not None and not any(each.is_encrypted for each in plan.networks):
+        desired, problems = wanted_overlays(plan.networks, plan.peers, underlay, sandbox.overlays)
+        problems.extend(sandbox.execute(diff(desired, sandbox.overlays)))
+        if self._wireguard is not None and not any(
+            network.is_encrypted for network in plan.networks
+        ):
             try:
                 self._wireguard.remove()
             except OSError as error:
@@ -171,19 +185,19 @@ class Links:
         return tuple(problems)
 
     def _underlay(self, tunnel: Tunnel | None) -> Underlay:
-        """The network that carries overlays here; the tunnel as far as there can be one."""
+        """Return the underlay network, including the tunnel if one is available."""
         underlay = self._parts[0].underlay
         if self._wireguard is None:
             return replace(underlay, hindrance=self._encryption.hindrance)
         if tunnel is None:
-            return replace(underlay, hindrance="it has no address on the ingress network yet")
+            return replace(underlay, hindrance="the node has no address on the ingress network yet")
         return replace(underlay, tunnel=tunnel.address)
 
     def _detach(self, leaving: set[str]) -> None:
-        """Remove all tasks that wait for it by now. After a failure the next call tries again."""
-        together = sorted(leaving)
-        self._parts[2].detach(together)
-        leaving.difference_update(together)
+        """Detach all pending tasks. After a failure, the next call retries them."""
+        batch = sorted(leaving)
+        self._parts[2].detach(batch)
+        leaving.difference_update(batch)
 
     def _differences(
         self, plan: KernelPlan, tasks: Mapping[str, Sequence[TaskLink]]
@@ -191,14 +205,17 @@ class Links:
         sandbox, egress, namespaces = self._parts
         observed = sandbox.read()
         underlay = self._underlay(plan.tunnel)
-        wanted, texts = wanted_overlays(plan.networks, plan.peers, underlay, observed.overlays)
-        own = (HOST_INGRESS,) if plan.ingress_address else ()
-        texts += [f"networks: {name} of this node is gone" for name in egress.missing(own)]
+        desired, problems = wanted_overlays(plan.networks, plan.peers, underlay, observed.overlays)
+        host_interfaces = (HOST_INGRESS,) if plan.ingress_address else ()
+        problems += [
+            f"networks: interface {name} is missing on this node"
+            for name in egress.missing(host_interfaces)
+        ]
         if self._wireguard is not None and plan.tunnel is not None:
-            texts.extend(self._wireguard.differences(plan.tunnel))
-        texts.extend(map(reason, diff(wanted, observed.overlays)))
-        texts.extend(_task_differences(tasks, observed.ports.values(), namespaces.attached()))
-        return tuple(texts)
+            problems.extend(self._wireguard.differences(plan.tunnel))
+        problems.extend(map(reason, diff(desired, observed.overlays)))
+        problems.extend(_task_differences(tasks, observed.ports.values(), namespaces.attached()))
+        return tuple(problems)
 
 
 def _task_differences(
@@ -206,16 +223,16 @@ def _task_differences(
     ports: Iterable[Port],
     namespaces: Sequence[TaskNamespace],
 ) -> Iterator[str]:
-    there = {one.task_id: one for one in namespaces}
+    by_task = {namespace.task_id: namespace for namespace in namespaces}
     linked = {(port.task_id, port.network_id): port for port in ports if port.task_id}
     for task_id, links in sorted(wanted.items()):
-        if task_id not in there or not there[task_id].cookie:
-            yield f"task {task_id}: it has no network namespace"
+        if task_id not in by_task or not by_task[task_id].cookie:
+            yield f"task {task_id}: network namespace is missing"
         for link in links:
             port = linked.pop((task_id, link.network_id), None)
             if port is None or port.address != link.address:
-                yield f"task {task_id}: {link.address} is not on network {link.network_id}"
+                yield f"task {task_id}: {link.address} is not attached to network {link.network_id}"
     for task_id, network_id in sorted(linked):
-        yield f"task {task_id}: it should not be on network {network_id}"
-    for task_id in sorted(there.keys() - wanted.keys()):
-        yield f"task {task_id}: its network namespace is not wanted here"
+        yield f"task {task_id}: unexpected attachment to network {network_id}"
+    for task_id in sorted(by_task.keys() - wanted.keys()):
+        yield f"task {task_id}: unexpected network namespace on this node"

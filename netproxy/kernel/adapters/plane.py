@@ -1,10 +1,11 @@
-"""The kernel's data plane of one node: see `skep.netproxy.core.dataplane.Dataplane`.
+"""The kernel implementation of `skep.netproxy.core.dataplane.Dataplane`.
 
-What it has set up in the kernel stays when this process ends, however that happens. The next
-process compares it with what is wanted, and touches only differences.
+Kernel state persists after this process exits or crashes. The next process compares it with the
+desired state and changes only what differs.
 
-A task's namespace is attached first, and gets the routes for published ports a moment later: they
-take two waits for the kernel, of 16 ms each, and are needed only once the task is healthy.
+A task's namespace is attached first, and the routes for published ports are added shortly
+afterward. Adding them takes two kernel waits of 16 ms each, and they are not needed until the task
+is healthy.
 """
 
 from __future__ import annotations
@@ -54,14 +55,14 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
-# It exists where the kernel has IPv6.
+# This file exists only if the kernel supports IPv6.
 IPV6 = "/proc/net/if_inet6"
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """The resources that `open` has opened; `lock` is a descriptor."""
+    """The resources acquired by `open`. `lock` is a file descriptor."""
 
     lock: int
     links: Links
@@ -73,7 +74,10 @@ class _Parts:
 
 
 class KernelPlane:
-    """Made by `open`. The relay serves what only user space can; see `core.plan`."""
+    """The kernel data plane of one node. Call `open` before use.
+
+    The relay handles the traffic that requires user space; see `core.plan`.
+    """
 
     name = "kernel"
 
@@ -92,33 +96,37 @@ class KernelPlane:
         self._planner = Planner(node_id, has_ipv6=os.path.exists(IPV6), key=encryption.public_key)
         self._plan = KernelPlan()
         self._tasks: dict[TaskId, AttachedTask] = {}
-        # The networks whose subnets all of these tasks can reach.
+        # The networks whose subnets have all been routed in the attached tasks.
         self._widened: tuple[NetworkEntry, ...] | None = None
-        # All tasks of this node. After a start, some of them aren't attached yet.
+        # All tasks on this node. Right after startup, some may not be attached yet.
         self._expected: frozenset[TaskId] = frozenset()
-        # Published ports that other programs of this node have, by the last attempt to listen. They
-        # stay as they are until the first attempt.
+        # Published ports that other processes had bound at the last attempt to listen. The existing
+        # rules are left unchanged until the first attempt.
         self._taken: frozenset[Key] = frozenset()
         self._addressing = KernelAddressing()
         self._rules = concurrent.futures.ThreadPoolExecutor(1, "kernel-rules")
         self._change = asyncio.Lock()
         self._opened: _Parts | None = None
         self._looking: asyncio.Task[None] | None = None
-        self.means: tuple[str, ...] = ()  # how virtual addresses and published ports work, in words
-        # Until the first `apply`, nothing in the kernel may be taken for a leftover.
+        self.means: tuple[str, ...] = ()  # the modes of virtual IPs and published ports
+        # Nothing in the kernel may be treated as stale before the first `apply`.
         self._is_applied = False
         self.connections = TaskConnections(env, lambda: (self._plan, self._links()))
 
     async def open(
         self, vip_mode: str, ports_mode: str = modes.NFT, *, counts_traffic: bool = False
     ) -> None:
-        """Take over what is in the kernel, or begin. Raises OSError, and Rejected with what is
-        missing."""
+        """Adopt the existing kernel state, or initialize it.
+
+        Raises:
+            Rejected: The host does not meet a requirement of the selected modes.
+            OSError: A system call failed.
+        """
         node = self._config.node
-        has_shortcut, ports_means = await self._blocking(mode.choose, ports_mode)
-        # It finds out whether nftables are missing, before anything is made.
+        use_fastpath, ports_description = await self._blocking(mode.choose, ports_mode)
+        # This fails if nftables is unavailable, before anything has been created.
         sandbox = self._config.sandbox
-        ingress = Ingress(node, None, HOST_INGRESS, has_shortcut=has_shortcut, sandbox=sandbox)
+        ingress = Ingress(node, None, HOST_INGRESS, has_shortcut=use_fastpath, sandbox=sandbox)
         lock = self._config.lock()
         links = await Links.open(self._config, self._encryption)
         choose = functools.partial(modes.choose, counts_traffic=counts_traffic)
@@ -132,8 +140,8 @@ class KernelPlane:
             switch=ModeSwitch(node, vips.name),
             counters=Counters(ingress, vips),
         )
-        self.means = (modes.described(vips), ports_means)
-        if has_shortcut:
+        self.means = (modes.described(vips), ports_description)
+        if use_fastpath:
             self._looking = self._env.spawn("untracked", self._look_regularly(ingress))
         log.info("plane=kernel node=%s means=%r", node, self.means)
 
@@ -148,20 +156,20 @@ class KernelPlane:
             problems = (*plan.problems, *await self._parts.connectivity.connect(plan))
             problems += await self._widen(snapshot)
             self._relay.set_services(snapshot)
-            # Before the rules: a port that something else on this node has is not taken from it.
+            # Listen before writing rules, so that a port bound by another process is not hijacked.
             problems += await self._parts.connectivity.serve(plan)
             self._taken = frozenset(key for key in _keys(plan) if not self._relay.is_open(key))
-            failures, hindrances = await self._blocking(self._put_rules, plan, dict(self._tasks))
+            failures, conflicts = await self._blocking(self._put_rules, plan, dict(self._tasks))
             self._is_applied = True
             if failures:
-                # New connections may reach tasks that they shouldn't.
+                # New connections may be routed to the wrong tasks.
                 raise Retryable("; ".join(failures))
-            return problems + hindrances
+            return problems + conflicts
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
         async with self._change:
-            there = {network.network_id for network in self._plan.networks}
-            if not {each.network_id for each in request.attachments} <= there:
+            network_ids = {network.network_id for network in self._plan.networks}
+            if not {attachment.network_id for attachment in request.attachments} <= network_ids:
                 self._plan = self._planner.plan(snapshot)
                 for problem in await self._parts.connectivity.connect(self._plan):
                     log.warning("networks=incomplete why=%r", problem)
@@ -186,16 +194,18 @@ class KernelPlane:
                     await self._parts.links.detach(task_id)
                 except (OSError, Rejected) as error:
                     self._parts.connectivity.invalidate()
-                    raise Retryable(f"task {task_id} can't be detached: {error}") from error
+                    raise Retryable(f"failed to detach task {task_id}: {error}") from error
 
     async def attached(self) -> frozenset[TaskId]:
         try:
-            return frozenset(TaskId(each.task_id) for each in await self._parts.links.attached())
+            return frozenset(
+                TaskId(namespace.task_id) for namespace in await self._parts.links.attached()
+            )
         except OSError as error:
-            raise Retryable(f"namespaces of tasks can't be read: {error}") from error
+            raise Retryable(f"failed to read task namespaces: {error}") from error
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """See `Dataplane.is_busy`: all that is in a task's namespace is its own."""
+        """Return whether the task is busy, counting every connection in its namespace."""
         return await is_busy(str(self._config.task(task_id)))
 
     async def probe(
@@ -205,54 +215,55 @@ class KernelPlane:
             return await time_connection(address, port, deadline_s)
         task = self._tasks.get(task_id)
         if task is None:
-            raise OSError(f"task {task_id} has no namespace here")
+            raise OSError(f"task {task_id} has no network namespace on this node")
 
         def connect() -> int:
-            began_ns = time.monotonic_ns()
+            started_at_ns = time.monotonic_ns()
             socket.create_connection((address, port), timeout=deadline_s).close()
-            return time.monotonic_ns() - began_ns
+            return time.monotonic_ns() - started_at_ns
 
-        def inside() -> int:
+        def connect_in_namespace() -> int:
             return run_inside(task.scope.path, connect)
 
-        return await asyncio.get_running_loop().run_in_executor(None, inside)
+        return await asyncio.get_running_loop().run_in_executor(None, connect_in_namespace)
 
     async def differences(self) -> tuple[str, ...]:
         async with self._change:
             plan, tasks = self._plan, dict(self._tasks)
             links: dict[str, tuple[TaskLink, ...]] = {i: tasks[i].links for i in tasks}
             try:
-                found = of_networks(plan, await self._parts.links.differences(plan, links))
-                found += await self._blocking(self._rule_differences, plan, tasks)
+                problems = of_networks(plan, await self._parts.links.differences(plan, links))
+                problems += await self._blocking(self._rule_differences, plan, tasks)
             except (OSError, Rejected, Retryable) as error:
-                found = (f"{ALL_PORTS}: the kernel can't be read: {error}",)
-            if found:
-                # The caches are wrong: the next `apply` reads the kernel again.
+                problems = (f"{ALL_PORTS}: failed to read kernel state: {error}",)
+            if problems:
+                # The caches are stale, so make the next `apply` reread the kernel state.
                 self._parts.connectivity.forget()
                 self._parts.ingress.forget()
                 self._parts.vips.forget()
-            return found
+            return problems
 
     def facts(self) -> tuple[str, ...]:
-        plan, why = self._plan, self._parts.ingress.why_tracked
+        plan, reason = self._plan, self._parts.ingress.why_tracked
         return (
             *self.means,
-            *([f"nft chooses the task of each connection: {why}"] if why else ()),
-            f"{len(plan.networks)} networks with {sum(map(len, plan.peers.values()))} peers here",
-            f"{len(plan.vips)} virtual addresses, {len(plan.ports)} published ports",
+            *([f"all connections are load balanced by nftables: {reason}"] if reason else ()),
+            f"{len(plan.networks)} networks with {sum(map(len, plan.peers.values()))} peers on "
+            "this node",
+            f"{len(plan.vips)} virtual IPs, {len(plan.ports)} published ports",
             f"encryption: {self._encryption.note}",
         )
 
     def stats(self) -> Stats:
-        """The kernel's counters. From any thread; blocks for some ms."""
+        """Return the kernel's counters. Thread-safe; blocks for a few milliseconds."""
         plan = self._plan
         port_names = {f"{port.published}/{port.protocol}": port.service_name for port in plan.ports}
         return self._parts.counters.read(Owners(plan.vip_names, port_names))
 
     async def close(self, drain_s: float) -> None:
-        """See `Dataplane.close`: what the kernel does goes on."""
+        """Drain the relay and release resources. The kernel keeps forwarding traffic."""
         async with self._change:
-            self._is_applied = False  # so that no task is completed any more
+            self._is_applied = False  # disables pending `_complete` calls
         await self._relay.close(drain_s)
         if self._looking is not None:
             self._looking.cancel()
@@ -266,11 +277,14 @@ class KernelPlane:
 
     @property
     def _parts(self) -> _Parts:
-        assert self._opened is not None, "it is not open"
+        assert self._opened is not None, "the data plane is not open"
         return self._opened
 
     async def _look_regularly(self, ingress: Ingress) -> None:
-        """After a failure, BPF's permit runs out, and the rules choose all tasks."""
+        """Scan untracked connections periodically.
+
+        If scans fail, the BPF permit expires and nftables load balances all connections.
+        """
         logged = ""
         while True:
             await self._env.clock.sleep(self._env.until_tick(LOOK_PERIOD_S))
@@ -281,17 +295,20 @@ class KernelPlane:
                     log.warning("connections=untracked why=%r", logged)
 
     async def _widen(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
-        """Lead the tasks here to the subnets that their networks have got since. Returns what
-        failed, which the next call repeats; those tasks keep what they have."""
+        """Add routes to attached tasks for any subnets that were added to their networks.
+
+        Returns any error messages. The affected tasks keep their existing routes, and the next call
+        retries them.
+        """
         if self._plan.networks == self._widened:
             return ()
         problems = []
         for task_id, task in self._tasks.items():
             try:
                 if have_grown(task.links, task.request.attachments, snapshot.networks):
-                    wider = await self._attach(task.request, snapshot)
-                    self._parts.vips.attach(wider.scope, self._plan.vips)
-                    self._tasks[task_id] = wider
+                    updated = await self._attach(task.request, snapshot)
+                    self._parts.vips.attach(updated.scope, self._plan.vips)
+                    self._tasks[task_id] = updated
             except (Retryable, ValueError) as error:
                 problems.append(f"{task.request.service_name}: {error}")
         self._widened = None if problems else self._plan.networks
@@ -299,31 +316,32 @@ class KernelPlane:
 
     async def _attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachedTask:
         links = task_links(request.attachments, snapshot.networks)
-        own = [snapshot.networks[each.network_id] for each in request.attachments]
-        pairs = zip(links, own, strict=True)
+        task_networks = [snapshot.networks[entry.network_id] for entry in request.attachments]
+        pairs = zip(links, task_networks, strict=True)
         ingress = next((link for link, network in pairs if network.is_ingress), None)
-        check_apart(own, self._parts.links.gateway.subnet, self._config.address)
+        check_apart(task_networks, self._parts.links.gateway.subnet, self._config.address)
         if self._encryption.driver is None:
-            check_encryption(own, self._encryption.hindrance)
-        has_egress = reaches_world(network for network in own if not network.is_ingress)
+            check_encryption(task_networks, self._encryption.hindrance)
+        has_egress = reaches_world(network for network in task_networks if not network.is_ingress)
         try:
-            made = await self._parts.links.attach(
+            namespace = await self._parts.links.attach(
                 request.task_id,
                 links,
                 has_egress=has_egress,
-                # The ingress keeps clients' addresses: their way in isn't the kernel's way out.
+                # Ingress preserves client addresses, so the inbound path differs from the route to
+                # the source.
                 takes_any_source=ingress is not None,
             )
         except (OSError, Rejected) as error:
-            # The links read the kernel again when they are next asked.
+            # Make the links reread the kernel state on the next call.
             self._parts.connectivity.invalidate()
-            raise Retryable(f"task {request.task_id} can't be attached: {error}") from error
-        networks = tuple((each.vni, subnet) for each in own for subnet in each.subnets)
-        scope = TaskScope(made.path, made.cookie, networks)
+            raise Retryable(f"failed to attach task {request.task_id}: {error}") from error
+        networks = tuple((entry.vni, subnet) for entry in task_networks for subnet in entry.subnets)
+        scope = TaskScope(namespace.path, namespace.cookie, networks)
         return AttachedTask(request, links, scope, ingress, has_egress)
 
     async def _complete(self) -> None:
-        """Rules for a task that has just been attached; `apply` repeats what fails."""
+        """Write the rules for a newly attached task. The next `apply` retries any failures."""
         async with self._change:
             if not self._is_applied:
                 return
@@ -331,12 +349,12 @@ class KernelPlane:
             for failure in failures:
                 log.warning("attached=incomplete why=%r", failure)
 
-    # ------------------------------------------------------------------ on the thread of rules
+    # ---------------------------------------------------------------------- on the rules thread
 
     def _put_rules(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Writes the rules. Returns failures, and rules of other programs that are in the way."""
+        """Write the rules, and return the failures and any conflicts with third-party rules."""
         is_all = self._expected <= tasks.keys()
         ingress, vips = self._parts.ingress, self._parts.vips
         failures = vips.apply(plan.vips, _scopes(tasks), is_all=is_all)
@@ -344,11 +362,11 @@ class KernelPlane:
             problems = ingress.apply(self._ingress_wanted(plan, tasks))
         except Rejected as error:
             return (*failures, f"{ALL_PORTS}: {error}"), ()
-        hindrances = ingress.in_the_way
-        failures += tuple(p for p in problems if p not in hindrances)
+        conflicts = ingress.in_the_way
+        failures += tuple(p for p in problems if p not in conflicts)
         if is_all and not failures:
-            hindrances += self._parts.switch.apply(plan.vips, _scopes(tasks))
-        return failures, hindrances
+            conflicts += self._parts.switch.apply(plan.vips, _scopes(tasks))
+        return failures, conflicts
 
     def _ingress_wanted(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
@@ -358,10 +376,15 @@ class KernelPlane:
             ports=self._open_ports(plan),
             egress=Egress(
                 gateways=gateways,
-                # The node itself is on no other network. Others' subnets may be anywhere, also
-                # where tasks have servers outside of the cluster.
+                # The node is attached only to the ingress network. Subnets of other networks can be
+                # anywhere, and may overlap external servers that tasks connect to.
                 overlays=tuple(
-                    sorted(i for each in plan.networks if each.is_ingress for i in each.subnets)
+                    sorted(
+                        subnet
+                        for network in plan.networks
+                        if network.is_ingress
+                        for subnet in network.subnets
+                    )
                 ),
                 untracked=self._config.carriers(is_encrypting=plan.tunnel is not None),
             ),
@@ -370,21 +393,21 @@ class KernelPlane:
         )
 
     def _links(self) -> dict[str, tuple[TaskLink, ...]]:
-        """Those of each task, by its namespace."""
+        """Return the links of each task, keyed by namespace path."""
         return {task.scope.path: task.links for task in self._tasks.values()}
 
     def _open_ports(self, plan: KernelPlan) -> tuple[IngressPort, ...]:
-        """Those that no other program of this node listens on."""
+        """Return the published ports that no other process on this node has bound."""
         keys = zip(plan.ports, _keys(plan), strict=True)
         return tuple(port for port, key in keys if key not in self._taken)
 
     def _rule_differences(
         self, plan: KernelPlan, tasks: Mapping[TaskId, AttachedTask]
     ) -> tuple[str, ...]:
-        found = self._parts.vips.differences(plan.vips, _scopes(tasks))
-        wanted = self._ingress_wanted(plan, tasks)
-        seen = self._parts.ingress.observe(wanted.tasks)
-        return (*found, *differences(wanted, seen))
+        vip_differences = self._parts.vips.differences(plan.vips, _scopes(tasks))
+        desired = self._ingress_wanted(plan, tasks)
+        observed = self._parts.ingress.observe(desired.tasks)
+        return (*vip_differences, *differences(desired, observed))
 
     async def _blocking(self, work: Callable[..., T], *arguments: object) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._rules, work, *arguments)

@@ -1,7 +1,8 @@
-"""A small assembler for BPF, so that the kernel plane needs no compiler, and how maps are made.
+"""A small BPF assembler and map specifications, so that the data plane needs no compiler.
 
-One call is one instruction, named as in the kernel's instruction set document. Jumps go to labels
-and maps have names; `assemble` replaces both. The kernel's verifier checks the result.
+Each call emits one instruction, named as in the kernel's instruction set documentation. Jump
+targets and maps are referenced by name, and `assemble` resolves both. The kernel's verifier checks
+the result.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ class MapType(enum.IntEnum):
     SOCKET_STORAGE = 24
 
 
-# Elements are allocated one by one, so that an empty map is small. Preallocated elements would also
-# be overwritten while programs read them.
+# Allocate elements on demand, which keeps empty maps small. Preallocated elements could also be
+# overwritten while programs read them.
 NO_PREALLOC = 1
 MMAPABLE = 1 << 10
-# For `Assembler.update`: fail if the key is there (BPF_NOEXIST).
+# Flag for `Assembler.update`: fail if the key already exists (BPF_NOEXIST).
 IF_NEW = 1
 
 
 @dataclass(frozen=True, slots=True)
 class MapSpec:
-    """How a map is made."""
+    """The parameters for creating a map."""
 
     type: MapType
     key_bytes: int
@@ -46,7 +47,11 @@ class MapSpec:
 
 
 class Register(enum.IntEnum):
-    """r1–r5 are a call's arguments and lost in it, r0 is its result, r6–r9 are kept."""
+    """BPF registers.
+
+    r0 holds return values, r1–r5 hold arguments and are clobbered by calls, and r6–r9 are
+    callee-saved.
+    """
 
     R0 = 0
     R1 = 1
@@ -62,7 +67,7 @@ class Register(enum.IntEnum):
 
 
 class Helper(enum.IntEnum):
-    """Functions of the kernel, by their numbers in `enum bpf_func_id`."""
+    """Kernel helper functions, numbered as in `enum bpf_func_id`."""
 
     MAP_LOOKUP = 1
     MAP_UPDATE = 2
@@ -88,7 +93,7 @@ class Helper(enum.IntEnum):
 Operand = Register | int
 """A register, or a constant that is sign-extended from 32 bits."""
 
-# Classes and modes of instructions.
+# Instruction classes and modes.
 _LD_MAP, _LDX, _ST, _STX, _ATOMIC = 0x18, 0x61, 0x62, 0x63, 0xC3
 _ALU64, _JUMP, _JUMP32, _FROM_REGISTER = 0x07, 0x05, 0x06, 0x08
 _SIZES = {1: 0x10, 2: 0x08, 4: 0x00, 8: 0x18}
@@ -107,25 +112,25 @@ class _Instruction:
     source: int = 0
     offset: int = 0
     constant: int = 0
-    label: str = ""  # where a jump goes
-    map_name: str = ""  # whose descriptor becomes the constant
+    label: str = ""  # jump target
+    map_name: str = ""  # map whose file descriptor becomes the constant
 
 
 class Assembler:
-    """Collects instructions in order. Unknown labels and maps raise ValueError."""
+    """A builder for BPF programs. Undefined labels and maps raise ValueError."""
 
     def __init__(self) -> None:
         self._code: list[_Instruction] = []
         self._labels: dict[str, int] = {}
 
     def label(self, name: str) -> None:
-        """Name the place of the next instruction."""
+        """Define a label at the next instruction."""
         if name in self._labels:
             raise ValueError(f"label {name} is defined twice")
         self._labels[name] = len(self._code)
 
     def compute(self, destination: Register, operation: str, source: Operand) -> None:
-        """`destination operation source`, in 64 bits, unsigned: =, +=, -=, %=, &=, |=, <<=, >>="""
+        """Emit an unsigned 64-bit ALU operation: =, +=, -=, %=, &=, |=, <<= or >>=."""
         opcode = _ALU64 | _OPERATIONS[operation]
         if isinstance(source, Register):
             self._code.append(_Instruction(opcode | _FROM_REGISTER, destination, source))
@@ -133,15 +138,15 @@ class Assembler:
             self._code.append(_Instruction(opcode, destination, constant=source))
 
     def swap_bytes(self, register: Register, size: int) -> None:
-        """Reverse its lowest `size` (2, 4 or 8) bytes, and clear the others."""
+        """Byte-swap the low `size` (2, 4 or 8) bytes of a register and zero the rest."""
         self._code.append(_Instruction(_TO_BIG_ENDIAN, register, constant=8 * size))
 
     def load(self, destination: Register, base: Register, offset: int, size: int) -> None:
-        """destination = the `size` (1, 2, 4 or 8) bytes at base + offset, zero-extended"""
+        """Load `size` (1, 2, 4 or 8) bytes from base + offset into `destination`, zero-extended."""
         self._code.append(_Instruction(_LDX | _SIZES[size], destination, base, offset))
 
     def store(self, base: Register, offset: int, source: Operand, size: int) -> None:
-        """the `size` (1, 2, 4 or 8) bytes at base + offset = source"""
+        """Store `size` (1, 2, 4 or 8) bytes of `source` at base + offset."""
         if isinstance(source, Register):
             self._code.append(_Instruction(_STX | _SIZES[size], base, source, offset))
         else:
@@ -152,23 +157,22 @@ class Assembler:
         self._code.append(_Instruction(_ATOMIC | _SIZES[8], base, source, offset, _ADD_AND_FETCH))
 
     def load_map(self, destination: Register, name: str) -> None:
-        """destination = the map of this name"""
+        """Load a reference to the named map into `destination`."""
         self._code.append(_Instruction(_LD_MAP, destination, _PSEUDO_MAP_FD, map_name=name))
-        self._code.append(
-            _Instruction(0)
-        )  # the second half of an instruction of double width, of no use for maps
+        self._code.append(_Instruction(0))  # second half of the wide instruction, unused for maps
 
     def jump(self, label: str) -> None:
-        """Continue at the label."""
+        """Jump to a label unconditionally."""
         self._code.append(_Instruction(_ALWAYS, label=label))
 
     def jump_if(
         self, left: Register, compare: str, right: Operand, label: str, *, bits: int = 64
     ) -> None:
-        """Continue at the label if `left compare right`: ==, !=, <, <=, > or >=, unsigned, or "&",
-        which asks for a common bit.
+        """Jump to a label if `left compare right` is true.
 
-        With 32 `bits` the lower halves are compared, so that a constant isn't sign-extended.
+        `compare` is an unsigned comparison (==, !=, <, <=, > or >=), or "&" to test for common
+        bits. With `bits=32`, only the low halves are compared, which avoids sign extension of a
+        constant.
         """
         opcode = _COMPARES[compare] | (_JUMP if bits == 64 else _JUMP32)
         if isinstance(right, Register):
@@ -178,21 +182,21 @@ class Assembler:
         self._code.append(step)
 
     def call(self, helper: Helper) -> None:
-        """r0 = helper(r1, …, r5)"""
+        """Call a helper with arguments in r1–r5. The result is in r0."""
         self._code.append(_Instruction(_CALL, constant=helper))
 
     def exit(self) -> None:
-        """Return r0."""
+        """Exit the program, returning r0."""
         self._code.append(_Instruction(_EXIT))
 
     def lookup(self, map_name: str, key_at: int) -> None:
-        """r0 = the address of the value whose key is on the stack at `key_at`, or 0"""
+        """Look up the key at stack offset `key_at`. Sets r0 to the value's address, or 0."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self.call(Helper.MAP_LOOKUP)
 
     def update(self, map_name: str, key_at: int, value_at: int, flags: int = 0) -> None:
-        """Set an entry of a map, whose key and value are on the stack; r0 = 0, or an error."""
+        """Set a map entry from a key and value on the stack. Sets r0 to 0 or an error code."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self._point(Register.R3, value_at)
@@ -200,24 +204,24 @@ class Assembler:
         self.call(Helper.MAP_UPDATE)
 
     def remove(self, map_name: str, key_at: int) -> None:
-        """Remove an entry of a map, whose key is on the stack."""
+        """Delete the map entry for the key at stack offset `key_at`."""
         self.load_map(Register.R1, map_name)
         self._point(Register.R2, key_at)
         self.call(Helper.MAP_DELETE)
 
     def assemble(self, maps: Mapping[str, int]) -> bytes:
-        """The program's instructions, with the file descriptors of its maps in them."""
+        """Return the bytecode, with labels resolved and the maps' file descriptors filled in."""
         return b"".join(self._encode(at, step, maps) for at, step in enumerate(self._code))
 
     def _encode(self, at: int, step: _Instruction, maps: Mapping[str, int]) -> bytes:
         offset, constant = step.offset, step.constant
         if step.label:
             if step.label not in self._labels:
-                raise ValueError(f"no label {step.label}")
-            offset = self._labels[step.label] - at - 1  # from the instruction after the jump
+                raise ValueError(f"undefined label {step.label}")
+            offset = self._labels[step.label] - at - 1  # relative to the next instruction
         if step.map_name:
             if step.map_name not in maps:
-                raise ValueError(f"no map {step.map_name}")
+                raise ValueError(f"undefined map {step.map_name}")
             constant = maps[step.map_name]
         registers = step.destination | step.source << 4
         return struct.pack("<BBhi", step.opcode, registers, offset, constant)
@@ -230,7 +234,7 @@ class Assembler:
 def format_of(
     maps: Mapping[str, MapSpec], kinds: Iterable[K], build: Callable[[K, Mapping[str, int]], bytes]
 ) -> str:
-    """Seven characters that depend on these maps, and on the programs of all kinds."""
+    """Return a seven-character hash of the map specifications and the programs of all kinds."""
     digest = hashlib.sha256(repr(sorted(maps.items())).encode())
     for kind in kinds:
         digest.update(build(kind, dict.fromkeys(maps, 0)))

@@ -1,1 +1,1 @@
-"""The state that a node's kernel should have, computed from what managers send."""
+"""Computes a node's desired kernel state from the data that managers send."""

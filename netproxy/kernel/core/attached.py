@@ -1,4 +1,4 @@
-"""The tasks that are attached on a node, and what published ports need to know of them."""
+"""The tasks attached on a node, and the information that published ports need about them."""
 
 from __future__ import annotations
 
@@ -13,21 +13,24 @@ from skep.netproxy.kernel.vips.core.scopes import TaskScope
 
 @dataclass(frozen=True, slots=True)
 class AttachedTask:
-    """An attached task: its request, its links, its namespace, its end of the ingress network, and
-    whether it may reach what is outside of the cluster."""
+    """A task that is attached to its networks."""
 
     request: AttachRequest
     links: tuple[TaskLink, ...]
+    """The task's link to each of its networks."""
     scope: TaskScope
+    """The task's network namespace."""
     ingress: TaskLink | None
+    """The task's link to the ingress network, if any."""
     has_egress: bool
+    """Whether the task may connect to addresses outside the cluster."""
 
 
 def egress_addresses(tasks: Iterable[AttachedTask]) -> Iterator[str]:
-    """The addresses on the ingress network, as subnets, of those that may reach what is outside.
+    """Return the ingress addresses, as /32 subnets, of the tasks with external access.
 
-    A published UDP server that asks others from its own port goes out by the ingress network, by
-    which those on internal networks may answer and nothing else.
+    When a published UDP server sends requests from its published port, they leave through the
+    ingress network. Tasks on internal networks may use that network only for replies.
     """
     return (
         f"{task.ingress.address}/32"
@@ -37,7 +40,7 @@ def egress_addresses(tasks: Iterable[AttachedTask]) -> Iterator[str]:
 
 
 def ingress_links(tasks: Iterable[AttachedTask], node_address: str) -> dict[str, IngressLink]:
-    """Their ends of the ingress network, by namespace; none while the node has no address there."""
+    """Return the tasks' ingress links by namespace path; empty until the node has an address."""
     return {
         task.scope.path: IngressLink(task.ingress.interface, task.ingress.address, node_address)
         for task in tasks

@@ -1,8 +1,8 @@
-"""Plans the state of a node's kernel from the services, networks and nodes that managers send.
+"""Plans a node's kernel state from the services, networks and nodes that managers send.
 
-A node has the networks of its tasks, with an entry for each of their tasks on other nodes. That
-includes tasks that don't serve (yet, or any more), which must be reachable by address. On an
-encrypted network, the other nodes are reached by their addresses in the tunnel.
+A node sets up the networks of its own tasks, with a peer entry for every task of those networks on
+other nodes. This includes tasks that are not serving yet or have stopped serving, since they must
+be reachable by address. On an encrypted network, other nodes are reached at their tunnel addresses.
 """
 
 from __future__ import annotations
@@ -24,38 +24,46 @@ from skep.netproxy.kernel.vips.core.scopes import VipKey
 from skep.netproxy.kernel.wireguard.core import Tunnel, TunnelPeer, parse_key
 from skep.netproxy.relay.core.protocol import Key, Listener
 
-# The addresses at which the relay listens. The kernel translates connections to the node's own
-# addresses before they get there, but by listening the relay notices ports that other programs
-# have.
+# The addresses that the relay listens on. The kernel translates connections to the node's addresses
+# before they reach the relay, but listening lets the relay detect ports that other processes have
+# bound.
 ANY_HOST = "0.0.0.0"
 ANY_HOST_6 = "::"
-# Characters of an invalid address in a message.
+# Maximum number of characters of an invalid address to include in a message.
 ADDRESS_SHOWN = 40
 
 
 @dataclass(frozen=True)
 class KernelPlan:
-    """The state that the kernel and the relay should have at one version. `peers` are by network
-    id; `vips` lead to addresses of tasks. There is a `tunnel` if one of the networks is encrypted.
-    `vip_names` are the names of services, for their counters."""
+    """The desired state of the kernel and the relay at one version."""
 
     version: int = 0
     networks: tuple[NetworkEntry, ...] = ()
+    """The networks to set up on this node."""
     peers: Mapping[str, tuple[Peer, ...]] = field(default_factory=dict)
+    """Remote peers, keyed by network ID."""
     vips: Mapping[VipKey, tuple[str, ...]] = field(default_factory=dict)
+    """The task addresses behind each virtual IP."""
     ports: tuple[IngressPort, ...] = ()
+    """The published ports that the kernel serves."""
     sources: tuple[SourceRoute, ...] = ()
+    """The nodes that clients can connect through."""
     listeners: tuple[Listener, ...] = ()
+    """The relay's listeners."""
     ingress: NetworkEntry | None = None
     ingress_address: str = ""
+    """This node's address on the ingress network, or ""."""
     tunnel: Tunnel | None = None
+    """The WireGuard tunnel, if any network is encrypted."""
     problems: tuple[str, ...] = ()
+    """Error messages from planning."""
     vip_names: Mapping[VipKey, str] = field(default_factory=dict)
+    """The service name for each virtual IP, used to label counters."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Claimed:
-    """The relay's listeners, and those of their ports that the kernel serves."""
+    """The relay's listeners, and the subset of their ports that the kernel serves."""
 
     ports: tuple[IngressPort, ...]
     listeners: tuple[Listener, ...]
@@ -64,8 +72,10 @@ class _Claimed:
 
 @dataclass(frozen=True, slots=True)
 class _NodesPlan:
-    """The part of a plan that depends on nodes, and their problems. There is a tunnel in case that
-    one is needed."""
+    """The part of a plan that depends on the nodes.
+
+    The tunnel is always planned, in case a network needs it.
+    """
 
     sources: tuple[SourceRoute, ...]
     tunnel: Tunnel
@@ -74,9 +84,12 @@ class _NodesPlan:
 
 
 class Planner:
-    """Makes plans, each from the one before, so that the cost of a service's change hardly
-    depends on the number of other services. Unchanged parts are the same objects in the next
-    plan. `key` is this node's public WireGuard key, if it has one."""
+    """An incremental planner for a node's kernel state.
+
+    Each plan is derived from the previous one, so the cost of changing a service barely depends on
+    the number of other services. Unchanged parts keep their object identity. `key` is this node's
+    public WireGuard key, if it has one.
+    """
 
     def __init__(self, node_id: NodeId, *, has_ipv6: bool = True, key: bytes | None = None) -> None:
         self._node_id = node_id
@@ -86,9 +99,10 @@ class Planner:
         self._nodes: Mapping[NodeId, NodeEntry] = {}
         self._networks: Mapping[NetworkId, NetworkEntry] = {}
         self._service_plans: dict[ServiceId, ServicePlan] = {}
-        # The services that others may conflict with: few, where most are reached by names alone.
+        # Services that can conflict with others. There are few, since most are reached only by
+        # name.
         self._claiming: dict[ServiceId, ServicePlan] = {}
-        # Cached parts of the plan; None if they must be computed again.
+        # Cached parts of the plan; None if they must be recomputed.
         self._vips: DeltaMap[VipKey, tuple[str, ...]] | None = None
         self._vip_names: dict[VipKey, str] = {}
         self._moved_vips: dict[VipKey, tuple[str, ...] | None] = {}
@@ -98,7 +112,7 @@ class Planner:
         self._nodes_plan: _NodesPlan | None = None
 
     def plan(self, snapshot: ClusterSnapshot) -> KernelPlan:
-        """The plan for a snapshot."""
+        """Return the plan for a snapshot."""
         updated: Iterable[ServiceId] = changed(self._services, snapshot.services)
         if snapshot.nodes != self._nodes or snapshot.networks != self._networks:
             updated = {**self._services, **snapshot.services}
@@ -108,12 +122,12 @@ class Planner:
         context = PlanContext(self._node_id, self._hosts, snapshot.nodes, snapshot.networks)
         for service_id in updated:
             service = snapshot.services.get(service_id)
-            now = NO_PLAN if service is None else plan_service(context, service)
-            self._follow(service_id, self._service_plans.get(service_id, NO_PLAN), now)
+            service_plan = NO_PLAN if service is None else plan_service(context, service)
+            self._follow(service_id, self._service_plans.get(service_id, NO_PLAN), service_plan)
         return self._whole(snapshot, context.ingress)
 
     def _follow(self, service_id: ServiceId, before: ServicePlan, now: ServicePlan) -> None:
-        """Replace a service's part."""
+        """Replace a service's plan and invalidate the cached parts that it affects."""
         self._service_plans.pop(service_id, None)
         self._claiming.pop(service_id, None)
         if now is not NO_PLAN:
@@ -130,12 +144,14 @@ class Planner:
             self._moved_vips.update(now.vips)
 
     def _whole(self, snapshot: ClusterSnapshot, ingress: NetworkEntry | None) -> KernelPlan:
-        me = snapshot.nodes.get(self._node_id)
-        address = me.ingress_address if me is not None and ingress is not None else ""
-        wanted = {i for i in snapshot.here if i in snapshot.networks}
+        local_node = snapshot.nodes.get(self._node_id)
+        address = (
+            local_node.ingress_address if local_node is not None and ingress is not None else ""
+        )
+        network_ids = {i for i in snapshot.here if i in snapshot.networks}
         if address and ingress is not None:
-            wanted.add(ingress.network_id)
-        networks = tuple(snapshot.networks[i] for i in sorted(wanted))
+            network_ids.add(ingress.network_id)
+        networks = tuple(snapshot.networks[i] for i in sorted(network_ids))
         nodes = self._nodes_plan = self._nodes_plan or self._plan_nodes(ingress, address)
         claimed = self._claimed = self._claimed or self._claims()
         problems, tunnel = claimed.problems + nodes.problems, None
@@ -145,7 +161,7 @@ class Planner:
         return KernelPlan(
             version=snapshot.version,
             networks=networks,
-            peers=self._peers_on(frozenset(wanted), ingress),
+            peers=self._peers_on(frozenset(network_ids), ingress),
             vips=self._all_vips(),
             ports=claimed.ports,
             sources=nodes.sources,
@@ -158,7 +174,7 @@ class Planner:
         )
 
     def _all_vips(self) -> Mapping[VipKey, tuple[str, ...]]:
-        """For a moment, two services may have one address. The one with the greater id wins."""
+        """Return all virtual IPs. If two services briefly share one, the higher service ID wins."""
         moved, self._moved_vips = self._moved_vips, {}
         if self._vips is not None and not (moved and self._has_rivals):
             self._vips = self._vips.after(moved)
@@ -188,21 +204,25 @@ class Planner:
                 for node in self._nodes.values()
                 if node.node_id != self._node_id and node.ingress_address and node.address
             ]
-        made = {network_id: tuple(each) for network_id, each in peers.items()}
-        self._peers = wanted, made
-        return made
+        by_network = {
+            network_id: tuple(network_peers) for network_id, network_peers in peers.items()
+        }
+        self._peers = wanted, by_network
+        return by_network
 
     def _plan_nodes(self, ingress: NetworkEntry | None, address: str) -> _NodesPlan:
         sources = tuple(_sources(ingress, self._nodes.values()))
-        reached = tuple(s for s in sources if 0 < s.number <= NODE_NUMBER_LIMIT)
+        routable = tuple(s for s in sources if 0 < s.number <= NODE_NUMBER_LIMIT)
         problems: tuple[str, ...] = ()
-        if len(reached) < len(sources):
-            problems = ("some nodes' ingress addresses are too high to answer by them",)
+        if len(routable) < len(sources):
+            problems = (
+                "cannot route replies through some nodes: their ingress addresses are out of range",
+            )
         prefix_length = common_prefix(ingress) if ingress is not None else 0
-        return _NodesPlan(reached, *self._tunnel(address, prefix_length), problems)
+        return _NodesPlan(routable, *self._tunnel(address, prefix_length), problems)
 
     def _tunnel(self, address: str, prefix_length: int) -> tuple[Tunnel, tuple[str, ...]]:
-        """All nodes that can encrypt, and what is wrong with their keys."""
+        """Return the tunnel to all nodes that support encryption, and any errors in their keys."""
         problems: list[str] = []
         peers: dict[bytes, TunnelPeer] = {}
         names: dict[bytes, str] = {}
@@ -211,32 +231,35 @@ class Planner:
             if node.node_id == self._node_id:
                 if self._key is not None and key != self._key:
                     problems.append(
-                        "encrypted networks: managers don't have this node's WireGuard key, and so "
-                        "no other node answers it; its agent sends it within seconds, if it runs"
+                        "encrypted networks: other nodes cannot respond because the managers do "
+                        "not have this node's WireGuard key; a running agent sends it within "
+                        "seconds"
                     )
             elif node.wireguard_key and key is None:
                 problems.append(f"encrypted networks: node {name} has an invalid WireGuard key")
             elif key is not None and (key == self._key or key in peers):
                 problems.append(
-                    f"encrypted networks: node {name} has the WireGuard key of "
-                    f"{names.get(key, 'this node')}, and can't be reached; give it a state folder "
-                    "of its own"
+                    f"encrypted networks: node {name} is unreachable because it has the same "
+                    f"WireGuard key as {names.get(key, 'this node')}; give it a separate state "
+                    "directory"
                 )
             elif key is not None and node.ingress_address and node.address:
                 if is_address(node.ingress_address) and is_address(node.address):
                     names[key] = name
                     peers[key] = TunnelPeer(node.ingress_address, node.address)
                 else:
-                    # The node itself reports them, and they go into WireGuard's settings.
+                    # These addresses are self-reported and end up in the WireGuard configuration.
                     problems.append(
-                        f"encrypted networks: node {name} can't be reached: "
+                        f"encrypted networks: node {name} is unreachable: "
                         f"{node.address[:ADDRESS_SHOWN]!r} or "
-                        f"{node.ingress_address[:ADDRESS_SHOWN]!r} is no IPv4 address"
+                        f"{node.ingress_address[:ADDRESS_SHOWN]!r} is not an IPv4 address"
                     )
         return Tunnel(address, prefix_length, peers), tuple(problems)
 
     def _claims(self) -> _Claimed:
-        """For a moment, two services may claim one port. The one with the smaller id wins."""
+        """Assign ports to services. If two services briefly claim one, the lower service ID
+        wins.
+        """
         problems: dict[str, None] = {}
         listeners: dict[Key, Listener] = {}
         for _, part in sorted(self._claiming.items(), key=_by_id):
@@ -244,7 +267,9 @@ class Planner:
             for listener in part.listeners:
                 holder = listeners.setdefault(listener.key, listener).service_name
                 if holder != part.name:
-                    problems[f"{part.name}: port {listener.port}: {holder} has it"] = None
+                    problems[f"{part.name}: port {listener.port}: already in use by {holder}"] = (
+                        None
+                    )
         return _Claimed(
             ports=tuple(map(_ingress_port, filter(_is_translated, listeners.values()))),
             listeners=tuple(listeners.values()),
@@ -252,7 +277,7 @@ class Planner:
         )
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert self._service_plans.keys() == self._services.keys()
         assert self._vip_names.keys() == (self._vips or {}).keys()
         for service_id, part in self._claiming.items():
@@ -260,8 +285,10 @@ class Planner:
 
 
 def _is_translated(listener: Listener) -> bool:
-    """Whether the kernel serves the port. It sends no PROXY headers, and its table is for all
-    addresses of the node."""
+    """Return whether the kernel serves a listener's port.
+
+    The kernel does not handle PROXY headers, and its rules apply to all of the node's addresses.
+    """
     has_header = listener.sends_proxy or listener.accepts_proxy
     return listener.host == ANY_HOST and not (has_header or listener.is_shared)
 
@@ -271,7 +298,7 @@ def _ingress_port(listener: Listener) -> IngressPort:
         protocol=listener.protocol,
         published=listener.port,
         target=listener.target,
-        backends=tuple(each.address for each in listener.candidates),
+        backends=tuple(candidate.address for candidate in listener.candidates),
         service_name=listener.service_name,
     )
 
@@ -281,7 +308,7 @@ def _by_id(item: tuple[ServiceId, ServicePlan]) -> ServiceId:
 
 
 def _sources(ingress: NetworkEntry | None, nodes: Iterable[NodeEntry]) -> Iterator[SourceRoute]:
-    """The nodes that clients connect to; a node's number is its place on the ingress network."""
+    """Yield the nodes that clients can connect through, numbered by ingress address offset."""
     if ingress is not None:
         for node in nodes:
             if node.ingress_address:

@@ -1,8 +1,9 @@
-"""Plans one service's part of a node's kernel and of its relay.
+"""Plans one service's share of a node's kernel and relay state.
 
-A virtual address leads to the addresses of healthy tasks on its network. A published port leads to
-their addresses on the ingress network. Ports with the PROXY protocol are left to the relay, since a
-header must be sent from user space. The relay also serves all ports at loopback and IPv6 addresses.
+A virtual IP forwards to the addresses of healthy tasks on its network. A published port forwards to
+their addresses on the ingress network. Ports that use the PROXY protocol are left to the relay,
+because the header must be sent from user space. The relay also serves all ports on loopback and
+IPv6 addresses.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from skep.netproxy.relay.core.protocol import Candidate, Listener
 
 @dataclass(frozen=True, slots=True)
 class ServicePlan:
-    """One service's part of the plan; it stays while the service stays. `peers` are by network
-    and address."""
+    """One service's share of the plan, reused until the service changes.
+
+    `peers` is keyed by network ID and address.
+    """
 
     name: str = ""
     peers: Mapping[tuple[NetworkId, str], Peer] = field(default_factory=dict)
@@ -32,19 +35,21 @@ class ServicePlan:
 
     @property
     def claims(self) -> tuple[object, ...]:
-        """The parts that concern other services or people; () if there are none."""
+        """The parts that affect other services or are reported to users; () if there are none."""
         has_any = self.listeners or self.problems
         return (self.name, self.listeners, self.problems) if has_any else ()
 
 
 NO_PLAN = ServicePlan()
-"""The part of a service that doesn't exist."""
+"""The plan of a service that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlanContext:
-    """The input for a service's part besides the service: this node, the addresses at which its
-    relay listens for published ports, all nodes and all networks."""
+    """The inputs for planning a service, other than the service itself.
+
+    `hosts` are the addresses on which the relay listens for published ports.
+    """
 
     node_id: NodeId
     hosts: tuple[str, ...]
@@ -53,12 +58,12 @@ class PlanContext:
 
     @property
     def ingress(self) -> NetworkEntry | None:
-        """The ingress network, once there is one."""
+        """The ingress network, or None if it does not exist yet."""
         return next((n for n in self.networks.values() if n.is_ingress), None)
 
 
 def plan_service(context: PlanContext, service: ServiceEndpoints) -> ServicePlan:
-    """The service's part of the plan."""
+    """Return the plan for one service."""
     ingress = context.ingress
     problems: dict[str, None] = {}
     vips = {}
@@ -102,8 +107,8 @@ def _peers_of(
         node = context.nodes.get(endpoint.node_id)
         if node is None or not node.address:
             problems[
-                f"{service.name}: task {endpoint.task_id} can't be reached: "
-                f"its node {endpoint.node_id} has no address"
+                f"{service.name}: task {endpoint.task_id} is unreachable: node {endpoint.node_id} "
+                "has no address"
             ] = None
             continue
         for attachment in endpoint.attachments:
@@ -114,9 +119,8 @@ def _peers_of(
                 yield attachment.network_id, Peer(attachment.address, node.ingress_address)
             else:
                 problems[
-                    f"{service.name}: its tasks on node {node.name or node.node_id} can't be "
-                    f"reached: network {network.name} is encrypted, and that node has no "
-                    "WireGuard key"
+                    f"{service.name}: tasks on node {node.name or node.node_id} are unreachable: "
+                    f"network {network.name} is encrypted, but that node has no WireGuard key"
                 ] = None
 
 

@@ -1,4 +1,4 @@
-"""How addresses are placed in the subnets of a network, of which a network may get more."""
+"""Address calculations for networks, which can grow by adding subnets."""
 
 from __future__ import annotations
 
@@ -14,26 +14,31 @@ from skep.netproxy.kernel.links.core.overlays import TaskLink
 
 
 def link_to(network: NetworkEntry, address: str, interface: str) -> TaskLink:
-    """The link of a task, or of the node itself, that has this address on the network: directly in
-    one subnet, and with routes to the others.
+    """Return the link for a task or node with the given address on a network.
 
-    Raises Retryable if the address is in none: managers have yet to send the newest one.
+    The link is directly attached to the address's subnet and has routes to the other subnets.
+
+    Raises:
+        Retryable: The address is in no known subnet, because the managers have not sent the latest
+            one yet.
     """
-    own = subnet_of(address, network.subnets)
-    if not own:
-        raise Retryable(f"{address} is in no subnet of network {network.name} known here yet")
-    others = tuple(each for each in network.subnets if each != own)
-    prefix_length = int(own.rpartition("/")[2])
-    return TaskLink(network.network_id, address, prefix_length, interface, others)
+    local_subnet = subnet_of(address, network.subnets)
+    if not local_subnet:
+        raise Retryable(
+            f"{address} is not in any subnet of network {network.name} known to this node yet"
+        )
+    other_subnets = tuple(subnet for subnet in network.subnets if subnet != local_subnet)
+    prefix_length = int(local_subnet.rpartition("/")[2])
+    return TaskLink(network.network_id, address, prefix_length, interface, other_subnets)
 
 
 def task_links(
     attachments: Iterable[Attachment], networks: Mapping[NetworkId, NetworkEntry]
 ) -> tuple[TaskLink, ...]:
-    """The links of a task with these addresses. Raises Retryable."""
+    """Return the links for a task's network attachments. Raises Retryable."""
     return tuple(
-        link_to(networks[each.network_id], each.address, f"eth{number}")
-        for number, each in enumerate(attachments)
+        link_to(networks[attachment.network_id], attachment.address, f"eth{number}")
+        for number, attachment in enumerate(attachments)
     )
 
 
@@ -42,9 +47,10 @@ def have_grown(
     attachments: Iterable[Attachment],
     networks: Mapping[NetworkId, NetworkEntry],
 ) -> bool:
-    """Whether a task's networks have got subnets since it was given these links.
+    """Return whether a task's networks have gained subnets since its links were created.
 
-    False if one of the networks has been removed: the task keeps its links until it is detached.
+    Returns False if one of the networks has been removed, so that the task keeps its links until it
+    is detached.
     """
     if any(link.network_id not in networks for link in links):
         return False
@@ -52,18 +58,20 @@ def have_grown(
 
 
 def number_on(network: NetworkEntry, address: str) -> int:
-    """An address's place on the network, which stays the same when that gets another subnet; 0 if
-    it is in none."""
-    before, number = 0, ipaddress.IPv4Address(address)
+    """Return the offset of an address within a network, or 0 if it is outside the network.
+
+    The offset does not change when subnets are added.
+    """
+    offset, number = 0, ipaddress.IPv4Address(address)
     for subnet in map(ipaddress.IPv4Network, network.subnets):
         if number in subnet:
-            return before + int(number) - int(subnet.network_address)
-        before += subnet.num_addresses
+            return offset + int(number) - int(subnet.network_address)
+        offset += subnet.num_addresses
     return 0
 
 
 def common_prefix(network: NetworkEntry) -> int:
-    """The length of the prefix that all addresses of a network have in common."""
+    """Return the length of the prefix shared by all addresses of a network."""
     ends = [
         int(end)
         for subnet in map(ipaddress.IPv4Network, network.subnets)
@@ -73,18 +81,21 @@ def common_prefix(network: NetworkEntry) -> int:
 
 
 def check_apart(networks: Iterable[NetworkEntry], egress: str, own: str) -> None:
-    """Refuse networks that overlap with the node's way out (the subnet `egress`) or contain the
-    node's own address. Raises Retryable, since the cluster may change."""
+    """Check that no network overlaps the egress subnet or contains the node's address.
+
+    Raises:
+        Retryable: A network conflicts. The error is retryable because the cluster may change.
+    """
     for network in networks:
         for subnet in map(ipaddress.IPv4Network, network.subnets):
             if ipaddress.IPv4Address(own) in subnet:
                 raise Retryable(
-                    f"network {network.name} ({subnet}) holds this node's own address {own}; "
-                    "create it again with another --subnet"
+                    f"network {network.name} ({subnet}) contains this node's address {own}; "
+                    "recreate it with a different --subnet"
                 )
             if subnet.overlaps(ipaddress.IPv4Network(egress)):
                 raise Retryable(
-                    f"network {network.name} ({subnet}) overlaps with {egress}, by which tasks of "
-                    "this node reach the world; create it again with another --subnet, or start "
-                    "netproxy with another --egress-subnet"
+                    f"network {network.name} ({subnet}) overlaps with this node's egress subnet "
+                    f"{egress}; recreate it with a different --subnet, or start netproxy with a "
+                    "different --egress-subnet"
                 )

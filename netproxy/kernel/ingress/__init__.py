@@ -1,1 +1,1 @@
-"""Published ports: the way to a task, and its answer's way back."""
+"""Published ports: forwarding connections to tasks and routing the replies back."""

@@ -1,1 +1,1 @@
-"""nftables: transactions, and what tables hold."""
+"""nftables transactions and table contents."""

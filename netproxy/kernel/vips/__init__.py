@@ -1,1 +1,1 @@
-"""Virtual addresses of services, by BPF programs or by nftables."""
+"""Virtual IPs of services, implemented with BPF or nftables."""

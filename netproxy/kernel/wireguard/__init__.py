@@ -1,1 +1,1 @@
-"""Encryption of networks between nodes, by one WireGuard device per node."""
+"""Encryption of overlay traffic between nodes, using one WireGuard device per node."""

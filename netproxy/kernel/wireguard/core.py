@@ -1,8 +1,8 @@
-"""The WireGuard device of a node: its keys and peers, and the change from one state to another.
+"""A node's WireGuard configuration: keys, peers and the changes between two states.
 
-One device serves all encrypted networks. In the tunnel a node has the address that it has on the
-ingress network, which managers never assign twice; outside of the tunnel's namespace that address
-means nothing. Public keys are computed here, since wireguard-go doesn't report them.
+One device serves all encrypted networks. A node's tunnel address is the same as its ingress
+address, which managers guarantee to be unique. It has no meaning as a tunnel address outside the
+tunnel namespace. Public keys are computed here because wireguard-go does not report them.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ KEY_BYTES = 32
 
 
 def clamped(secret: bytes) -> bytes:
-    """The private key that random bytes stand for, in the form in which a device reports it."""
+    """Clamp random bytes to a Curve25519 private key, the form in which devices report it."""
     assert len(secret) == KEY_BYTES
     first, last = secret[0] & 248, secret[-1] & 127 | 64
     return bytes((first, *secret[1:-1], last))
 
 
 def public_key(private: bytes) -> bytes:
-    """The public key of a private one."""
-    # Only nodes with encrypted networks need it.
+    """Derive the public key from a private key."""
+    # Imported lazily, because only nodes with encrypted networks need it.
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
 def text_of(key: bytes) -> str:
-    """A key in base64."""
+    """Encode a key in base64."""
     return base64.b64encode(key).decode()
 
 
 def parse_key(text: str) -> bytes | None:
-    """The key that is written in base64; None for what is no key."""
+    """Decode a base64 key. Returns None if the text is not a valid key."""
     try:
         key = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):
@@ -46,7 +46,7 @@ def parse_key(text: str) -> bytes | None:
 
 @dataclass(frozen=True, slots=True)
 class TunnelPeer:
-    """Another node: its address in the tunnel, and in the underlay."""
+    """Another node's tunnel address and underlay endpoint."""
 
     address: str
     endpoint: str
@@ -54,7 +54,7 @@ class TunnelPeer:
 
 @dataclass(frozen=True)
 class Tunnel:
-    """This node's address in the tunnel, and the other nodes by their public keys."""
+    """This node's tunnel address and its peers, keyed by public key."""
 
     address: str
     prefix_length: int
@@ -63,7 +63,7 @@ class Tunnel:
 
 @dataclass(frozen=True)
 class Device:
-    """The configuration of a device, wanted or observed. All nodes use the same UDP port."""
+    """The desired or observed configuration of a device. All nodes use the same UDP port."""
 
     private_key: bytes = field(repr=False)
     port: int
@@ -72,7 +72,7 @@ class Device:
 
 @dataclass(frozen=True)
 class Change:
-    """Changes of a device: peers to remove first, and peers to set. None: as it is."""
+    """A change to a device. Peers are removed before others are set, and None means unchanged."""
 
     private_key: bytes | None = field(default=None, repr=False)
     port: int | None = None
@@ -81,7 +81,7 @@ class Change:
 
 
 def change(wanted: Device, observed: Device) -> Change:
-    """The change from the observed device to the wanted one; `Change()` for none."""
+    """Return the change from the observed to the desired device, or `Change()` if they match."""
     return Change(
         None if observed.private_key == wanted.private_key else wanted.private_key,
         None if observed.port == wanted.port else wanted.port,
@@ -91,25 +91,28 @@ def change(wanted: Device, observed: Device) -> Change:
 
 
 def differences(wanted: Device, observed: Device) -> Iterator[str]:
-    """How a device differs from the wanted one, for people. Peers' endpoints don't count:
-    WireGuard changes them to where a peer's last packet came from."""
+    """Describe how a device differs from the desired configuration.
+
+    Peer endpoints are ignored, because WireGuard updates them to the source of each peer's latest
+    packet.
+    """
     if observed.private_key != wanted.private_key:
-        yield "WireGuard: its private key is not this node's"
+        yield "WireGuard: the private key does not match this node's key"
     if observed.port != wanted.port:
-        yield f"WireGuard: its port is {observed.port}, not {wanted.port}"
+        yield f"WireGuard: listening on port {observed.port} instead of {wanted.port}"
     for key in sorted(observed.peers.keys() - wanted.peers.keys()):
-        yield f"WireGuard: {text_of(key)} is no node's key"
+        yield f"WireGuard: peer {text_of(key)} does not belong to any node"
     for key, peer in sorted(wanted.peers.items(), key=lambda item: item[1].address):
-        there = observed.peers.get(key)
-        if there is None or there.address != peer.address:
-            yield f"WireGuard: the node at {peer.endpoint} is missing, or has another address"
+        actual = observed.peers.get(key)
+        if actual is None or actual.address != peer.address:
+            yield f"WireGuard: peer {peer.endpoint} is missing or has the wrong address"
 
 
 # ------------------------------------------ wireguard-go's protocol (wireguard.com/xplatform)
 
 
 def request_of(step: Change, port: int) -> str:
-    """The request that makes the change. Nodes are reached at `port`."""
+    """Return the request that applies a change. Peers listen on `port`."""
     lines = ["set=1"]
     if step.private_key is not None:
         lines.append(f"private_key={step.private_key.hex()}")
@@ -128,7 +131,7 @@ def request_of(step: Change, port: int) -> str:
 
 
 def parse_device(answer: str) -> Device:
-    """The device that wireguard-go describes. Raises ValueError for anything else."""
+    """Parse wireguard-go's description of a device. Raises ValueError if it is malformed."""
     private_key, port = bytes(KEY_BYTES), 0
     peers: dict[bytes, TunnelPeer] = {}
     key = b""
@@ -144,7 +147,8 @@ def parse_device(answer: str) -> Device:
         elif name == "endpoint":
             peers[key] = TunnelPeer(peers[key].address, value.rpartition(":")[0])
         elif name == "allowed_ip":
-            # Skep gives each peer one address; all are kept, so that others show as a difference.
-            both = [peers[key].address, value.removesuffix("/32")]
-            peers[key] = TunnelPeer(" ".join(filter(None, both)), peers[key].endpoint)
+            # Skep gives each peer one address. Keep all of them so that extra addresses show up as
+            # a difference.
+            addresses = [peers[key].address, value.removesuffix("/32")]
+            peers[key] = TunnelPeer(" ".join(filter(None, addresses)), peers[key].endpoint)
     return Device(private_key, port, peers)

@@ -1,1 +1,1 @@
-"""Calls bpf(2), and attaches programs to control groups."""
+"""Wrappers for bpf(2) and for attaching programs to cgroups."""

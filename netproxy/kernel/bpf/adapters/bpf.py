@@ -1,8 +1,8 @@
-"""bpf(2): maps, programs, and their attachment to control groups.
+"""A wrapper for bpf(2): maps, programs and cgroup attachment.
 
-It is called by ctypes, since the standard library doesn't offer it, and little of the existing
-libraries is needed. Callers must get sizes right: the kernel reads as many bytes as a map's keys
-and values have. Errors are OSError with the kernel's number.
+It uses ctypes because the standard library has no binding, and Skep needs only a small part of what
+existing libraries offer. Callers must pass buffers of the correct size, since the kernel reads a
+map's full key and value sizes. Failures raise OSError with the kernel's errno.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from dataclasses import dataclass
 
 from skep.netproxy.kernel.bpf.core import MapSpec, MapType
 
-# Little-endian machines only: so are the assembler and the maps' layouts.
+# Only little-endian architectures are supported, as in the assembler and the map layouts.
 _NUMBERS = {"x86_64": 321, "aarch64": 280, "riscv64": 280, "ppc64le": 361}
 _PROGRAM_TYPE_SCHED_CLS, _PROGRAM_TYPE_SOCK_OPS, _PROGRAM_TYPE_CGROUP_SOCK_ADDR = 3, 13, 18
 _ATTACH_TYPE_SOCK_OPS = 3
-# BTF with two types, u32 and u64, as the kernel demands for maps of socket storage.
+# BTF with two types, u32 and u64. The kernel requires BTF for socket storage maps.
 _BTF_NAMES = b"\0u32\0u64\0"
 _BTF_TYPES = struct.pack("<8I", 1, 1 << 24, 4, 32, 5, 1 << 24, 8, 64)
 _BTF_HEADER_BYTES = 24
-# The programs call no helper that asks for this; the kernel takes any licence.
+# The programs call no GPL-only helpers, so the kernel would accept any license.
 _LICENSE = b"Dual MIT/GPL\0"
 _ALLOW_MULTI = 2
 _LOG_BYTES = 256 * 1024
@@ -37,7 +37,7 @@ _LOG_TAIL = 2000
 _NAME_BYTES = 16
 _BATCH = 4096
 _ATTRIBUTE_BYTES = 128
-# The kernel takes no more programs than this on one control group and hook.
+# The kernel's limit on programs per cgroup and hook.
 _ATTACHED_LIMIT = 64
 
 Buffer = ctypes.Array[ctypes.c_char]
@@ -60,11 +60,11 @@ class _Command(enum.IntEnum):
 
 
 class VerifierRefused(OSError):
-    """The kernel's verifier refused a program; the text ends with its log."""
+    """The BPF verifier rejected a program. The message ends with the verifier log."""
 
 
 class Map:
-    """A map by its file descriptor, which it owns."""
+    """A BPF map. The object owns the map's file descriptor."""
 
     def __init__(self, fd: int, spec: MapSpec) -> None:
         self.fd = fd
@@ -72,23 +72,29 @@ class Map:
 
     @classmethod
     def create(cls, name: str, spec: MapSpec) -> Map:
-        """A new map; `name` has at most 15 characters. Values of socket storage have 8 bytes."""
+        """Create a map.
+
+        `name` is limited to 15 characters. Socket storage values must be 8 bytes long.
+        """
         sizes = (spec.type, spec.key_bytes, spec.value_bytes, spec.max_entries, spec.flags)
         with _btf_of(spec) as btf:
-            answer = _ask(_Command.MAP_CREATE, "<7I16s4I", *sizes, 0, 0, _name(name), 0, *btf)
-            return cls(answer.check().result, spec)
+            response = _ask(_Command.MAP_CREATE, "<7I16s4I", *sizes, 0, 0, _name(name), 0, *btf)
+            return cls(response.check().result, spec)
 
     def lookup(self, key: bytes) -> bytes | None:
-        """The value, or None."""
+        """Return the value for a key, or None if the key does not exist."""
         value = _buffer(bytes(self._spec.value_bytes))
-        answer = _ask(_Command.MAP_LOOKUP, "<IIQQQ", self.fd, 0, _buffer(key), value, 0)
-        if answer.error == errno.ENOENT:
+        response = _ask(_Command.MAP_LOOKUP, "<IIQQQ", self.fd, 0, _buffer(key), value, 0)
+        if response.error == errno.ENOENT:
             return None
-        answer.check()
+        response.check()
         return value.raw
 
     def update(self, entries: Sequence[tuple[bytes, bytes]]) -> None:
-        """Set entries, each atomically, in one call. An error may leave some of them set."""
+        """Set entries in one batch.
+
+        Each entry is set atomically, but an error can leave the batch partially applied.
+        """
         if entries:
             for key, value in entries:
                 assert len(key) == self._spec.key_bytes, (len(key), self._spec)
@@ -97,45 +103,48 @@ class Map:
             self._batch(_Command.MAP_UPDATE_BATCH, keys, values, len(entries)).check()
 
     def delete(self, keys: Sequence[bytes]) -> None:
-        """Remove entries; missing ones are fine."""
+        """Delete entries, ignoring missing keys."""
         while keys:
-            answer = self._batch(_Command.MAP_DELETE_BATCH, b"".join(keys), b"", len(keys))
-            if answer.error != errno.ENOENT:
-                answer.check()
+            response = self._batch(_Command.MAP_DELETE_BATCH, b"".join(keys), b"", len(keys))
+            if response.error != errno.ENOENT:
+                response.check()
                 return
-            # The kernel stopped at a missing one, after as many as it says.
-            keys = keys[answer.count + 1 :]
+            # The kernel stopped at a missing key, after deleting `count` entries.
+            keys = keys[response.count + 1 :]
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """All entries of a hash map; those that change meanwhile may be missing."""
+        """Yield all entries of a hash map. Entries that change concurrently may be skipped."""
         key_bytes, value_bytes = self._spec.key_bytes, self._spec.value_bytes
-        room, position, is_done = _BATCH, None, False
+        batch_size, position, is_done = _BATCH, None, False
         while not is_done:
-            keys, values = _buffer(bytes(room * key_bytes)), _buffer(bytes(room * value_bytes))
-            following = _buffer(bytes(8))
-            answer = _ask(
-                *(_Command.MAP_LOOKUP_BATCH, "<QQQQII"),
-                *(position, following, keys, values, room, self.fd),
+            keys, values = (
+                _buffer(bytes(batch_size * key_bytes)),
+                _buffer(bytes(batch_size * value_bytes)),
             )
-            if answer.error == errno.ENOSPC:
-                room *= 2  # the next bucket alone holds more than this
+            next_position = _buffer(bytes(8))
+            response = _ask(
+                *(_Command.MAP_LOOKUP_BATCH, "<QQQQII"),
+                *(position, next_position, keys, values, batch_size, self.fd),
+            )
+            if response.error == errno.ENOSPC:
+                batch_size *= 2  # the next bucket does not fit in the batch
                 continue
-            is_done = answer.error == errno.ENOENT
+            is_done = response.error == errno.ENOENT
             if not is_done:
-                answer.check()
-            position = following
+                response.check()
+            position = next_position
             yield from zip(
-                _cut(keys.raw, key_bytes, answer.count),
-                _cut(values.raw, value_bytes, answer.count),
+                _cut(keys.raw, key_bytes, response.count),
+                _cut(values.raw, value_bytes, response.count),
                 strict=True,
             )
 
     def memory(self) -> mmap.mmap:
-        """The values of an mmapable array map, as memory that is shared with the kernel."""
+        """Map the values of an mmapable array into memory shared with the kernel."""
         return mmap.mmap(self.fd, self._spec.max_entries * self._spec.value_bytes)
 
     def close(self) -> None:
-        """Close the descriptor; idempotent. The map exists while a program uses it."""
+        """Close the descriptor. Idempotent. The map lives on as long as a program uses it."""
         if self.fd >= 0:
             fd, self.fd = self.fd, -1
             os.close(fd)
@@ -146,20 +155,28 @@ class Map:
 
 @dataclass(frozen=True, slots=True)
 class ProgramInfo:
-    """A loaded program's name, and the ids of its maps."""
+    """The name and map IDs of a loaded program."""
 
     name: str
     map_ids: tuple[int, ...]
 
 
-# For programs that see an interface's packets; see `classifier`.
+# Pseudo attach type for tc programs; see `classifier`.
 PACKETS = 0
 _PROGRAM_TYPES = {PACKETS: _PROGRAM_TYPE_SCHED_CLS, _ATTACH_TYPE_SOCK_OPS: _PROGRAM_TYPE_SOCK_OPS}
 
 
 def load_program(name: str, code: bytes, attach_type: int) -> int:
-    """A descriptor of the verified program for one hook of a cgroup, or for `PACKETS`. Raises
-    VerifierRefused."""
+    """Load a program and return its file descriptor.
+
+    Args:
+        name: Program name, at most 15 characters.
+        code: Assembled instructions.
+        attach_type: A cgroup hook, or `PACKETS` for a tc program.
+
+    Raises:
+        VerifierError: The verifier rejected the program.
+    """
     program_type = _PROGRAM_TYPES.get(attach_type, _PROGRAM_TYPE_CGROUP_SOCK_ADDR)
 
     def load(log: Buffer | None) -> _Answer:
@@ -169,37 +186,37 @@ def load_program(name: str, code: bytes, attach_type: int) -> int:
             *(_buffer(code), _buffer(_LICENSE), *log_settings, 0, 0, _name(name), 0, attach_type),
         )
 
-    answer = load(None)
-    if answer.error in (errno.EACCES, errno.EINVAL):
-        # Again, to get the reason; a log costs more than the verification.
+    response = load(None)
+    if response.error in (errno.EACCES, errno.EINVAL):
+        # Retry with logging to get the reason. Logging costs more than verification itself.
         log = _buffer(bytes(_LOG_BYTES))
-        answer = load(log)
-        if answer.error:
+        response = load(log)
+        if response.error:
             tail = log.value.decode(errors="replace").strip()[-_LOG_TAIL:]
-            raise VerifierRefused(answer.error, f"the kernel refused program {name}: {tail}")
-    return answer.check().result
+            raise VerifierRefused(response.error, f"BPF verifier rejected program {name}: {tail}")
+    return response.check().result
 
 
 def program_by_id(program_id: int) -> int:
-    """A descriptor of a loaded program. Raises FileNotFoundError."""
+    """Return a file descriptor for a loaded program. Raises FileNotFoundError."""
     return _ask(_Command.PROG_GET_FD_BY_ID, "<III", program_id, 0, 0).check().result
 
 
 def program_info(fd: int) -> ProgramInfo:
-    """The program's name and the ids of its maps."""
+    """Return the name and map IDs of a program."""
     count = 0
     while True:
         ids, info = _buffer(bytes(4 * count)), _buffer(bytes(80))
         struct.pack_into("<IQ", info, 52, count, ctypes.addressof(ids) if count else 0)
         _ask(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
-        found = struct.unpack_from("<I", info, 52)[0]
-        if found <= count:
-            return ProgramInfo(_text(info.raw[64:80]), struct.unpack_from(f"<{found}I", ids))
-        count = found
+        map_count = struct.unpack_from("<I", info, 52)[0]
+        if map_count <= count:
+            return ProgramInfo(_text(info.raw[64:80]), struct.unpack_from(f"<{map_count}I", ids))
+        count = map_count
 
 
 def map_by_id(map_id: int) -> tuple[str, Map]:
-    """An existing map, with its name. Raises FileNotFoundError."""
+    """Open an existing map and return its name and the map. Raises FileNotFoundError."""
     fd = _ask(_Command.MAP_GET_FD_BY_ID, "<III", map_id, 0, 0).check().result
     info = _buffer(bytes(40))
     _ask(_Command.OBJ_GET_INFO_BY_FD, "<IIQ", fd, len(info), info).check()
@@ -208,23 +225,23 @@ def map_by_id(map_id: int) -> tuple[str, Map]:
 
 
 def attach(cgroup_fd: int, program_fd: int, attach_type: int) -> None:
-    """Run the program for every process in the cgroup and below, beside other programs."""
+    """Attach a program to a cgroup and its descendants, alongside any existing programs."""
     _ask(_Command.PROG_ATTACH, "<IIII", cgroup_fd, program_fd, attach_type, _ALLOW_MULTI).check()
 
 
 def detach(cgroup_fd: int, program_fd: int, attach_type: int) -> None:
-    """Undo `attach`; idempotent."""
+    """Detach a program from a cgroup. Idempotent."""
     with contextlib.suppress(FileNotFoundError):
         _ask(_Command.PROG_DETACH, "<IIII", cgroup_fd, program_fd, attach_type, 0).check()
 
 
 def attached(cgroup_fd: int, attach_type: int) -> tuple[int, ...]:
-    """The ids of the programs that are attached to this very cgroup, in the order they run."""
+    """Return the IDs of the programs attached directly to a cgroup, in execution order."""
     ids = _buffer(bytes(4 * _ATTACHED_LIMIT))
-    answer = _ask(
+    response = _ask(
         _Command.PROG_QUERY, "<IIIIQI", cgroup_fd, attach_type, 0, 0, ids, _ATTACHED_LIMIT
     )
-    count = struct.unpack_from("<I", answer.check().attributes, 24)[0]
+    count = struct.unpack_from("<I", response.check().attributes, 24)[0]
     return struct.unpack_from(f"<{count}I", ids)
 
 
@@ -239,27 +256,27 @@ class _Answer:
     command: _Command
     result: int
     error: int  # errno, or 0
-    attributes: bytes  # as the kernel left them
+    attributes: bytes  # as updated by the kernel
 
     @property
     def count(self) -> int:
-        """How many entries a batch got through, also when it failed."""
+        """The number of entries that a batch processed, even if it failed."""
         return int(struct.unpack_from("<I", self.attributes, 32)[0])
 
     def check(self) -> _Answer:
-        """Itself. Raises OSError."""
+        """Return self, or raise OSError if the call failed."""
         if self.error:
             raise OSError(self.error, f"bpf {self.command.name}: {os.strerror(self.error)}")
         return self
 
 
 def _ask(command: _Command, layout: str, *values: int | bytes | Buffer | None) -> _Answer:
-    """Call bpf(2) with attributes of this layout. Of a buffer the kernel gets the address."""
+    """Call bpf(2) with attributes packed in the given layout. Buffers are passed by address."""
     number = _NUMBERS.get(platform.machine())
     if number is None:
-        raise OSError(errno.ENOSYS, f"bpf(2) has no known number on {platform.machine()}")
-    plain = (ctypes.addressof(v) if isinstance(v, ctypes.Array) else v or 0 for v in values)
-    attributes = ctypes.create_string_buffer(struct.pack(layout, *plain), _ATTRIBUTE_BYTES)
+        raise OSError(errno.ENOSYS, f"bpf(2) is not supported on architecture {platform.machine()}")
+    fields = (ctypes.addressof(v) if isinstance(v, ctypes.Array) else v or 0 for v in values)
+    attributes = ctypes.create_string_buffer(struct.pack(layout, *fields), _ATTRIBUTE_BYTES)
     result = _system_call()(number, int(command), attributes, _ATTRIBUTE_BYTES)
     error = ctypes.get_errno() if result < 0 else 0
     return _Answer(command, result, error, attributes.raw)
@@ -267,7 +284,7 @@ def _ask(command: _Command, layout: str, *values: int | bytes | Buffer | None) -
 
 @contextlib.contextmanager
 def _btf_of(spec: MapSpec) -> Iterator[tuple[int, int, int]]:
-    """(BTF, type of the key, type of the value), which the kernel wants for socket storage."""
+    """Yield the BTF descriptor and the key and value type IDs required for socket storage maps."""
     if spec.type != MapType.SOCKET_STORAGE:
         yield 0, 0, 0
         return
@@ -287,11 +304,11 @@ def _buffer(data: bytes) -> Buffer:
 
 
 def _cut(data: bytes, size: int, count: int) -> Iterable[bytes]:
-    return (data[at : at + size] for at in range(0, size * count, size))
+    return (data[offset : offset + size] for offset in range(0, size * count, size))
 
 
 def _name(name: str) -> bytes:
-    assert len(name) < _NAME_BYTES, f"{name} is too long for the kernel"
+    assert len(name) < _NAME_BYTES, f"BPF object name {name} is too long"
     return name.encode()
 
 

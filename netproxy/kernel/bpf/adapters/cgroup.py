@@ -1,4 +1,4 @@
-"""The node's folder in the cgroup v2 tree, and Skep's programs that are attached to it."""
+"""The node's cgroup v2 directory and the Skep programs attached to it."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from pathlib import Path
 
 from skep.netproxy.kernel.bpf.adapters import bpf
 
-# A pure v2 tree, and one beside a v1 tree.
+# Mount points of the cgroup v2 hierarchy in unified and hybrid mode.
 ROOTS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
 _MKDIR_ATTEMPTS = 10
-# Programs of all releases: the digits say what the program was made from.
+# Matches programs from any release. The hex digits are a hash of the programs and their maps.
 PROGRAM_NAME = re.compile(r"skep[0-9a-f]{7}_[a-z][a-z0-9]")
 
 
 @dataclass(frozen=True, slots=True)
 class Attached:
-    """An attached program of Skep's. Its descriptor belongs to the caller that asked for it."""
+    """A Skep program attached to a cgroup. The caller owns the file descriptor."""
 
     attach_type: int
     fd: int
@@ -28,14 +28,14 @@ class Attached:
 
 
 def root() -> Path | None:
-    """Where the cgroup v2 tree is mounted, if it is."""
+    """Return the mount point of the cgroup v2 hierarchy, or None if it is not mounted."""
     return next((root for root in ROOTS if (root / "cgroup.controllers").exists()), None)
 
 
 def make(folder: Path) -> None:
-    """Make the folder if it is missing. Raises OSError."""
+    """Create the cgroup if it does not exist. Raises OSError."""
     for _ in range(_MKDIR_ATTEMPTS):
-        # Another node's `remove` may take the folder above away at any moment.
+        # Another node's `remove` may delete the parent directory concurrently.
         with contextlib.suppress(FileNotFoundError):
             folder.mkdir(parents=True, exist_ok=True)
             return
@@ -43,16 +43,16 @@ def make(folder: Path) -> None:
 
 
 def remove(folder: Path) -> None:
-    """Remove the folder, those below, and the one above if it is empty; not those with a task."""
-    folders = [Path(path) for path, _, _ in os.walk(folder, topdown=False)]
-    for path in (*folders, folder.parent):
+    """Remove a cgroup, its descendants and its parent, skipping any that are still in use."""
+    directories = [Path(path) for path, _, _ in os.walk(folder, topdown=False)]
+    for path in (*directories, folder.parent):
         with contextlib.suppress(OSError):
             path.rmdir()
 
 
 @contextlib.contextmanager
 def opened(folder: Path) -> Iterator[int]:
-    """A descriptor of the folder, to which programs can be attached. Raises OSError."""
+    """Yield a file descriptor of the cgroup for attaching programs. Raises OSError."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield fd
@@ -61,24 +61,24 @@ def opened(folder: Path) -> Iterator[int]:
 
 
 def programs_on(cgroup: int, attach_types: Iterable[int]) -> list[Attached]:
-    """Skep's programs of any release on this very cgroup, in the order in which they run."""
-    found = []
+    """Return the Skep programs of any release attached directly to a cgroup, in execution order."""
+    programs = []
     for attach_type in attach_types:
         for program_id in bpf.attached(cgroup, attach_type):
             try:
                 fd = bpf.program_by_id(program_id)
             except FileNotFoundError:
-                continue  # detached a moment ago
+                continue  # detached concurrently
             info = bpf.program_info(fd)
             if PROGRAM_NAME.fullmatch(info.name):
-                found.append(Attached(attach_type, fd, info))
+                programs.append(Attached(attach_type, fd, info))
             else:
                 os.close(fd)
-    return found
+    return programs
 
 
 def program_names(folder: Path, attach_types: Iterable[int]) -> list[str]:
-    """The names of the programs that `programs_on` finds. Raises OSError."""
+    """Return the names of the Skep programs attached to a cgroup. Raises OSError."""
     with opened(folder) as cgroup:
         programs = programs_on(cgroup, attach_types)
     for program in programs:
@@ -102,5 +102,5 @@ def detach(cgroup: int, program: Attached) -> None:
 
 
 def maps_of(program: Attached) -> dict[str, bpf.Map]:
-    """The program's maps by name."""
+    """Open the program's maps and return them by name."""
     return dict(map(bpf.map_by_id, program.info.map_ids))

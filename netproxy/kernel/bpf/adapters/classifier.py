@@ -1,8 +1,8 @@
-"""BPF programs that see the packets of an interface, on their way in or out.
+"""tc BPF programs that process the ingress or egress packets of an interface.
 
-They are filters of the queueing discipline `clsact`, which kernels have had since 4.5. Other
-programs of the machine may have filters there, too: each interface's are run in order, until one
-decides.
+They are attached as filters of the `clsact` qdisc, available since Linux 4.5. Other software on the
+host may attach filters there too. The filters of an interface run in order until one returns a
+verdict.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ _KIND, _OPTIONS = 1, 2
 _PROGRAM_FD, _PROGRAM_NAME, _FLAGS, _PROGRAM_ID = 6, 7, 8, 11
 _DIRECT_ACTION = 1
 _ETH_P_IP = 0x0800
-# The place of Skep's filters among others, and their number there.
+# The priority and handle of Skep's filters.
 _PRIORITY, _HANDLE = 0x5CE5, 1
 
 
 class Way(enum.IntEnum):
-    """The direction of packets; the value is the kernel's name of the filters' list."""
+    """Packet direction. The value is the tc parent handle of the filter list."""
 
     IN = 0xFFFFFFF2
     OUT = 0xFFFFFFF3
@@ -46,7 +46,7 @@ class Way(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """A program on an interface, by the number that the kernel gave it."""
+    """A program attached to an interface, identified by its kernel-assigned ID."""
 
     way: Way
     name: str
@@ -54,18 +54,24 @@ class Filter:
 
 
 def found(netlink: Netlink, index: int) -> tuple[Filter, ...]:
-    """Skep's filters on the interface of this index. Raises OSError."""
+    """Return Skep's filters on the interface with the given index. Raises OSError."""
     return tuple(
-        each for way in Way for each, place in _filters(netlink, index, way) if _is_own(place)
+        tc_filter
+        for direction in Way
+        for tc_filter, position in _filters(netlink, index, direction)
+        if _is_own(position)
     )
 
 
 def attach(netlink: Netlink, index: int, way: Way, program: int, name: str) -> None:
-    """Have the interface's IPv4 packets pass this program, in place of an earlier one of Skep's.
-    `program` is its descriptor. Raises OSError, as if another kind of discipline is in the way."""
+    """Attach a program to an interface's IPv4 traffic, replacing any previous Skep filter.
+
+    `program` is the program's file descriptor. Raises OSError, for example if a conflicting qdisc
+    exists.
+    """
     fields = _FIELDS.pack(0, index, _CLSACT_HANDLE, _CLSACT, 0)
-    discipline = message(_NEW_QDISC, _CREATE | _EXCLUSIVE, fields, attribute(_KIND, b"clsact\0"))
-    netlink.ask([discipline], but_for=(errno.EEXIST,))
+    qdisc = message(_NEW_QDISC, _CREATE | _EXCLUSIVE, fields, attribute(_KIND, b"clsact\0"))
+    netlink.ask([qdisc], but_for=(errno.EEXIST,))
     options = (
         attribute(_PROGRAM_FD, struct.pack("=I", program))
         + attribute(_PROGRAM_NAME, name.encode() + b"\0")
@@ -76,13 +82,16 @@ def attach(netlink: Netlink, index: int, way: Way, program: int, name: str) -> N
 
 
 def detach(netlink: Netlink, index: int) -> None:
-    """Remove Skep's filters, and the discipline if it has no others there. Idempotent. Raises
-    OSError."""
+    """Remove Skep's filters, and the qdisc if no other filters use it. Idempotent. Raises
+    OSError.
+    """
     is_shared = False
-    for way in Way:
-        for _, place in _filters(netlink, index, way):
-            if _is_own(place):
-                netlink.ask([_filter(_DROP_FILTER, 0, index, way, attribute(_KIND, b"bpf\0"))])
+    for direction in Way:
+        for _, position in _filters(netlink, index, direction):
+            if _is_own(position):
+                netlink.ask(
+                    [_filter(_DROP_FILTER, 0, index, direction, attribute(_KIND, b"bpf\0"))]
+                )
             else:
                 is_shared = True
     if not is_shared:
@@ -102,18 +111,18 @@ def _filter(number: int, flags: int, index: int, way: Way, kind: bytes) -> Messa
 
 
 def _filters(netlink: Netlink, index: int, way: Way) -> Iterator[tuple[Filter, tuple[int, int]]]:
-    """All filters there, with their priority and number."""
+    """Yield all filters for one direction, each with its priority and handle."""
     try:
-        answers = netlink.dump(message(_GET_FILTER, 0, _FIELDS.pack(0, index, 0, way, 0)))
+        responses = netlink.dump(message(_GET_FILTER, 0, _FIELDS.pack(0, index, 0, way, 0)))
     except OSError as error:
         if error.errno in (errno.EINVAL, errno.ENOENT, errno.ENODEV):
-            return  # there is no such discipline, or no such interface any more
+            return  # the qdisc or the interface does not exist
         raise
-    for answer in answers:
-        _, _, handle, _, info = _FIELDS.unpack_from(answer, HEADER_BYTES)
-        parts = dict(attributes(answer[HEADER_BYTES + _FIELDS.size :]))
+    for response in responses:
+        _, _, handle, _, info = _FIELDS.unpack_from(response, HEADER_BYTES)
+        parts = dict(attributes(response[HEADER_BYTES + _FIELDS.size :]))
         if not handle:
-            continue  # the head of a priority's list
+            continue  # the list head for this priority, not a filter
         options = dict(attributes(parts.get(_OPTIONS, b"")))
         name = options.get(_PROGRAM_NAME, b"").rstrip(b"\0").decode(errors="replace")
         program_id = int.from_bytes(options.get(_PROGRAM_ID, b""), "little")

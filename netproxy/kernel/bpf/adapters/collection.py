@@ -1,4 +1,4 @@
-"""Programs that share maps, and are found again with them by the next process."""
+"""Collections of BPF programs that share maps and can be adopted after a restart."""
 
 from __future__ import annotations
 
@@ -18,57 +18,66 @@ P = TypeVar("P", bound=enum.Enum)
 
 @dataclass(frozen=True)
 class Kit(Generic[P]):
-    """How the programs of some places are written and named. That of `complete` uses all maps."""
+    """The specification of a set of programs and their shared maps."""
 
     specs: Mapping[str, MapSpec]
+    """Map specifications by name."""
     build: Callable[[P, Mapping[str, int]], bytes]
+    """Assembles the program for an attach point, given the file descriptors of the maps."""
     name: Callable[[P], str]
+    """Returns the name of the program for an attach point."""
     complete: P
+    """The attach point of the program that references every map."""
 
     def try_out(self) -> None:
-        """Load all programs, and drop them. Raises OSError if the kernel doesn't take one."""
+        """Load and unload every program. Raises OSError if the kernel rejects one."""
         with contextlib.ExitStack() as stack:
             maps = self.make(stack)
-            for place in type(self.complete):
-                os.close(maps.load(place))
+            for point in type(self.complete):
+                os.close(maps.load(point))
 
     def make(self, stack: contextlib.ExitStack) -> Maps[P]:
-        """New maps, which `stack` closes. Raises OSError."""
-        made = {}
-        for title, spec in self.specs.items():
-            made[title] = bpf.Map.create(title, spec)
-            stack.callback(made[title].close)
-        return Maps(self, made)
+        """Create the maps and register them with `stack` for closing. Raises OSError."""
+        maps = {}
+        for map_name, spec in self.specs.items():
+            maps[map_name] = bpf.Map.create(map_name, spec)
+            stack.callback(maps[map_name].close)
+        return Maps(self, maps)
 
     def take_over(self, filters: Iterable[Filter], stack: contextlib.ExitStack) -> Maps[P] | None:
-        """The maps of the first of these programs that is complete and of this release; `stack`
-        closes them. Raises OSError."""
+        """Open the maps of an attached program from this release, or return None if there is none.
+
+        Only the program that references every map is considered. The maps are registered with
+        `stack` for closing. Raises OSError.
+        """
         name = self.name(self.complete)
-        for each in filters:
-            if each.name == name:
-                numbers = _map_numbers(each)
-                found = dict(map(bpf.map_by_id, numbers))
-                for one in found.values():
-                    stack.callback(one.close)
-                return Maps(self, found, frozenset(numbers))
+        for tc_filter in filters:
+            if tc_filter.name == name:
+                map_ids = _map_numbers(tc_filter)
+                maps = dict(map(bpf.map_by_id, map_ids))
+                for bpf_map in maps.values():
+                    stack.callback(bpf_map.close)
+                return Maps(self, maps, frozenset(map_ids))
         return None
 
 
 @dataclass(frozen=True)
 class Maps(Generic[P]):
-    """The maps of a kit by name, and the kernel's numbers of those that were there."""
+    """The open maps of a collection, by name. `ids` holds their kernel IDs if they were adopted."""
 
     kit: Kit[P]
     by_name: Mapping[str, bpf.Map]
     numbers: frozenset[int] = frozenset()
 
     def load(self, place: P) -> int:
-        """A descriptor of the program for this place. Raises OSError."""
-        code = self.kit.build(place, {title: one.fd for title, one in self.by_name.items()})
+        """Load the program for an attach point and return its file descriptor. Raises OSError."""
+        code = self.kit.build(
+            place, {map_name: bpf_map.fd for map_name, bpf_map in self.by_name.items()}
+        )
         return bpf.load_program(self.kit.name(place), code, bpf.PACKETS)
 
     def serve(self, present: Filter, place: P) -> bool:
-        """Whether this program is the one for the place, and uses these maps. Raises OSError."""
+        """Return whether a filter runs the expected program with these maps. Raises OSError."""
         is_same = present.name == self.kit.name(place)
         return is_same and self.numbers.issuperset(_map_numbers(present))
 

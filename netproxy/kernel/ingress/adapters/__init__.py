@@ -1,1 +1,1 @@
-"""Writes the rules and routes of published ports."""
+"""Programs the rules and routes for published ports."""

@@ -1,4 +1,4 @@
-"""Puts the programs of `core.bridge_redirect` on the ports of the ingress network's bridge."""
+"""Attaches the `core.bridge_redirect` programs to the ports of the ingress bridge."""
 
 from __future__ import annotations
 
@@ -19,36 +19,46 @@ KIT = Kit(MAPS, build, name, Port.IN)
 
 
 def ensure() -> None:
-    """Have the programs on all ports of the bridge that the node's own link is on. To be called in
-    the sandbox. Raises OSError."""
+    """Attach the programs to every port of the ingress bridge.
+
+    Must be called in the sandbox namespace. Raises OSError.
+    """
     with Netlink() as netlink, contextlib.ExitStack() as stack:
         ports = _ports(netlink)
         if not ports:
             return
-        there = {link.index: classifier.found(netlink, link.index) for link in ports}
-        found = [each for filters in there.values() for each in filters]
-        maps = KIT.take_over(found, stack) or KIT.make(stack)
+        filters_by_index = {link.index: classifier.found(netlink, link.index) for link in ports}
+        attached = [tc_filter for filters in filters_by_index.values() for tc_filter in filters]
+        maps = KIT.take_over(attached, stack) or KIT.make(stack)
         programs: dict[Port, int] = {}
         for link in ports:
             out = Port.OUT_BY_VXLAN if link.kind == "vxlan" else Port.OUT_BY_LINK
-            for way, port in ((Way.IN, Port.IN), (Way.OUT, out)):
-                if any(each.way is way and maps.serve(each, port) for each in there[link.index]):
+            for direction, port in ((Way.IN, Port.IN), (Way.OUT, out)):
+                if any(
+                    tc_filter.way is direction and maps.serve(tc_filter, port)
+                    for tc_filter in filters_by_index[link.index]
+                ):
                     continue
                 if port not in programs:
                     programs[port] = maps.load(port)
                     stack.callback(os.close, programs[port])
-                classifier.attach(netlink, link.index, way, programs[port], name(port))
+                classifier.attach(netlink, link.index, direction, programs[port], name(port))
 
 
 def maps(netlink: Netlink, stack: contextlib.ExitStack) -> Mapping[str, bpf.Map] | None:
-    """The maps of the programs, which `stack` closes; None without programs. Raises OSError."""
-    found = (each for link in _ports(netlink) for each in classifier.found(netlink, link.index))
-    there = KIT.take_over(found, stack)
-    return None if there is None else there.by_name
+    """Open the maps of the attached programs, or return None if no programs are attached.
+
+    The maps are registered with `stack` for closing. Raises OSError.
+    """
+    filters = (
+        tc_filter for link in _ports(netlink) for tc_filter in classifier.found(netlink, link.index)
+    )
+    adopted = KIT.take_over(filters, stack)
+    return None if adopted is None else adopted.by_name
 
 
 def _ports(netlink: Netlink) -> tuple[LinkRecord, ...]:
-    """Those of the bridge that the node's own link is on."""
+    """Return the ports of the bridge that the node's ingress link is attached to."""
     links = messages.links(netlink)
     bridge = next((link.master for link in links if link.name.startswith(INGRESS)), 0)
     return tuple(link for link in links if bridge and link.master == bridge)

@@ -1,7 +1,7 @@
-"""Puts the programs of `core.fastpath` on a node's interfaces.
+"""Attaches the `core.fastpath` programs to a node's interfaces.
 
-They stay when this process ends, and keep their maps, which the next one finds by them. All
-functions block, and work on the namespace that the calling thread is in.
+The programs and their maps outlive this process, and the next process finds the maps through the
+programs. All functions block and operate on the calling thread's network namespace.
 """
 
 from __future__ import annotations
@@ -37,36 +37,42 @@ _TASKS = {Way.IN: Place.TASK_IN, Way.OUT: Place.TASK_OUT}
 
 
 def ensure(interface: str) -> None:
-    """Have the programs on all interfaces by which clients may come, and on `interface`, the node's
-    link to the ingress network. While that is missing, or connection tracking, do nothing. An
-    interface that takes no programs is logged. Raises OSError."""
+    """Attach the programs to every client-facing interface and to the node's ingress `interface`.
+
+    Does nothing until that interface exists and connection tracking is available. Interfaces that
+    reject the programs are logged and skipped. Raises OSError.
+    """
     with Netlink() as netlink, contextlib.ExitStack() as stack:
-        wanted = _wanted(netlink, interface)
-        if not any(link.name == interface for link in wanted) or not (SYSCTL / _LIBERAL).exists():
+        desired = _wanted(netlink, interface)
+        if not any(link.name == interface for link in desired) or not (SYSCTL / _LIBERAL).exists():
             return
         sysctl(_LIBERAL, 1)
-        there = {link.index: classifier.found(netlink, link.index) for link in wanted}
-        found = [each for filters in there.values() for each in filters]
-        maps = KIT.take_over(found, stack) or KIT.make(stack)
+        filters_by_index = {link.index: classifier.found(netlink, link.index) for link in desired}
+        attached = [tc_filter for filters in filters_by_index.values() for tc_filter in filters]
+        maps = KIT.take_over(attached, stack) or KIT.make(stack)
         programs: dict[Place, int] = {}
-        for link, places in wanted.items():
+        for link, points in desired.items():
             in_place = {
-                each.way for each in there[link.index] if maps.serve(each, places[each.way])
+                tc_filter.way
+                for tc_filter in filters_by_index[link.index]
+                if maps.serve(tc_filter, points[tc_filter.way])
             }
-            for way in places.keys() - in_place:
-                place = places[way]
-                if place not in programs:
-                    programs[place] = maps.load(place)
-                    stack.callback(os.close, programs[place])
+            for direction in points.keys() - in_place:
+                point = points[direction]
+                if point not in programs:
+                    programs[point] = maps.load(point)
+                    stack.callback(os.close, programs[point])
                 try:
-                    classifier.attach(netlink, link.index, way, programs[place], name(place))
+                    classifier.attach(netlink, link.index, direction, programs[point], name(point))
                 except OSError as error:
                     log.warning("interface=%s shortcut=none why=%r", link.name, str(error))
 
 
 def remove() -> None:
-    """Remove all programs, also those of other releases. Connections go on, by the long way. Raises
-    OSError."""
+    """Detach the programs of all releases. Raises OSError.
+
+    Open connections continue on the slow path.
+    """
     with Netlink() as netlink:
         for link in messages.links(netlink):
             if classifier.found(netlink, link.index):
@@ -74,14 +80,14 @@ def remove() -> None:
 
 
 def interfaces() -> tuple[str, ...]:
-    """The names of those that have the programs. Raises OSError."""
+    """Return the names of the interfaces that have the programs attached. Raises OSError."""
     with Netlink() as netlink:
         links = messages.links(netlink)
         return tuple(link.name for link in links if classifier.found(netlink, link.index))
 
 
 def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
-    """The traffic that has taken the shortcut, of these published ports. Raises OSError."""
+    """Return the fast path traffic counters for the given published ports. Raises OSError."""
     with contextlib.ExitStack() as stack:
         maps = maps_at(interface, stack)
         if maps is None:
@@ -91,16 +97,22 @@ def traffic(interface: str, ports: Iterable[int]) -> Mapping[int, Traffic]:
 
 
 def maps_at(interface: str, stack: contextlib.ExitStack) -> Maps[Place] | None:
-    """The maps of the programs on the node's link to the ingress network, if it has those of this
-    release; `stack` closes them. Raises OSError."""
+    """Open the maps of the programs on the node's ingress interface.
+
+    Returns None unless the programs are from this release. The maps are registered with `stack` for
+    closing. Raises OSError.
+    """
     with Netlink() as netlink:
         index = messages.index_named(netlink, interface)
         return KIT.take_over(classifier.found(netlink, index) if index else (), stack)
 
 
 def _wanted(netlink: Netlink, interface: str) -> dict[LinkRecord, Mapping[Way, Place]]:
-    """The programs of each interface. Those below a bridge or bond are left to it, and the gateway
-    leads to this node's own tasks."""
+    """Return the programs to attach to each interface.
+
+    Members of a bridge or bond are covered by their master. The gateway interface is skipped
+    because it connects only to local tasks.
+    """
     return {
         link: _TASKS if link.name == interface else _CLIENTS
         for link in messages.links(netlink)

@@ -1,4 +1,4 @@
-"""Applies a node's published ports by nftables; see `core.table` and `core.return_routes`."""
+"""Applies a node's published ports using nftables; see `core.table` and `core.return_routes`."""
 
 from __future__ import annotations
 
@@ -36,18 +36,19 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class IngressWanted:
-    """The ingress of a node. `tasks` are the namespaces of its tasks that serve published ports,
-    with their links to the ingress network. Connections may come by any of the `nodes`."""
+    """The desired ingress state of a node."""
 
     ports: tuple[IngressPort, ...] = ()
     egress: Egress = field(default_factory=Egress)
     nodes: tuple[SourceRoute, ...] = ()
+    """The nodes that connections can enter through."""
     tasks: Mapping[str, IngressLink] = field(default_factory=dict)
+    """The ingress link of each local task that serves published ports, by namespace path."""
 
 
 @dataclass(frozen=True, slots=True)
 class _TaskWanted:
-    """The state that one task's namespace should have."""
+    """The desired state of one task's namespace."""
 
     link: IngressLink
     nodes: frozenset[SourceRoute]
@@ -56,25 +57,33 @@ class _TaskWanted:
 
 @dataclass(frozen=True)
 class IngressObserved:
-    """The state of the kernel: ports and gateway subnets, and the nodes in each task's namespace;
-    None if there is no table of this release. `in_the_way` are other programs' rules that drop
-    connections."""
+    """The ingress state read from the kernel. None means that no table from this release exists."""
 
     ports: tuple[IngressPort, ...] | None
     gateways: tuple[str, ...] | None
+    """The gateway subnets."""
     tasks: Mapping[str, tuple[SourceRoute, ...] | None]
+    """The nodes that each task can route replies to, by namespace path."""
     in_the_way: tuple[str, ...] = ()
+    """Descriptions of third-party rules that drop connections."""
 
 
 class Ingress:
-    """Applies the ingress of one node. `namespace` is the file of the node's own namespace (None:
-    this process's), and `interface` its link to the ingress network. With `has_shortcut`, open
-    connections take the shortcut of `core.fastpath`, also in the node's `sandbox`, and BPF chooses
-    the tasks of busy clients while `look` is called.
+    """Reconciler for the ingress state of one node.
 
-    The last state is cached; after a start or a failure it is read again, and only differences are
-    written. The methods block, some for 16 ms and more, and must not run at the same time. Raises
-    Rejected if libnftables is missing.
+    The last applied state is cached. It is reread after startup or a failure, and only differences
+    are written. Methods block, some for 16 ms or more, and must not be called concurrently.
+
+    Args:
+        node: ID of the node.
+        namespace: Path of the node's network namespace, or None for that of this process.
+        interface: The node's link to the ingress network.
+        use_fastpath: Send established connections through `core.fastpath`. BPF also load balances
+            busy clients, as long as `scan` is called regularly.
+        sandbox: Path of the node's sandbox namespace, where the fast path bypasses the bridge.
+
+    Raises:
+        Rejected: libnftables is not installed.
     """
 
     def __init__(
@@ -105,53 +114,56 @@ class Ingress:
         self._untracked = Untracked(self._nft, interface)
 
     def close(self) -> None:
-        """Close descriptors; what the kernel does goes on. Idempotent."""
+        """Close file descriptors. The kernel keeps forwarding traffic. Idempotent."""
         self._doorway.close()
         if self._has_shortcut:
             try:
-                # The next process may be of a release that can't read these maps.
+                # The next process may be from a release that cannot read these maps.
                 run_inside(self._namespace, self._untracked.stop)
             except OSError as error:
                 log.warning("connections=untracked why=%r", str(error))
 
     def look(self) -> None:
-        """See `Untracked.look`. Raises OSError."""
+        """Scan untracked connections in the node's namespace; see `NotrackManager.scan`."""
         run_inside(self._namespace, self._untracked.look)
 
     @property
     def why_tracked(self) -> str:
-        """The rules of other programs for which BPF leaves all choices to nftables, or ""."""
+        """The third-party rule that forces nftables to load balance all connections, or ""."""
         return self._untracked.hindrance
 
     def apply(self, wanted: IngressWanted) -> tuple[str, ...]:
-        """Apply this; returns, for a person, what has failed and what is in the way. Raises
-        Rejected for invalid ports and nodes, and then changes nothing."""
+        """Apply the desired state and return messages about failures and conflicting rules.
+
+        Raises:
+            Rejected: A port or node is invalid. Nothing is changed.
+        """
         if self._is_done(wanted):
             return self._in_the_way
         self._wanted = None
         nodes = return_routes.check_routes(wanted.nodes)
         ports = table.check_ports(wanted.ports)
         table.check_egress(wanted.egress)
-        # Tasks need the way back first.
+        # Set up the return routes in the tasks first.
         jobs = {}
         udp_ports = [port for port in wanted.ports if port.protocol == "udp"]
         for task, link in wanted.tasks.items():
             return_routes.check_link(link)
-            of_task = _TaskWanted(link, nodes, table.udp_targets(udp_ports, link.address))
-            jobs[task] = partial(self._apply_task, task, of_task)
+            desired_task = _TaskWanted(link, nodes, table.udp_targets(udp_ports, link.address))
+            jobs[task] = partial(self._apply_task, task, desired_task)
         problems = attempt(ALL_PORTS, partial(self._open_doorway, wanted.tasks))
         if self._has_shortcut and not wanted.tasks.keys() <= set(self._tasks.names()):
             problems += attempt(ALL_PORTS, self._cross_sandbox)
         problems += self._on_tasks(jobs)
         problems += attempt(ALL_PORTS, partial(self._doorway.let_in, nodes))
         problems += attempt(ALL_PORTS, partial(self._apply_node, wanted, ports))
-        gone = set(self._tasks.names()) - set(wanted.tasks)
-        problems += self._on_tasks({task: partial(self._drop_task, task) for task in gone})
+        removed = set(self._tasks.names()) - set(wanted.tasks)
+        problems += self._on_tasks({task: partial(self._drop_task, task) for task in removed})
         self._wanted = None if problems else wanted
         return (*problems, *self._in_the_way)
 
     def _is_done(self, wanted: IngressWanted) -> bool:
-        """Whether this was applied last, in the same namespaces."""
+        """Return whether this state was the last one applied, and to the same namespaces."""
         try:
             return wanted == self._wanted and all(map(self._tasks.get, wanted.tasks))
         except OSError:
@@ -159,37 +171,39 @@ class Ingress:
 
     @property
     def in_the_way(self) -> tuple[str, ...]:
-        """Other programs' rules that drop connections, which are no failures of `apply`."""
+        """Third-party rules that drop connections. These do not count as failures of `apply`."""
         return self._in_the_way
 
     def forget(self) -> None:
-        """Read everything again, since other programs may have changed it."""
+        """Drop the cached state, because another process may have changed the kernel state."""
         self._done = self._now = self._wanted = None
         self._tasks.forget_all()
 
     def observe(self, tasks: Mapping[str, IngressLink]) -> IngressObserved:
-        """Read the state of the node and of these tasks. Raises NftFailed, OSError."""
-        found = run_inside(self._namespace, self._read)
+        """Read the ingress state of the node and the given tasks. Raises NftFailed or OSError."""
+        current = run_inside(self._namespace, self._read)
         self._in_the_way = run_inside(self._namespace, self._read_in_the_way)
-        run_inside(self._namespace, self._place_shortcut)  # also on interfaces that have come since
+        run_inside(self._namespace, self._place_shortcut)  # covers new interfaces too
         self._cross_sandbox()
-        known = {
+        nodes_by_task = {
             task: run_inside(task, partial(self._read_task, link.interface))
             for task, link in tasks.items()
         }
         return IngressObserved(
-            ports=None if found is None else found.ports(),
-            gateways=None if found is None else tuple(sorted(found.gateways)),
+            ports=None if current is None else current.ports(),
+            gateways=None if current is None else tuple(sorted(current.gateways)),
             tasks={
                 task: None if nodes is None else tuple(sorted(nodes, key=lambda n: n.number))
-                for task, nodes in known.items()
+                for task, nodes in nodes_by_task.items()
             },
             in_the_way=self._in_the_way,
         )
 
     def counters(self) -> tuple[tuple[PortStats, ...], int]:
-        """The counters of all ports, and the number of dropped strays. Raises NftFailed,
-        OSError."""
+        """Return the counters of all ports and the number of stray packets dropped.
+
+        Raises NftFailed or OSError.
+        """
         return run_inside(self._namespace, self._read_counters)
 
     def _read_counters(self) -> tuple[tuple[PortStats, ...], int]:
@@ -197,12 +211,14 @@ class Ingress:
         if listing is None:
             return (), 0
         ports, strays = reader.read_counters(listing)
-        passed = fastpath.traffic(self._interface, reader.tcp_ports(ports))
-        return reader.with_shortcut(ports, passed), strays
+        fastpath_traffic = fastpath.traffic(self._interface, reader.tcp_ports(ports))
+        return reader.with_shortcut(ports, fastpath_traffic), strays
 
     def clean(self, tasks: Iterable[str] = ()) -> tuple[str, ...]:
-        """Remove everything from the node's namespace, and from those of these tasks and of the
-        ones that were served; returns problems. Idempotent."""
+        """Remove all ingress state and return any error messages. Idempotent.
+
+        Covers the node's namespace, the given tasks, and all tasks that were previously configured.
+        """
         problems = attempt(ALL_PORTS, partial(run_inside, self._namespace, self._clean_node))
         served = {*tasks, *self._tasks.names()}
         problems += self._on_tasks({task: partial(self._drop_task, task) for task in served})
@@ -210,29 +226,29 @@ class Ingress:
         return problems
 
     def _clean_node(self) -> None:
-        """To be called in the node's namespace."""
+        """Remove the node's programs and rules. Must be called in the node's namespace."""
         fastpath.remove()
         self._nft.delete(self._table)
         self._nft.leave_docker(self._forwarded)
 
     def _apply_node(self, wanted: IngressWanted, ports: Mapping[PortKey, IngressPort]) -> None:
-        asked = (wanted.ports, wanted.egress)
-        if asked == self._done:
+        state = (wanted.ports, wanted.egress)
+        if state == self._done:
             return
         self._done = None
-        was_known = self._now is not None
+        was_cached = self._now is not None
         try:
             run_inside(self._namespace, partial(self._pass, wanted, ports))
         except NftFailed:
-            if not was_known:
+            if not was_cached:
                 raise
-            # Other programs may have changed the table. Read it, and try again.
+            # Another process may have changed the table. Reread it and retry.
             self._now = None
             run_inside(self._namespace, partial(self._pass, wanted, ports))
-        self._done = asked
+        self._done = state
 
     def _pass(self, wanted: IngressWanted, ports: Mapping[PortKey, IngressPort]) -> None:
-        """To be called in the node's namespace."""
+        """Update the node's rules and conntrack entries. Must be called in the node's namespace."""
         is_new = self._now is None or not ports.keys() <= self._now.published()
         if is_new:
             # Commands that publish a port report whether it is reachable.
@@ -259,7 +275,7 @@ class Ingress:
             for key in sorted(self._unsettled)
         ]
         for protocol in (TCP, UDP):
-            conntrack.settle(protocol, [each for number, each in targets if number == protocol])
+            conntrack.settle(protocol, [target for number, target in targets if number == protocol])
         self._unsettled.clear()
 
     def _read(self) -> IngressTable | None:
@@ -272,7 +288,10 @@ class Ingress:
         return reader.forward_problems(drops, self._interface)
 
     def _place_shortcut(self) -> None:
-        """To be called in the node's namespace, once it tracks connections."""
+        """Attach or remove the fast path programs.
+
+        Must be called in the node's namespace, after connection tracking has been enabled.
+        """
         if self._has_shortcut:
             fastpath.ensure(self._interface)
         else:
@@ -284,36 +303,40 @@ class Ingress:
 
     def _cross_sandbox(self) -> None:
         if self._sandbox is not None:
-            work = bridge_redirect.ensure if self._has_shortcut else fastpath.remove
-            run_inside(self._sandbox, work)
+            sync = bridge_redirect.ensure if self._has_shortcut else fastpath.remove
+            run_inside(self._sandbox, sync)
 
     def _on_tasks(self, jobs: Mapping[str, partial[None]]) -> tuple[str, ...]:
-        done = run_each(
-            (task, partial(attempt, f"{ALL_PORTS}: the task at {task}", job))
+        results = run_each(
+            (task, partial(attempt, f"{ALL_PORTS}: task namespace {task}", job))
             for task, job in jobs.items()
         )
-        return tuple(problem for _, problems in done for problem in problems)
+        return tuple(problem for _, problems in results for problem in problems)
 
     def _apply_task(self, task: str, wanted: _TaskWanted) -> None:
-        known = self._tasks.get(task)
-        if known == wanted:
+        cached = self._tasks.get(task)
+        if cached == wanted:
             return
         self._tasks.forget(task)
-        is_same_link = known is not None and known.link == wanted.link
-        seen = known.nodes if known is not None and is_same_link else None
+        is_same_link = cached is not None and cached.link == wanted.link
+        observed = cached.nodes if cached is not None and is_same_link else None
         try:
-            run_inside(task, partial(self._pass_task, seen, wanted))
+            run_inside(task, partial(self._pass_task, observed, wanted))
         except NftFailed:
-            if seen is None:
+            if observed is None:
                 raise
             run_inside(task, partial(self._pass_task, None, wanted))
         self._tasks.set(task, wanted)
 
     def _pass_task(self, seen: frozenset[SourceRoute] | None, wanted: _TaskWanted) -> None:
-        """To be called in the task's namespace. Routes come before the marks that use them."""
+        """Update a task's return path. Must be called in the task's namespace.
+
+        Routes are added before the marks that select them.
+        """
         interface = wanted.link.interface
         if seen is None:
-            # Accepted sockets take the client's mark, which saves a second route lookup per packet.
+            # Accepted sockets inherit the packet's mark, which saves a second route lookup per
+            # packet.
             sysctl("ipv4/tcp_fwmark_accept", 1)
             seen = self._read_rules(interface)
         change = routes.add_routing(
@@ -323,8 +346,9 @@ class Ingress:
             self._doorway.put(interface)
             seen = self._read_rules(interface)
         if wanted.udp_ports or not self._doorway.is_at(interface):
-            # Debian 12's kernel finds a packet's socket before the rules change its port. So of two
-            # connections that look alike, the second one's packets would go to the first.
+            # Debian 12's kernel looks up a packet's socket before the rules rewrite its port. If
+            # two connections had the same tuple, packets of the second would be delivered to the
+            # first.
             sysctl("ipv4/tcp_early_demux", 0)
             script = return_routes.change(self._node, interface, seen, wanted.nodes)
             if script:
@@ -334,14 +358,14 @@ class Ingress:
         routes.remove_routing(change)
 
     def _has_doorway(self, interface: str) -> bool:
-        """Whether the task has the programs, or gets them, as new ones do."""
+        """Return whether the task has the return path programs, or is new and should get them."""
         if not self._doorway.is_open:
             return False
         has_rules = self._nft.has(return_routes.table_of(self._node))
         return self._doorway.is_at(interface) or (self._has_shortcut and not has_rules)
 
     def _read_task(self, interface: str) -> frozenset[SourceRoute] | None:
-        """The nodes that the task answers."""
+        """Return the nodes that the task can route replies to."""
         nodes = self._doorway.nodes(interface)
         return self._read_rules(interface) if nodes is None else nodes
 
@@ -350,7 +374,7 @@ class Ingress:
         return None if listing is None else return_routes.read_table(interface, listing)
 
     def _drop_task(self, task: str) -> None:
-        """A task whose namespace is gone has nothing left."""
+        """Remove a task's ingress state, if its namespace still exists."""
         with contextlib.suppress(FileNotFoundError):
             run_inside(task, self._clear_task)
         self._tasks.forget(task)
@@ -362,23 +386,27 @@ class Ingress:
 
 
 def differences(wanted: IngressWanted, seen: IngressObserved) -> list[str]:
-    """The differences between the kernel and what is wanted, for a person; see `NetproxyApplied`
-    for their beginnings."""
-    found = list(seen.in_the_way)
+    """Describe how the observed ingress state differs from the desired state.
+
+    See `NetproxyApplied` for the meaning of the message prefixes.
+    """
+    problems = list(seen.in_the_way)
     if seen.ports is None:
-        return [*found, f"{ALL_PORTS}: their table is missing, or not as it was made"]
-    there = {(p.protocol, p.published): set(p.backends) for p in seen.ports}
+        return [*problems, f"{ALL_PORTS}: the nftables table is missing or has been modified"]
+    actual = {(p.protocol, p.published): set(p.backends) for p in seen.ports}
     for port in wanted.ports:
-        backends = there.pop((port.protocol, port.published), None)
+        backends = actual.pop((port.protocol, port.published), None)
         if backends != set(port.backends):
-            leads = "is not open" if backends is None else f"leads to {_listed(backends)}"
-            where = f"{port.service_name}: port {port.published}/{port.protocol}"
-            found.append(f"{where} {leads} instead of leading to {_listed(port.backends)}")
-    found += [f"published port {n}/{name} should not be open" for name, n in there]
+            state = "is not open" if backends is None else f"forwards to {_listed(backends)}"
+            subject = f"{port.service_name}: port {port.published}/{port.protocol}"
+            problems.append(f"{subject} {state}, but should forward to {_listed(port.backends)}")
+    problems += [f"published port {n}/{name} should not be open" for name, n in actual]
     for path, nodes in seen.tasks.items():
         if nodes is None or set(nodes) != set(wanted.nodes):
-            found.append(f"{ALL_PORTS}: {path} doesn't know the way back to all nodes")
-    return found
+            problems.append(
+                f"{ALL_PORTS}: return routes in {path} do not match the cluster's nodes"
+            )
+    return problems
 
 
 def _listed(addresses: Iterable[str]) -> str:

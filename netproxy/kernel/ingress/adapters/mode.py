@@ -1,4 +1,4 @@
-"""Chooses the means for published ports: nftables alone, or BPF as well."""
+"""Selects the implementation of published ports: nftables only, or nftables with BPF."""
 
 from __future__ import annotations
 
@@ -9,26 +9,32 @@ from skep.netproxy.kernel.ingress.adapters import bridge_redirect, fastpath, ret
 
 
 def choose(wanted: str) -> tuple[bool, str]:
-    """Whether to have published ports by BPF, and what people should know of it. `wanted` is
-    "auto", "bpf" or "nft". Raises Rejected if it should be BPF and can't."""
+    """Return whether to use BPF for published ports, and a description of the choice.
+
+    Args:
+        requested: "auto", "bpf" or "nft".
+
+    Raises:
+        Rejected: BPF was requested but is not supported.
+    """
     if wanted == "nft":
-        return False, "published ports by nft"
-    if (why := supported()) is None:
-        return True, "published ports by bpf"
+        return False, "published ports via nft"
+    if (reason := supported()) is None:
+        return True, "published ports via bpf"
     if wanted == "bpf":
-        raise Rejected(f"published ports by BPF: {why}; --ports nft needs no BPF")
-    return False, f"published ports by nft (not by BPF: {why})"
+        raise Rejected(f"cannot use BPF for published ports: {reason}; use --ports nft instead")
+    return False, f"published ports via nft (BPF unavailable: {reason})"
 
 
 def supported() -> str | None:
-    """None, or why this machine can't have them by BPF."""
+    """Return why this host cannot use BPF for published ports, or None if it can."""
     try:
-        for kit in (fastpath.KIT, bridge_redirect.KIT, return_path.KIT):
-            kit.try_out()
+        for collection in (fastpath.KIT, bridge_redirect.KIT, return_path.KIT):
+            collection.try_out()
     except OSError as error:
         if error.errno == errno.EPERM:
-            return "bpf(2) is not permitted: netproxy needs CAP_BPF and CAP_NET_ADMIN (root)"
+            return "bpf(2) is not permitted: netproxy requires CAP_BPF and CAP_NET_ADMIN (root)"
         if error.errno == errno.ENOSYS:
-            return "this kernel has no bpf(2)"
-        return f"this kernel doesn't take the programs, for which 5.11 is needed: {error}"
+            return "this kernel does not support bpf(2)"
+        return f"the kernel rejected the programs (Linux 5.11 or later is required): {error}"
     return None

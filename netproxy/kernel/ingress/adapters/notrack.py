@@ -1,8 +1,8 @@
-"""Gives BPF the ports and the permit to choose tasks, and hands its connections to the kernel; see
-`core.notrack`.
+"""Manages connections that BPF load balances without conntrack; see `core.notrack`.
 
-All of it blocks, and works on the namespace that the calling thread is in. Times are those of the
-kernel's monotonic clock, which the programs read.
+This module writes the ports and the permit to the BPF maps, and hands long-lived connections over
+to conntrack. All calls block and operate on the calling thread's network namespace. Times come from
+the kernel's monotonic clock, which the programs also read.
 """
 
 from __future__ import annotations
@@ -24,60 +24,66 @@ from skep.netproxy.linux.resets import Ends
 
 log = logging.getLogger(__name__)
 
-# Between two looks for the last handshakes.
+# Poll interval while waiting for the last handshakes to complete.
 STOP_PERIOD_S = 0.01
 
 
 class Untracked:
-    """The untracked connections of a node, whose link to the ingress network is `interface`.
-    Without the programs there, the methods do nothing. They raise OSError.
+    """Manager for the untracked connections of a node.
 
-    `hindrance` is why all connections go by the rules since the last `look`, in words, or "".
+    `interface` is the node's link to the ingress network. The methods do nothing unless the
+    programs are attached to it, and may raise OSError.
+
+    `tracking_reason` explains why the last `scan` sent all connections through nftables, or is "".
     """
 
     def __init__(self, nft: Nft, interface: str) -> None:
         self._firewall = Firewall(nft)
         self._interface = interface
         self._wanted: Mapping[int, IngressPort] | None = None
-        # The kernel's numbers of the maps that were written last, and their ports.
+        # The IDs of the maps that were last written, and the ports written to them.
         self._written: tuple[frozenset[int], Mapping[int, IngressPort]] | None = None
         self._paused_until_ns = 0
         self.hindrance = ""
 
     def choose_among(self, ports: Iterable[IngressPort]) -> None:
-        """New connections reach only the tasks of these ports from now on."""
+        """Set the ports and backends that BPF uses for new connections."""
         self._wanted = {port.published: port for port in ports if notrack.can_choose(port)}
         with contextlib.ExitStack() as stack:
             if maps := fastpath.maps_at(self._interface, stack):
                 self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
 
     def look(self) -> None:
-        """Hand over what is due, and renew the permit or withdraw it. To be called every
-        `LOOK_PERIOD_S`."""
+        """Hand long-lived connections over to conntrack, and renew or revoke the permit.
+
+        Must be called every `SCAN_PERIOD_S`.
+        """
         with contextlib.ExitStack() as stack:
             maps = fastpath.maps_at(self._interface, stack)
             if maps is None:
                 return
             now_ns = time.monotonic_ns()
-            count = _hand_over(maps.by_name["skep_untracked"], lambda each: each.is_due(now_ns))
+            count = _hand_over(
+                maps.by_name["skep_untracked"], lambda connection: connection.is_due(now_ns)
+            )
             if count > notrack.HANDOVERS_LIMIT:
                 self._paused_until_ns = now_ns + notrack.PAUSE_NS
             if self._wanted is None:
                 return
             self._write_ports(maps.by_name["skep_ports"], maps.numbers, self._wanted)
-            hindrance = self._firewall.why_it_needs_all()
-            if hindrance != self.hindrance:
-                log.info(
-                    "connections=%s why=%r", "tracked" if hindrance else "untracked", hindrance
-                )
-            self.hindrance = hindrance
-            is_permitted = not hindrance and now_ns >= self._paused_until_ns
+            reason = self._firewall.why_it_needs_all()
+            if reason != self.hindrance:
+                log.info("connections=%s why=%r", "tracked" if reason else "untracked", reason)
+            self.hindrance = reason
+            is_permitted = not reason and now_ns >= self._paused_until_ns
             until_ns = now_ns + notrack.PERMIT_NS if is_permitted else 0
             maps.by_name["skep_permit"].update([notrack.permit_entry(until_ns)])
 
     def stop(self) -> None:
-        """Withdraw the permit and hand over all connections, so that the programs may go. Waits up
-        to `STOP_NS` for those that are being opened."""
+        """Revoke the permit and hand all connections over, so that the programs can be detached.
+
+        Waits up to `STOP_NS` for handshakes in progress.
+        """
         self._wanted = None
         with contextlib.ExitStack() as stack:
             if maps := fastpath.maps_at(self._interface, stack):
@@ -91,10 +97,10 @@ class Untracked:
         before: Mapping[int, IngressPort] = {}
         if written is not None and written[0] == numbers:
             before = written[1]
-            gone = set(map(notrack.port_key, before.keys() - wanted.keys()))
+            removed = set(map(notrack.port_key, before.keys() - wanted.keys()))
         else:
-            gone = {key for key, _ in there.items()} - set(map(notrack.port_key, wanted))
-        there.delete(sorted(gone))
+            removed = {key for key, _ in there.items()} - set(map(notrack.port_key, wanted))
+        there.delete(sorted(removed))
         if before is not wanted:
             changed = (port for number, port in wanted.items() if before.get(number) != port)
             there.update([(notrack.port_key(p.published), notrack.port_value(p)) for p in changed])
@@ -104,7 +110,7 @@ class Untracked:
 def _hand_over_all(flows: bpf.Map) -> None:
     until_ns = time.monotonic_ns() + notrack.STOP_NS
     while True:
-        _hand_over(flows, lambda each: each.stage is Stage.ESTABLISHED)
+        _hand_over(flows, lambda connection: connection.stage is Stage.ESTABLISHED)
         now_ns = time.monotonic_ns()
         if now_ns >= until_ns or not any(c.is_wanted(now_ns) for c in _connections(flows).values()):
             return
@@ -112,12 +118,15 @@ def _hand_over_all(flows: bpf.Map) -> None:
 
 
 def _hand_over(flows: bpf.Map, is_due: Callable[[Connection], bool]) -> int:
-    """Have the kernel track the connections that are due, and forget abandoned ones. Returns how
-    many were due. Those for which the kernel has no room stay."""
+    """Hand due connections over to conntrack, and delete abandoned connections.
+
+    Returns the number of connections that were due. Any that do not fit in the conntrack table stay
+    untracked.
+    """
     now_ns = time.monotonic_ns()
-    found = _connections(flows)
-    flows.delete([key for key, each in found.items() if each.is_abandoned(now_ns)])
-    due = {key: each for key, each in found.items() if is_due(each)}
+    connections = _connections(flows)
+    flows.delete([key for key, candidate in connections.items() if candidate.is_abandoned(now_ns)])
+    due = {key: candidate for key, candidate in connections.items() if is_due(candidate)}
     errors = []
     for key, connection in due.items():
         try:
@@ -134,14 +143,14 @@ def _hand_over_one(flows: bpf.Map, key: bytes, connection: Connection) -> None:
         value = flows.lookup(key)
         return value is not None and notrack.read_connection(key, value) == connection
 
-    seen = Ends(*connection.client, *connection.node)
-    # After its end, the kernel may track another one between the same ends.
-    if is_unchanged() and conntrack.adopt(seen, connection.task, connection.ended_sides):
+    client_ends = Ends(*connection.client, *connection.node)
+    # If the connection has closed, conntrack may be tracking a new one with the same tuple.
+    if is_unchanged() and conntrack.adopt(client_ends, connection.task, connection.ended_sides):
         if is_unchanged():
             flows.delete([key])
         else:
-            # It has begun to end meanwhile, which the kernel would wait for in vain.
-            conntrack.disown(seen)
+            # The connection started closing concurrently, and conntrack would never see it finish.
+            conntrack.disown(client_ends)
 
 
 def _connections(flows: bpf.Map) -> dict[bytes, Connection]:

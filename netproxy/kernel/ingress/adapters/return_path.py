@@ -1,4 +1,4 @@
-"""Puts the programs of `core.return_path` into the namespaces of tasks."""
+"""Attaches the `core.return_path` programs in task namespaces."""
 
 from __future__ import annotations
 
@@ -28,10 +28,9 @@ _WAYS = {classifier.Way.IN: Way.IN, classifier.Way.OUT: Way.OUT}
 
 
 class Doorway:
-    """The programs of a node's tasks, with the maps that they share. All methods block.
+    """The return path programs of a node's tasks, and their shared maps. All methods block.
 
-    A task that has begun with them keeps them to its end, and so does one that has begun with the
-    rules of `return_routes`.
+    A task keeps the mode it started with: either these programs or the `return_routes` rules.
     """
 
     def __init__(self) -> None:
@@ -41,66 +40,72 @@ class Doorway:
         self._searched: set[str] = set()
 
     def open(self, tasks: Mapping[str, IngressLink], *, for_new: bool) -> None:
-        """Find the programs that an earlier process has given to one of these tasks, or make them
-        if they are `for_new` ones as well. Raises OSError."""
+        """Adopt the maps that a previous process left in one of the tasks, and load the programs.
+
+        If there are none to adopt and `create` is set, new maps are created. Raises OSError.
+        """
         if self._maps is not None:
             return
         maps = None
         for path in tasks.keys() - self._searched:
             with contextlib.suppress(FileNotFoundError):
-                found = run_inside(path, partial(_found_on, tasks[path].interface))
-                maps = maps or KIT.take_over(found, self._opened)
+                filters = run_inside(path, partial(_found_on, tasks[path].interface))
+                maps = maps or KIT.take_over(filters, self._opened)
             self._searched.add(path)
         self._searched &= tasks.keys()
         if maps is None:
             if not (for_new and tasks):
                 return
             maps = KIT.make(self._opened)
-        for way in Way:
-            self._programs[way] = maps.load(way)
-            self._opened.callback(os.close, self._programs[way])
+        for direction in Way:
+            self._programs[direction] = maps.load(direction)
+            self._opened.callback(os.close, self._programs[direction])
         self._maps = maps
 
     def close(self) -> None:
-        """Close descriptors; the programs go on. Idempotent."""
+        """Close file descriptors. Attached programs keep running. Idempotent."""
         self._maps = None
         self._opened.close()
 
     @property
     def is_open(self) -> bool:
-        """Whether there are programs for tasks."""
+        """Whether the programs are loaded."""
         return self._maps is not None
 
     def let_in(self, nodes: Iterable[SourceRoute]) -> None:
-        """Take connections from exactly these nodes. Raises OSError."""
+        """Set the nodes from which tasks accept connections. Raises OSError."""
         if self._maps is not None:
-            table, wanted = self._maps.by_name["skep_nodes"], node_entries(nodes)
-            there = dict(table.items())
-            table.update([each for each in wanted.items() if there.get(each[0]) != each[1]])
-            table.delete(list(there.keys() - wanted.keys()))
+            table, desired = self._maps.by_name["skep_nodes"], node_entries(nodes)
+            current = dict(table.items())
+            table.update([entry for entry in desired.items() if current.get(entry[0]) != entry[1]])
+            table.delete(list(current.keys() - desired.keys()))
 
-    # ------------------------------------------------------- to be called in a task's namespace
+    # ----------------------------------------------------- must be called in a task's namespace
 
     def is_at(self, interface: str) -> bool:
-        """Whether this task has the programs. Raises OSError."""
+        """Return whether the programs are attached to the task's interface. Raises OSError."""
         return self._maps is not None and bool(_found_on(interface))
 
     def put(self, interface: str) -> None:
-        """Give this task the programs. Raises OSError."""
-        assert self._maps is not None, "it is not open"
-        # Answers without a socket, such as a refusal, get the mark of the packet.
+        """Attach the programs to the task's interface. Raises OSError."""
+        assert self._maps is not None, "the programs are not loaded"
+        # Replies that have no socket, such as resets, inherit the mark of the incoming packet.
         sysctl("ipv4/fwmark_reflect", 1)
         with Netlink() as netlink:
             index = messages.index_named(netlink, interface)
-            there = {each.way: each for each in classifier.found(netlink, index)}
-            for way, place in _WAYS.items():
-                if way not in there or not self._maps.serve(there[way], place):
-                    program = self._programs[place]
-                    classifier.attach(netlink, index, way, program, name(place))
+            attached = {tc_filter.way: tc_filter for tc_filter in classifier.found(netlink, index)}
+            for tc_direction, direction in _WAYS.items():
+                if tc_direction not in attached or not self._maps.serve(
+                    attached[tc_direction], direction
+                ):
+                    program = self._programs[direction]
+                    classifier.attach(netlink, index, tc_direction, program, name(direction))
 
     def nodes(self, interface: str) -> frozenset[SourceRoute] | None:
-        """The nodes that this task takes connections from; None if it has no programs. Raises
-        OSError."""
+        """Return the nodes from which the task accepts connections. Raises OSError.
+
+        Returns None if the programs are not attached.
+        """
         if self._maps is None or not self.is_at(interface):
             return None
         return read_nodes(self._maps.by_name["skep_nodes"].items())

@@ -1,6 +1,6 @@
-"""Routing rules and default routes in the namespaces of tasks; see `core.return_routes`.
+"""Routing rules and default routes in task namespaces; see `core.return_routes`.
 
-All functions block, and work on the namespace that the calling thread is in.
+All functions block and operate on the calling thread's network namespace.
 """
 
 from __future__ import annotations
@@ -25,14 +25,17 @@ _NO_ADDRESS = "0.0.0.0"
 
 
 def add_routing(wanted: Routing) -> Routing:
-    """Add what is missing; returns what is left over, for `remove_routing`. Raises OSError."""
+    """Add missing rules and routes, and return the stale ones for `remove_routing`.
+
+    Raises OSError.
+    """
     with IPRoute() as links:
-        added, left_over = changes(_routing(links), wanted)
+        added, stale = changes(_routing(links), wanted)
         for table, gateway in added.gateways.items():
             _route(links, "replace", table, gateway=gateway)
         for rule in added.rules:
             _rule(links, "add", rule)
-    return left_over
+    return stale
 
 
 def remove_routing(left_over: Routing) -> None:
@@ -46,12 +49,12 @@ def remove_routing(left_over: Routing) -> None:
 
 
 def clear_routing() -> None:
-    """Remove all of it. Raises OSError."""
+    """Remove all of Skep's rules and routes. Raises OSError."""
     remove_routing(add_routing(NO_ROUTING))
 
 
 def _routing(links: Any) -> Routing:
-    """Skep's rules and routes, identified by their origin."""
+    """Return Skep's rules and routes, identified by their routing protocol number."""
     rules = frozenset(
         _read_rule(rule)
         for rule in links.get_rules(family=_AF_INET)
@@ -100,12 +103,14 @@ def _rule(links: Any, command: str, rule: Rule) -> None:
             **fields,
         )
     except NetlinkError as error:
-        raise OSError(error.code, f"{command} routing rule {rule}: {error}") from None
+        raise OSError(error.code, f"failed to {command} routing rule {rule}: {error}") from None
 
 
 def _route(links: Any, command: str, table: int, gateway: str | None = None) -> None:
-    where = {} if gateway is None else {"gateway": gateway}
+    fields = {} if gateway is None else {"gateway": gateway}
     try:
-        links.route(command, dst="0.0.0.0/0", table=table, proto=ROUTE_PROTOCOL, **where)
+        links.route(command, dst="0.0.0.0/0", table=table, proto=ROUTE_PROTOCOL, **fields)
     except NetlinkError as error:
-        raise OSError(error.code, f"{command} route by {gateway}, table {table}: {error}") from None
+        raise OSError(
+            error.code, f"failed to {command} route via {gateway} in table {table}: {error}"
+        ) from None

@@ -1,1 +1,1 @@
-"""The rules and routes of published ports."""
+"""Generates the rules and routes for published ports."""

@@ -1,7 +1,8 @@
-"""The BPF programs on the ports of the ingress network's bridge, in a node's sandbox.
+"""BPF programs that bypass the ingress bridge in a node's sandbox.
 
-A packet that a port sends shows where its MAC is. For a third of a second, others to that MAC go
-there at once, and not through the bridge: to the VXLAN device, or right to the other end of a link.
+When a bridge port transmits a packet, the programs learn that the destination MAC is behind that
+port. For the next third of a second, packets to that MAC skip the bridge and are redirected to the
+VXLAN device or directly to the veth peer.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from skep.netproxy.kernel.ingress.core import packets
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 MAPS: Mapping[str, MapSpec] = {
-    # MAC and two zeros -> interface, whether it is a link, and until when
+    # MAC, zero-padded -> interface, whether it is a veth, and expiration time
     "skep_places": MapSpec(MapType.LRU_HASH, 8, 16, 16 * 1024),
 }
 
 
 class Port(enum.Enum):
-    """A program by the kind of its port and the packets that it sees; the value ends its name."""
+    """A program, identified by port type and direction. The value is the program's name suffix."""
 
     IN = "pi"
     OUT_BY_LINK = "pl"
@@ -32,23 +33,23 @@ class Port(enum.Enum):
 _TO, _IS_LINK, _UNTIL = 0, 4, 8
 _KEY, _VALUE = -8, -24
 _TO_MANY = 1
-# In the context; no other program of the sandbox uses it.
+# Stored in the context's tc_index, which no other program in the sandbox uses.
 _TAKEN = 1
 
 
 def build(port: Port, maps: Mapping[str, int]) -> bytes:
-    """The instructions of one program; `maps` are the file descriptors of `MAPS`."""
+    """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
     return _written(port).assemble(maps)
 
 
 def name(port: Port) -> str:
-    """The program's name in the kernel."""
+    """Return the program's name in the kernel."""
     return f"skep{program_format()}_{port.value}"
 
 
 @functools.cache
 def program_format() -> str:
-    """Seven characters that depend on all programs and maps, as for virtual addresses."""
+    """Return a seven-character hash of all programs and maps, used in program names."""
     return format_of(MAPS, Port, build)
 
 
@@ -57,7 +58,7 @@ def _written(port: Port) -> Assembler:
     packets.begin(a)
     if port is not Port.IN:
         a.load(R1, R6, packets.NOTE, 4)
-        a.jump_if(R1, "!=", 0, "next")  # it hasn't come through the bridge
+        a.jump_if(R1, "!=", 0, "next")  # the packet bypassed the bridge
     packets.find(a, packets.ETHERNET_BYTES)
     a.load(R1, R7, 0, 4)
     a.jump_if(R1, "&", _TO_MANY, "next")
@@ -94,7 +95,7 @@ def _cross(a: Assembler) -> None:
     a.call(Helper.REDIRECT)
     a.exit()
     a.label("link")
-    # It was for another machine than this port. Kernels before 6.16 leave that as it is.
+    # The packet was not addressed to this port, and kernels before 6.16 do not reset its type.
     a.compute(R1, "=", R6)
     a.compute(R2, "=", packets.TO_US)
     a.call(Helper.CHANGE_PACKET_TYPE)

@@ -1,28 +1,29 @@
-"""The BPF programs of the shortcut, which open TCP connections through published ports take.
+"""BPF fast path for established TCP connections to published ports.
 
-The node's rules choose the task and translate the addresses; see `table`. Two programs watch what
-becomes of a packet: one sees it enter the node, the other sees it leave, translated. From then on
-a third of a second's packets of that connection are translated by BPF and sent on at once, past the
-rules, the connection tracking and the routing. Then one goes the long way again. So:
+The node's nftables rules select the task and translate the addresses; see `table`. Two programs
+observe the result: one sees the packet enter the node, and the other sees it leave after
+translation. For the next third of a second, BPF translates and redirects that connection's packets
+itself, bypassing the rules, conntrack and routing. Then one packet takes the slow path again. As a
+result:
 
-- Whatever the machine's owner wants of a packet (firewall, routes, translations) applies, to open
-  connections a third of a second later.
-- The kernel still tracks each connection. Where BPF knows nothing, as after a restart, with a full
-  map, for fragments or on an interface that has just appeared, packets go the long way.
-- Packets that open or end a connection go the long way, which keeps its state in the kernel true.
+- The host's firewall, routes and NAT rules still apply. Changes affect established connections
+  within a third of a second.
+- The kernel still tracks every connection. Packets take the slow path whenever BPF has no entry for
+  them: after a restart, when the map is full, for fragments, or on a new interface.
+- Packets that open or close a connection take the slow path, which keeps its conntrack state
+  accurate.
 
-For clients that open many connections, the same programs choose the task as well: see `notrack`.
+For clients that open many connections, the same programs also select the task; see `notrack`.
 
-Only the kernel's record of sequence numbers falls behind, so it has to be liberal about them
-(`nf_conntrack_tcp_be_liberal`).
+Only conntrack's sequence numbers fall behind, so `nf_conntrack_tcp_be_liberal` must be enabled.
 
-One program sees clients' packets enter (`CLIENT_IN`) and one the tasks' answers (`TASK_IN`); the
-packets leave by `TASK_OUT` and `CLIENT_OUT`. Mostly, the kernel works on a packet to its end before
-it takes the next one. So it is enough to remember the last one that has entered on a processor, and
-to compare it with the one that leaves there, by interface, client and sequence numbers.
+Client packets enter through `CLIENT_IN` and leave through `TASK_OUT`. Replies enter through
+`TASK_IN` and leave through `CLIENT_OUT`. The kernel usually finishes processing one packet before
+starting the next. It is therefore enough to record the last packet that entered on each CPU, and to
+match it with the outgoing packet by interface, client and sequence numbers.
 
-The kernel may reuse an element of a map while a program reads it. Then a packet goes astray, which
-the sender repeats.
+The kernel may reuse a map element while a program is reading it. The packet is then misrouted, and
+the sender retransmits it.
 """
 
 from __future__ import annotations
@@ -49,25 +50,25 @@ if TYPE_CHECKING:
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
-# Connections that are in use at the same time, each both ways. The kernel drops the least recently
-# used ones, whose packets then go the long way. They take 8 MiB.
+# Capacity for concurrently active flows, with one entry per direction (8 MiB in total). The kernel
+# evicts the least recently used flows, which then take the slow path.
 FLOW_COUNT = 64 * 1024
-# A connection is noted with one of so many packets.
+# One in this many packets of an uncached connection creates a flow entry.
 NOTED_OF = 16
 
 MAPS: Mapping[str, MapSpec] = {
-    # (source, destination, ports) of a packet that enters -> how to translate and where to send it
+    # (source, destination, ports) of an incoming packet -> translation and output interface
     "skep_passing": MapSpec(MapType.LRU_HASH, 12, 40, FLOW_COUNT),
-    # the latest packet that has gone the long way on each processor
+    # the last packet that took the slow path on each CPU
     "skep_entered": MapSpec(MapType.PERCPU_ARRAY, 4, 32, 1),
-    # published port, in the order of the network -> its `Traffic`
+    # published port, in network byte order -> `Traffic`
     "skep_passed": MapSpec(MapType.ARRAY, 4, packets.COUNTERS_BYTES, 65536, MMAPABLE),
     **notrack.MAPS,
 }
 
 
 class Traffic(NamedTuple):
-    """The part of a port's traffic that no rule has seen."""
+    """Counters for the traffic of a port that bypassed the nftables rules."""
 
     packets: int = 0
     bytes: int = 0
@@ -75,7 +76,7 @@ class Traffic(NamedTuple):
 
 
 class Place(enum.Enum):
-    """Where a program is; the value ends its name."""
+    """Where a program is attached. The value is the program's name suffix."""
 
     CLIENT_IN = "ci"
     CLIENT_OUT = "co"
@@ -84,48 +85,50 @@ class Place(enum.Enum):
 
 
 _OPENS_OR_ENDS = packets.FIN | packets.SYN | packets.RST
-# Headers of a full segment, whose options are timestamps. For packets that are many segments.
+# Header size of a full segment with the timestamp option. Used for GSO packets.
 _SEGMENT_HEADERS = 66
 
-# The stack, by offsets from its top.
+# Stack offsets, relative to the frame pointer.
 _KEY = -16  # source, destination, ports
 _NUMBER = -20
-_BACK = -40  # the key of the other direction
+_BACK = -40  # key for the reverse direction
 _VALUE = -80
-# Offsets in a flow, after how to send it on (see `packets`): the greatest packet, and its end.
+# Offsets in a flow, after the forwarding entry (see `packets`): maximum packet size and expiration
+# time.
 _SIZE, _UNTIL = 28, 32
-# Offsets in the packet that has entered: its key, sequence numbers and interface.
+# Offsets in the record of the incoming packet, after its key: sequence numbers and interface.
 _SEEN_SEQUENCES, _SEEN_BY = 16, 24
 
 
 def build(place: Place, maps: Mapping[str, int]) -> bytes:
-    """The instructions of one program; `maps` are the file descriptors of `MAPS`."""
+    """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
     return _written(place).assemble(maps)
 
 
 def name(place: Place) -> str:
-    """The program's name in the kernel."""
+    """Return the program's name in the kernel."""
     return f"skep{program_format()}_{place.value}"
 
 
 @functools.cache
 def program_format() -> str:
-    """Seven characters that depend on all programs and maps, as for virtual addresses."""
+    """Return a seven-character hash of all programs and maps, used in program names."""
     return format_of(MAPS, Place, build)
 
 
 def read_traffic(memory: ReadableBuffer, published: int) -> Traffic:
-    """That of a port, from the map `skep_passed`."""
-    place = int.from_bytes(published.to_bytes(2, "big"), "little")
-    return Traffic(*struct.unpack_from("<3Q", memory, place * packets.COUNTERS_BYTES))
+    """Read the counters of a published port from the `skep_passed` map."""
+    index = int.from_bytes(published.to_bytes(2, "big"), "little")
+    return Traffic(*struct.unpack_from("<3Q", memory, index * packets.COUNTERS_BYTES))
 
 
 def _written(place: Place) -> Assembler:
     a = Assembler()
     if place is Place.TASK_IN:
-        # The next process finds all maps by this program, of which a node has one.
-        for each in notrack.MAPS:
-            a.load_map(R0, each)
+        # Reference every map, so that the next process can find them all through this program, of
+        # which each node has one.
+        for map_name in notrack.MAPS:
+            a.load_map(R0, map_name)
     packets.begin(a)
     if place in (Place.CLIENT_IN, Place.TASK_IN):
         _enter(a, place)
@@ -152,16 +155,16 @@ def _enter(a: Assembler, place: Place) -> None:
     a.compute(R8, "=", R0)
     a.call(Helper.GET_COARSE_TIME)
     a.load(R1, R8, _UNTIL, 8)
-    a.jump_if(R1, "<=", R0, "long way")
+    a.jump_if(R1, "<=", R0, "slow path")
     _measure(a, R1)
     a.load(R2, R8, _SIZE, 4)
-    a.jump_if(R1, ">", R2, "long way")
+    a.jump_if(R1, ">", R2, "slow path")
     a.label("send")
     _count(a)
     _translate(a, packets.DESTINATION if from_client else packets.SOURCE)
     a.load(R1, R8, packets.SEND_BY, 4)
     a.compute(R2, "=", 0)
-    # Packets for tasks go on at the other end of the node's link to them.
+    # Redirect packets for tasks straight to the peer of the node's ingress veth.
     a.call(Helper.REDIRECT_PEER if from_client else Helper.REDIRECT)
     a.exit()
 
@@ -171,19 +174,19 @@ def _enter(a: Assembler, place: Place) -> None:
 
     a.label("ends")
     a.lookup("skep_passing", _KEY)
-    a.jump_if(R0, "==", 0, "ended")  # to remove nothing takes longer
+    a.jump_if(R0, "==", 0, "ended")  # deleting a missing key is slower than a lookup
     a.remove("skep_passing", _KEY)
     a.label("ended")
     if from_client:
         a.load(R1, R7, packets.TCP_FLAGS, 1)
-        a.jump_if(R1, "&", packets.SYN, "long way")
+        a.jump_if(R1, "&", packets.SYN, "slow path")
     a.jump("next")
 
     a.label("unknown")
-    # Most connections have few packets, and aren't worth to be noted.
+    # Most connections have too few packets to be worth caching.
     a.call(Helper.GET_RANDOM)
     a.jump_if(R0, "&", NOTED_OF - 1, "next")
-    a.label("long way")
+    a.label("slow path")
     a.store(FP, _NUMBER, 0, 4)
     a.lookup("skep_entered", _NUMBER)
     a.jump_if(R0, "==", 0, "next")
@@ -197,7 +200,7 @@ def _enter(a: Assembler, place: Place) -> None:
 
 
 def _measure(a: Assembler, size: Register) -> None:
-    """size = the bytes of the packet, or of each packet that it will be cut into"""
+    """Set `size` to the packet length, or to the length of each segment for a GSO packet."""
     a.load(size, R6, packets.SEGMENT, 4)
     a.jump_if(size, "!=", 0, "segments")
     a.load(size, R6, packets.LENGTH, 4)
@@ -214,12 +217,12 @@ def _count(a: Assembler) -> None:
     a.compute(R1, "=", 1)
     a.fetch_add(R0, packets.PACKETS, R1)
     a.load(R1, R6, packets.LENGTH, 4)
-    a.compute(R1, "+=", -packets.ETHERNET_BYTES)  # as the rules count: without Ethernet
+    a.compute(R1, "+=", -packets.ETHERNET_BYTES)  # exclude the Ethernet header, as nftables does
     a.fetch_add(R0, packets.BYTES, R1)
 
 
 def _translate(a: Assembler, changed: int) -> None:
-    """Sets MACs, one address and the ports, and corrects the checksums."""
+    """Rewrite the MACs, one address and the ports, and update the checksums."""
     for at in (0, 4, 8):
         a.load(R1, R8, packets.MACS + at, 4)
         a.store(R7, at, R1, 4)
@@ -237,7 +240,7 @@ def _translate(a: Assembler, changed: int) -> None:
 def _leave(a: Assembler, place: Place) -> None:
     to_task = place is Place.TASK_OUT
     a.load(R9, R6, packets.CAME_BY, 4)
-    a.jump_if(R9, "==", 0, "next")  # the node's own
+    a.jump_if(R9, "==", 0, "next")  # locally generated
     packets.find_tcp(a)
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.jump_if(R1, "&", packets.FIN | packets.RST, "next")
@@ -254,8 +257,8 @@ def _leave(a: Assembler, place: Place) -> None:
     a.jump_if(R1, "!=", R2, "next")
     a.load(R1, R8, 0 if to_task else 4, 4)
     a.load(R2, R7, packets.SOURCE if to_task else packets.DESTINATION, 4)
-    a.jump_if(R1, "!=", R2, "next")  # the client is another one, or has been given another address
-    a.store(R8, _SEEN_BY, 0, 4)  # an interface below this one may see the packet, too
+    a.jump_if(R1, "!=", R2, "next")  # a different client, or its address was translated
+    a.store(R8, _SEEN_BY, 0, 4)  # a lower device may see the same packet
     for at in (0, 4, 8):
         a.load(R1, R8, at, 4)
         a.store(FP, _KEY + at, R1, 4)
@@ -273,8 +276,11 @@ def _leave(a: Assembler, place: Place) -> None:
 
 
 def _require_way_back(a: Assembler) -> None:
-    """Only connections whose answers take the shortcut take it on the way in. The answers of others
-    may be encrypted, as by IPsec, and the packets of their clients must be decrypted ones."""
+    """Allow inbound packets on the fast path only if the connection's replies use it.
+
+    Other connections may be encrypted, for example with IPsec, and their inbound packets must go
+    through decryption.
+    """
     a.load(R1, R7, packets.DESTINATION, 4)
     a.store(FP, _BACK, R1, 4)
     a.load(R1, R7, packets.SOURCE, 4)
@@ -298,7 +304,7 @@ def _note(a: Assembler, place: Place) -> None:
         a.store(FP, _VALUE + packets.MACS + at, R1, 4)
     a.load(R1, R6, packets.INTERFACE, 4)
     a.store(FP, _VALUE + packets.SEND_BY, R1, 4)
-    # The client's packets have the published port before they are translated, the answers after.
+    # Client packets carry the published port before translation, and replies carry it after.
     if to_task:
         a.load(R1, FP, _KEY + 10, 2)
     else:

@@ -1,18 +1,19 @@
-"""Connections whose task BPF has chosen, and that the kernel doesn't track: the rules and the maps.
+"""Policy and maps for connections that BPF load balances without conntrack.
 
-To track a short connection costs more than to forward it. But only the kernel can check it against
-the owner's firewall, which may ask for its state or its original port. So BPF chooses for clients
-that open many connections, such as a load balancer, and only while it can't make a difference:
+Tracking a short connection costs more than forwarding it. However, only the kernel can evaluate the
+host's firewall, which may match on connection state or the original port. BPF therefore selects the
+task only for clients that open many connections, such as load balancers, and only while that cannot
+change the outcome:
 
-- The kernel has let `BUSY_FROM` new connections of this client through to this address and port
-  within the present third of a second, and an answer back by the same interface.
-- No rule treats some of such connections differently from others, as a limit of their rate does.
-  netproxy looks twice a second, and renews a permit; without netproxy it runs out.
+- Within the current third of a second, the kernel has accepted `BUSY_THRESHOLD` new connections
+  from this client to this address and port, and a reply has left through the same interface.
+- No rule, such as a rate limit, treats some of these connections differently from the rest.
+  netproxy checks this twice a second and renews a permit, which expires if netproxy stops.
 
-Most of these connections end before netproxy looks. It hands the others to the kernel's tracking,
-which knows what to do with idle ones, fragments and messages of ICMP. Until then such packets are
-lost, and TCP repeats them. Nothing is ever dropped from the map to make room: when it is full, new
-connections go by the rules.
+Most of these connections close before the next scan. netproxy hands the rest over to conntrack,
+which handles idle connections, fragments and ICMP messages. Until then, such packets are dropped
+and TCP retransmits them. Entries are never evicted from the map. When it is full, new connections
+go through the rules.
 """
 
 from __future__ import annotations
@@ -29,48 +30,49 @@ from skep.netproxy.kernel.ingress.core.table import IngressPort
 BUSY_FROM = 16
 LOOK_PERIOD_S = 0.5
 PERMIT_NS = 1_500_000_000
-# Younger connections may well end before the next look.
+# Younger connections are likely to close before the next scan.
 TRACKED_AFTER_NS = 250_000_000
-# How long netproxy waits for handshakes before the programs go.
+# How long netproxy waits for handshakes before detaching the programs.
 STOP_NS = 1_000_000_000
-# As long as the kernel waits for a handshake (nf_conntrack_tcp_timeout_syn_recv).
+# Matches the kernel's handshake timeout (nf_conntrack_tcp_timeout_syn_recv).
 HANDSHAKE_NS = 60_000_000_000
-# To hand a connection over costs more than to track it from the start. After so many at one look,
-# all go by the rules for a while.
+# Handing a connection over costs more than tracking it from the start. If one scan exceeds this
+# limit, all connections go through the rules for the length of the pause.
 HANDOVERS_LIMIT, PAUSE_NS = 200, 30_000_000_000
-# Ports with more tasks go by the rules. It is a power of two.
+# Ports with more tasks than this are load balanced by the rules. Must be a power of two.
 TASKS_LIMIT = 256
 
-# Offsets in a connection: how its packets are sent on (see `packets`); for the client and then for
-# the task, the sequence numbers after the SYN and after the FIN; its `Stage`; each side's `Fin`;
-# the last number that the task has acknowledged; and when it was opened.
+# Offsets in a connection: its forwarding entries (see `packets`); the sequence numbers after the
+# SYN and after the FIN, each for the client and then the task; its `Stage`; each side's `Fin`; the
+# last sequence number that the task acknowledged; and the time it was opened.
 TO_TASK, TO_CLIENT, AFTER_SYN, AFTER_FIN, STAGE, FINS = 0, 28, 56, 64, 72, 73
 RECEIVED, OPENED = 76, 80
 _CONNECTION = struct.Struct("<4s2x2s20x 4s2s22x 16x 3B5x Q")
 CONNECTION_BYTES = _CONNECTION.size
-# Offsets in a client: the end of its lease, the number of its new connections, its interface, the
-# MACs of the answers, the node's interface and address on the ingress network, and whether an
-# answer has passed.
+# Offsets in a client: its lease expiration, its count of new connections, its interface, the MACs
+# for replies, the node's interface and address on the ingress network, and whether a reply has been
+# seen.
 UNTIL, COUNT, LINK, ANSWER_MACS, INGRESS_LINK, INGRESS_ADDRESS = 0, 8, 12, 16, 28, 32
 IS_ANSWERED, CLIENT_BYTES = 36, 40
-# Offsets in a port: the number of choices so far, that of its tasks, their port, their addresses.
+# Offsets in a port: the round-robin counter, the task count, the target port and the task
+# addresses.
 TURN, TASK_COUNT, TARGET, ADDRESSES = 0, 8, 12, 16
 _PORT = struct.Struct(f"<QI2s2x{4 * TASKS_LIMIT}s")
 
 MAPS: Mapping[str, MapSpec] = {
-    # a client's address and port, and two zeros -> its connection
+    # client address and port, zero-padded -> connection
     "skep_untracked": MapSpec(MapType.HASH, 8, CONNECTION_BYTES, 8192),
-    # a client's address, the node's, the published port and two zeros -> the client
+    # client address, node address and published port, zero-padded -> client
     "skep_clients": MapSpec(MapType.LRU_HASH, 12, CLIENT_BYTES, 4096),
-    # a published TCP port and two zeros -> the port
+    # published TCP port, zero-padded -> port
     "skep_ports": MapSpec(MapType.HASH, 4, _PORT.size, 65536, NO_PREALLOC),
-    # 0 -> until when BPF may choose, in nanoseconds of the monotonic clock
+    # 0 -> expiration time of the permit, in nanoseconds of the monotonic clock
     "skep_permit": MapSpec(MapType.ARRAY, 4, 8, 1),
 }
 
 
 class Stage(enum.IntEnum):
-    """How far the handshake has come."""
+    """The state of a connection's TCP handshake."""
 
     ASKED = 0
     ANSWERED = 1
@@ -78,7 +80,7 @@ class Stage(enum.IntEnum):
 
 
 class Fin(enum.IntEnum):
-    """How far one side has come with ending the connection."""
+    """The shutdown state of one side of a connection."""
 
     NONE = 0
     SENT = 1
@@ -87,7 +89,7 @@ class Fin(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """An untracked one. `ended_sides` is the number of sides that have sent a FIN."""
+    """An untracked connection. `closed_sides` is the number of sides that have sent a FIN."""
 
     client: tuple[str, int]
     node: tuple[str, int]
@@ -97,21 +99,24 @@ class Connection:
     opened_ns: int
 
     def is_due(self, now_ns: int) -> bool:
-        """Whether the kernel should track it from now on."""
+        """Return whether the connection should be handed over to conntrack."""
         return self.stage is Stage.ESTABLISHED and now_ns - self.opened_ns >= TRACKED_AFTER_NS
 
     def is_wanted(self, now_ns: int) -> bool:
-        """Whether it is established, or may be in a moment."""
+        """Return whether the connection is established or may be shortly."""
         return self.stage is Stage.ESTABLISHED or now_ns - self.opened_ns < STOP_NS
 
     def is_abandoned(self, now_ns: int) -> bool:
-        """Whether it is an attempt that won't be finished. The kernel never gets those: a stranger
-        can send one in the name of a connection that it has."""
+        """Return whether the handshake has timed out.
+
+        Incomplete handshakes are never handed over, because an attacker could spoof one with the
+        tuple of a tracked connection.
+        """
         return self.stage is not Stage.ESTABLISHED and now_ns - self.opened_ns >= HANDSHAKE_NS
 
 
 def read_connection(key: bytes, value: bytes) -> Connection:
-    """An entry of `skep_untracked`."""
+    """Decode an entry of `skep_untracked`."""
     task, target, node, published, stage, *fins, opened_ns = _CONNECTION.unpack(value)
     return Connection(
         client=(str(IPv4Address(key[:4])), int.from_bytes(key[4:6])),
@@ -124,22 +129,25 @@ def read_connection(key: bytes, value: bytes) -> Connection:
 
 
 def can_choose(port: IngressPort) -> bool:
-    """Whether this port belongs into `skep_ports`."""
+    """Return whether BPF can load balance a port, so that it belongs in `skep_ports`."""
     return port.protocol == "tcp" and 0 < len(port.backends) <= TASKS_LIMIT
 
 
 def port_key(published: int) -> bytes:
-    """A key of `skep_ports`."""
+    """Encode a key of `skep_ports`."""
     return struct.pack("!H2x", published)
 
 
 def port_value(port: IngressPort) -> bytes:
-    """A value of `skep_ports`. It is replaced as a whole, so no choice is made from half of it."""
+    """Encode a value of `skep_ports`.
+
+    Values are replaced atomically, so programs never see a partial update.
+    """
     tasks = sorted(set(port.backends))
     addresses = b"".join(IPv4Address(task).packed for task in tasks)
     return _PORT.pack(0, len(tasks), port.target.to_bytes(2), addresses)
 
 
 def permit_entry(until_ns: int) -> tuple[bytes, bytes]:
-    """The entry of `skep_permit`."""
+    """Encode the key and value of the single `skep_permit` entry."""
     return bytes(4), until_ns.to_bytes(8, "little")

@@ -1,7 +1,7 @@
-"""The parts of the shortcut's programs that choose tasks and follow connections; see `notrack`.
+"""Fast path program fragments that select tasks and follow TCP state; see `notrack`.
 
-Registers are those of `packets`. The parts use the stack from 88 to 200 bytes below its top. The
-number of a side is 0 for the client and 1 for the task.
+Registers are used as in `packets`. The fragments use stack offsets -88 to -200. Side 0 is the
+client and side 1 is the task.
 """
 
 from __future__ import annotations
@@ -25,29 +25,33 @@ from skep.netproxy.kernel.links.core.names import MAC_PREFIX
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 CLIENT, TASK = 0, 1
-# The stack: keys of a connection, of a client and of other maps, the time, and a new value.
+# Stack offsets: the connection key, the client key, a key for other maps, the time and a new value.
 _ENDS, _CLIENT, _NUMBER, _NOW, _VALUE = -88, -100, -104, -112, -200
-# An acknowledgement of a SYN may be that of data as well, up to so many bytes.
+# The acknowledgment of a SYN may also cover up to this many bytes of data.
 _FIRST_BYTES = 1 << 16
-# A client's reset counts if it is at most so many bytes ahead of what the task has acknowledged.
+# A client's reset is accepted if it is at most this many bytes ahead of the task's last
+# acknowledgment.
 _WINDOW_BYTES = 1 << 20
-# A client that has sent fragments goes by the rules for this long, in units of 2^30 ns.
+# After sending fragments, a client goes through the rules for this long, in units of 2^30 ns.
 _BARRED_FOR = 600
 
 
 def follow(a: Assembler, side: int, send: str) -> None:
-    """A packet has entered from this side. If its connection is untracked or becomes so, continues
-    at `send`, with r8 = how to send it on; else after this part."""
+    """Emit code that handles a packet arriving from `side`.
+
+    If the connection is or becomes untracked, the code jumps to `send` with r8 pointing to the
+    forwarding entry. Otherwise it falls through.
+    """
     _find_connection(a, side, "no connection", "tracked")
     a.load(R9, R7, packets.TCP_FLAGS, 1)
     if side == CLIENT:
         _follow_client(a)
     else:
         _follow_task(a)
-    a.label("its packet")
-    way = TO_TASK if side == CLIENT else TO_CLIENT
-    # A copy, since the connection may end with this packet.
-    _copy(a, (R8, way), (FP, _VALUE), packets.WAY_BYTES)
+    a.label("matched")
+    direction = TO_TASK if side == CLIENT else TO_CLIENT
+    # Copy the entry, because this packet may close the connection.
+    _copy(a, (R8, direction), (FP, _VALUE), packets.WAY_BYTES)
     _follow_end(a, side)
     a.label("untracked")
     a.compute(R8, "=", FP)
@@ -63,17 +67,20 @@ def follow(a: Assembler, side: int, send: str) -> None:
 
 
 def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None:
-    """r8 = the packet's connection. Continues at `none` if the client's port has none, and at
-    `elsewhere` if it has one to somewhere else."""
-    own, other = (packets.SOURCE, packets.PORTS), (packets.DESTINATION, packets.PORTS + 2)
-    client, server = (own, other) if side == CLIENT else (other, own)
+    """Set r8 to the packet's connection.
+
+    Jumps to `not_found` if the client's port has no connection, and to `mismatch` if its connection
+    has a different destination.
+    """
+    source, destination = (packets.SOURCE, packets.PORTS), (packets.DESTINATION, packets.PORTS + 2)
+    client, server = (source, destination) if side == CLIENT else (destination, source)
     for at, offset, size in ((0, client[0], 4), (4, client[1], 2)):
         a.load(R1, R7, offset, size)
         a.store(FP, _ENDS + at, R1, 4)
     a.lookup("skep_untracked", _ENDS)
     a.jump_if(R0, "==", 0, none)
     a.compute(R8, "=", R0)
-    # The packets that are sent the other way get these.
+    # The reverse forwarding entry holds the expected address and port.
     back = TO_CLIENT if side == CLIENT else TO_TASK
     port = packets.TO_PORTS + (0 if side == CLIENT else 2)
     for at, offset, size in ((packets.TO_ADDRESS, server[0], 4), (port, server[1], 2)):
@@ -83,50 +90,57 @@ def _find_connection(a: Assembler, side: int, none: str, elsewhere: str) -> None
 
 
 def _follow_client(a: Assembler) -> None:
-    """Only who has seen the task's answer can finish the handshake. Until then, other packets go by
-    the rules: they may be of a connection in whose name a stranger has sent the SYN."""
-    # No rule has seen it, nor the kernel's check of its source.
+    """Advance the handshake state for a packet from the client.
+
+    Only a client that has seen the task's SYN-ACK can complete the handshake. Until then, other
+    packets go through the rules, because the SYN may have been spoofed with the tuple of an
+    existing connection.
+    """
+    # The packet has bypassed both the rules and the kernel's source validation.
     a.load(R1, R8, TO_CLIENT + packets.SEND_BY, 4)
     a.load(R2, R6, packets.INTERFACE, 4)
     a.jump_if(R1, "!=", R2, "tracked")
     a.load(R3, R8, STAGE, 1)
     a.jump_if(R9, "&", SYN, "another SYN")
-    a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
+    a.jump_if(R3, "==", Stage.ESTABLISHED, "matched")
     a.jump_if(R3, "==", Stage.ASKED, "tracked")
-    a.jump_if(R9, "&", RST, "given up")
+    a.jump_if(R9, "&", RST, "aborted")
     _require_acknowledgement(a, TASK)
     a.store(R8, STAGE, Stage.ESTABLISHED, 1)
-    a.jump("its packet")
+    a.jump("matched")
 
-    a.label("given up")
+    a.label("aborted")
     packets.load_number(a, R1, packets.SEQUENCES)
     a.load(R2, R8, AFTER_SYN, 4)
-    a.jump_if(R1, "==", R2, "its packet")
+    a.jump_if(R1, "==", R2, "matched")
     a.jump("tracked")
 
-    # A task that has answered knows best what to do with it. One that hasn't may be gone.
+    # If the task has responded, let it handle the SYN. If it has not, it may be gone.
     a.label("another SYN")
-    a.jump_if(R3, "==", Stage.ASKED, "begin again")
-    a.jump_if(R3, "==", Stage.ANSWERED, "answer lost")
+    a.jump_if(R3, "==", Stage.ASKED, "restart")
+    a.jump_if(R3, "==", Stage.ANSWERED, "SYN-ACK lost")
     for side in (CLIENT, TASK):
         a.load(R1, R8, FINS + side, 1)
-        a.jump_if(R1, "!=", Fin.NONE, "begin again")
-    a.jump("its packet")
-    a.label("answer lost")
+        a.jump_if(R1, "!=", Fin.NONE, "restart")
+    a.jump("matched")
+    a.label("SYN-ACK lost")
     _load_after_syn(a, R1)
     a.load(R2, R8, AFTER_SYN, 4)
-    a.jump_if(R1, "==", R2, "its packet", bits=32)
-    a.label("begin again")
+    a.jump_if(R1, "==", R2, "matched", bits=32)
+    a.label("restart")
     a.remove("skep_untracked", _ENDS)
     a.jump("tracked")
 
 
 def _follow_task(a: Assembler) -> None:
-    """Before the task has answered, its packets are of another connection that looks the same."""
+    """Advance the handshake state for a packet from the task.
+
+    Packets that precede the task's SYN-ACK belong to another connection with the same tuple.
+    """
     a.load(R3, R8, STAGE, 1)
-    a.jump_if(R3, "==", Stage.ESTABLISHED, "its packet")
+    a.jump_if(R3, "==", Stage.ESTABLISHED, "matched")
     a.jump_if(R9, "&", SYN | RST, "answer")
-    a.jump_if(R3, "==", Stage.ANSWERED, "its packet")
+    a.jump_if(R3, "==", Stage.ANSWERED, "matched")
     a.jump("tracked")
     a.label("answer")
     a.jump_if(R3, "==", Stage.ANSWERED, "answered")
@@ -138,7 +152,7 @@ def _follow_task(a: Assembler) -> None:
 
 
 def _require_acknowledgement(a: Assembler, side: int) -> None:
-    """Continues at "tracked" unless the packet acknowledges this side's SYN."""
+    """Jump to "tracked" unless the packet acknowledges the SYN of `side`."""
     a.compute(R1, "=", R9)
     a.compute(R1, "&=", ACK)
     a.jump_if(R1, "==", 0, "tracked")
@@ -154,8 +168,8 @@ def _load_after_syn(a: Assembler, number: Register) -> None:
 
 
 def _follow_end(a: Assembler, side: int) -> None:
-    """A connection is forgotten with a reset, or once both FINs are acknowledged."""
-    other = 1 - side
+    """Delete the connection on a reset, or once both FINs have been acknowledged."""
+    other_side = 1 - side
     a.jump_if(R9, "&", RST, "reset" if side == CLIENT else "over")
     if side == TASK:
         packets.load_number(a, R1, packets.ACKNOWLEDGED)
@@ -170,12 +184,12 @@ def _follow_end(a: Assembler, side: int) -> None:
     a.store(R8, FINS + side, Fin.SENT, 1)
 
     a.label("acknowledges")
-    a.load(R1, R8, FINS + other, 1)
+    a.load(R1, R8, FINS + other_side, 1)
     a.jump_if(R1, "==", Fin.NONE, "untracked")
     packets.load_number(a, R1, packets.ACKNOWLEDGED)
-    a.load(R2, R8, AFTER_FIN + 4 * other, 4)
+    a.load(R2, R8, AFTER_FIN + 4 * other_side, 4)
     a.jump_if(R1, "!=", R2, "untracked")
-    a.store(R8, FINS + other, Fin.ACKNOWLEDGED, 1)
+    a.store(R8, FINS + other_side, Fin.ACKNOWLEDGED, 1)
     a.load(R1, R8, FINS + side, 1)
     a.jump_if(R1, "!=", Fin.ACKNOWLEDGED, "untracked")
     if side == CLIENT:
@@ -190,8 +204,10 @@ def _follow_end(a: Assembler, side: int) -> None:
 
 
 def _choose(a: Assembler) -> None:
-    """Makes a connection for a busy client's SYN, on the stack and in the map. Else continues at
-    "tracked"."""
+    """Create a connection on the stack and in the map for a busy client's SYN.
+
+    Jumps to "tracked" for any other packet.
+    """
     a.load(R1, R7, packets.TCP_FLAGS, 1)
     a.compute(R1, "&=", SYN | ACK | FIN | RST)
     a.jump_if(R1, "!=", SYN, "tracked")
@@ -231,16 +247,16 @@ def _choose(a: Assembler) -> None:
 
 
 def _store_connection(a: Assembler, address: Register, port: Register) -> None:
-    """Puts a connection to this task on the stack; r9 is the client."""
-    there, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
+    """Build a connection to the given task on the stack. r9 must point to the client."""
+    forward, back = _VALUE + TO_TASK, _VALUE + TO_CLIENT
     _clear(a, notrack.CONNECTION_BYTES)
-    a.store(FP, there + packets.TO_ADDRESS, address, 4)
-    a.store(FP, there + packets.TO_PORTS + 2, port, 2)
-    _copy(a, (R7, packets.PORTS), (FP, there + packets.TO_PORTS), 2)
-    _store_mac(a, there + packets.MACS, address)
+    a.store(FP, forward + packets.TO_ADDRESS, address, 4)
+    a.store(FP, forward + packets.TO_PORTS + 2, port, 2)
+    _copy(a, (R7, packets.PORTS), (FP, forward + packets.TO_PORTS), 2)
+    _store_mac(a, forward + packets.MACS, address)
     a.load(address, R9, notrack.INGRESS_ADDRESS, 4)
-    _store_mac(a, there + packets.MACS + 6, address)
-    _copy(a, (R9, notrack.INGRESS_LINK), (FP, there + packets.SEND_BY), 4)
+    _store_mac(a, forward + packets.MACS + 6, address)
+    _copy(a, (R9, notrack.INGRESS_LINK), (FP, forward + packets.SEND_BY), 4)
 
     _copy(a, (R7, packets.DESTINATION), (FP, back + packets.TO_ADDRESS), 4)
     _copy(a, (R7, packets.PORTS + 2), (FP, back + packets.TO_PORTS), 2)
@@ -248,7 +264,7 @@ def _store_connection(a: Assembler, address: Register, port: Register) -> None:
     _copy(a, (R9, notrack.ANSWER_MACS), (FP, back + packets.MACS), 12)
     _copy(a, (R9, notrack.LINK), (FP, back + packets.SEND_BY), 4)
 
-    for way in (there, back):
+    for way in (forward, back):
         _copy(a, (R7, packets.PORTS + 2), (FP, way + packets.PUBLISHED), 2)
     _load_after_syn(a, R1)
     a.store(FP, _VALUE + AFTER_SYN, R1, 4)
@@ -257,7 +273,7 @@ def _store_connection(a: Assembler, address: Register, port: Register) -> None:
 
 
 def _store_mac(a: Assembler, at: int, address: Register) -> None:
-    """Puts the MAC of an address on the stack, which takes only aligned pieces."""
+    """Store the MAC for an address on the stack, in pieces because stack writes must be aligned."""
     a.store(FP, at, int.from_bytes(MAC_PREFIX, "little"), 2)
     a.store(FP, at + 2, address, 2)
     a.compute(address, ">>=", 16)
@@ -265,8 +281,11 @@ def _store_mac(a: Assembler, at: int, address: Register) -> None:
 
 
 def count_attempt(a: Assembler, key_at: int) -> None:
-    """A SYN leaves for a task; its key from before the translation is on the stack. If the rules
-    have taken it for a new connection, it counts for its client. Ends the program."""
+    """Count an outgoing SYN against its client if the rules accepted it as a new connection.
+
+    The packet's untranslated key must be on the stack at `key_at`. The emitted code ends the
+    program.
+    """
     a.load(R1, R6, packets.PRIORITY, 4)
     a.jump_if(R1, "!=", NEW_PRIORITY, "next")
     _store_client(a, (FP, key_at), (FP, key_at + 4), (FP, key_at + 10))
@@ -291,8 +310,10 @@ def count_attempt(a: Assembler, key_at: int) -> None:
 
 
 def note_answer(a: Assembler) -> None:
-    """A SYN leaves by an interface of clients. If it is a task's answer, it shows the way back.
-    Ends the program."""
+    """Learn the return path from a task's SYN-ACK as it leaves a client-facing interface.
+
+    The emitted code ends the program.
+    """
     _store_client(a, (R7, packets.DESTINATION), (R7, packets.SOURCE), (R7, packets.PORTS))
     _find_client(a, "next")
     for at, field in (
@@ -308,8 +329,11 @@ def note_answer(a: Assembler) -> None:
 
 
 def refuse_fragment(a: Assembler) -> None:
-    """The first fragment of a client's packet has entered. The kernel would take an untracked
-    connection for a new one, and another task would reset it. Ends the program."""
+    """Handle the first fragment of a client's packet, dropping it if the connection is untracked.
+
+    Otherwise the kernel would treat the connection as new, and a different task would reset it. The
+    emitted code ends the program.
+    """
     a.load(R1, R7, packets.FRAGMENT, 2)
     a.jump_if(R1, "&", packets.FRAGMENT_OFFSET, "next")
     _store_client(a, (R7, packets.SOURCE), (R7, packets.DESTINATION), (R7, packets.PORTS + 2))
@@ -335,7 +359,7 @@ def _store_client(a: Assembler, address: Field, node: Field, port: Field) -> Non
 
 
 def _find_client(a: Assembler, none: str) -> None:
-    """r9 = the client, if its lease lasts. Puts the time on the stack."""
+    """Set r9 to the client if its lease is still valid, and store the time on the stack."""
     a.call(Helper.GET_COARSE_TIME)
     a.store(FP, _NOW, R0, 8)
     a.lookup("skep_clients", _CLIENT)
@@ -347,7 +371,7 @@ def _find_client(a: Assembler, none: str) -> None:
 
 
 def _lease(a: Assembler, span_ns: Register) -> None:
-    """Puts the client that is on the stack into the map."""
+    """Write the client on the stack to the map, with a lease of `span_ns`."""
     a.load(R2, FP, _NOW, 8)
     a.compute(R2, "+=", span_ns)
     a.store(FP, _VALUE + notrack.UNTIL, R2, 8)
@@ -360,7 +384,7 @@ def _clear(a: Assembler, size: int) -> None:
 
 
 def _copy(a: Assembler, source: Field, target: Field, size: int) -> None:
-    """By r1. `size` is 2, or a multiple of 4."""
+    """Copy `size` bytes using r1. `size` must be 2 or a multiple of 4."""
     for at in range(0, size, 4):
         a.load(R1, source[0], source[1] + at, min(size, 4))
         a.store(target[0], target[1] + at, R1, min(size, 4))

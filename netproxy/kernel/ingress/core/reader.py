@@ -1,4 +1,4 @@
-"""Reads the node's nftables table, which `table` writes."""
+"""Parses the node's nftables table, as written by `table`."""
 
 from __future__ import annotations
 
@@ -29,20 +29,20 @@ from skep.netproxy.kernel.nft.core.writer import PROTOCOL_NAMES, STRAYS
 
 
 def read_table(body: str, listing: Listing) -> IngressTable | None:
-    """The contents of a listed table; None if it wasn't made from this body."""
+    """Parse a table listing. Returns None if the table was not created from `body`."""
     if writer.layout_mark(body) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
         return None
     try:
         elements = listing.elements
-        drawn = {
+        ranges = {
             (protocol, port): read_rule(listing.rules[target_of(verdict)][-1])
             for (protocol, port), verdict in _pairs(elements["ports"])
         }
         guards = {key: target_of(verdict) for key, verdict in _pairs(elements["guard"])}
         table = IngressTable(
-            found(drawn, read_backends(elements["backends"])),
+            found(ranges, read_backends(elements["backends"])),
             frozenset(key for key, chain in guards.items() if chain == "refuse"),
             frozenset(map(subnet_of, elements["gateways"])),
             frozenset(map(subnet_of, elements["overlays"])),
@@ -64,7 +64,7 @@ def _pairs(elements: list[object]) -> list[tuple[PortKey, object]]:
                 protocol, port = key_of(key)
                 pairs.append(((int(protocol), int(port)), verdict))
             case _:
-                raise Unfamiliar(f"an element {element!r}")
+                raise Unfamiliar(f"unexpected element {element!r}")
     return pairs
 
 
@@ -78,7 +78,7 @@ def _counters_missing(table: IngressTable, listing: Listing) -> bool:
 
 
 def read_counters(listing: Listing) -> tuple[tuple[PortStats, ...], int]:
-    """The counters of all ports, without their services, and the number of dropped strays."""
+    """Return the counters of all ports (without service names) and the stray packet count."""
     ports = {}
     for name, (packets, size) in listing.counters.items():
         if name.startswith("traffic_"):
@@ -86,12 +86,12 @@ def read_counters(listing: Listing) -> tuple[tuple[PortStats, ...], int]:
             connections, _ = listing.counters.get(connections_of((number, published)), (0, 0))
             port = f"{published}/{PROTOCOL_NAMES[number]}"
             ports[number, published] = PortStats("", port, connections, packets, size)
-    found = tuple(port for _, port in sorted(ports.items()))
-    return found, listing.counters.get(STRAYS, (0, 0))[0]
+    stats = tuple(port for _, port in sorted(ports.items()))
+    return stats, listing.counters.get(STRAYS, (0, 0))[0]
 
 
 def tcp_ports(ports: Iterable[PortStats]) -> tuple[int, ...]:
-    """The published TCP ports among these."""
+    """Return the numbers of the TCP ports in `ports`."""
     named = (port.port.partition("/") for port in ports)
     return tuple(int(number) for number, _, protocol in named if protocol == "tcp")
 
@@ -99,23 +99,23 @@ def tcp_ports(ports: Iterable[PortStats]) -> tuple[int, ...]:
 def with_shortcut(
     ports: Iterable[PortStats], passed: Mapping[int, Traffic]
 ) -> tuple[PortStats, ...]:
-    """The counters, with what no rule has seen, by published TCP port."""
+    """Add the fast path traffic, keyed by published TCP port, to the nftables counters."""
     return tuple(
         replace(
             port,
-            connections=port.connections + more.connections,
-            packets=port.packets + more.packets,
-            bytes=port.bytes + more.bytes,
+            connections=port.connections + extra.connections,
+            packets=port.packets + extra.packets,
+            bytes=port.bytes + extra.bytes,
         )
         for port in ports
-        for more in [passed.get(next(iter(tcp_ports([port])), 0), Traffic())]
+        for extra in [passed.get(next(iter(tcp_ports([port])), 0), Traffic())]
     )
 
 
 def forward_problems(drops: Iterable[DropsForwarded], interface: str) -> tuple[str, ...]:
-    """For a person: other tables that drop forwarded packets, which is final."""
+    """Describe the third-party chains that drop forwarded packets, which Skep cannot override."""
     return tuple(
         f"{ALL_PORTS}: table {drop.family} {drop.table}, chain {drop.chain} drops forwarded "
-        f"packets; let pass there what enters or leaves by {interface} or {HOST_GATEWAY}"
+        f"packets; add rules there that accept traffic to and from {interface} and {HOST_GATEWAY}"
         for drop in drops
     )

@@ -1,13 +1,13 @@
-"""The BPF programs in the namespaces of tasks that serve published TCP ports.
+"""BPF programs in the namespaces of tasks that serve published TCP ports.
 
-They do for TCP what the rules of `return_routes` do, without connection tracking. A packet's mark
-becomes the number of the node that it came in by. TCP's sockets keep that mark (tcp_fwmark_accept),
-and the routes of `return_routes` lead their answers back. Only nodes may send: a published port is
-the only way in.
+They replace the `return_routes` rules for TCP and need no connection tracking. Each packet is
+marked with the number of the node that it entered through. TCP sockets inherit that mark
+(tcp_fwmark_accept), and the routes from `return_routes` send replies back to that node. Only nodes
+may send packets, so published ports are the only way in.
 
-Clients choose their ports separately for each node, so two connections by two nodes may look the
-same to a task. The second one then gets another port. The task's own sockets show whether it looks
-like an open one, so that only such pairs need an entry in a map.
+A client picks source ports independently for each node, so connections through two nodes can have
+the same tuple at the task. The second connection is then given a different source port. Collisions
+are detected by looking up the task's sockets, so only colliding connections need a map entry.
 """
 
 from __future__ import annotations
@@ -32,60 +32,60 @@ from skep.netproxy.kernel.ingress.core.return_routes import NODE_NUMBER_LIMIT, S
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 MAPS: Mapping[str, MapSpec] = {
-    # a node's address on the ingress network, which ends its MAC -> its number
+    # a node's ingress address, which is also the end of its MAC -> node number
     "skep_nodes": MapSpec(MapType.HASH, 4, 4, NODE_NUMBER_LIMIT, NO_PREALLOC),
-    # (source, destination, ports, number of the node or 0 for answers) -> the ports to set. The
-    # kernel drops the least recently used ones of more than 64,000 connections that looked like
-    # others. It takes 10 MiB for all tasks of the node.
+    # (source, destination, ports, node number or 0 for replies) -> new ports. Beyond 64,000
+    # colliding connections, the kernel evicts the least recently used. The map takes 10 MiB and is
+    # shared by all tasks on the node.
     "skep_parted": MapSpec(MapType.LRU_HASH, 16, 4, 128 * 1024),
 }
-# Ports that are tried for a connection that looks like another one.
+# Number of ports to try for a colliding connection.
 _TRIES = 6
 
 
 class Way(enum.Enum):
-    """The direction of packets; the value ends the program's name."""
+    """Packet direction. The value is the program's name suffix."""
 
     IN = "di"
     OUT = "do"
 
 
-# Offsets in struct bpf_sock, and states of sockets that are no open connection.
+# Offsets in struct bpf_sock, and the socket states that do not count as an open connection.
 _SOCKET_MARK, _SOCKET_STATE = 16, 72
 _TIME_WAIT, _LISTEN, _SYN_RECEIVED = 6, 10, 12
 _OWN_NAMESPACE = -1
 _TUPLE_BYTES = 12
 
-# The stack, by offsets from its top. Keys are source, destination, ports and number.
+# Stack offsets, relative to the frame pointer. A key is source, destination, ports and node number.
 _KEY, _NUMBER, _FOUND_MARK, _OTHER, _BACK, _VALUE = -16, -20, -24, -40, -56, -60
 _KEY_PORTS, _KEY_NUMBER = 8, 12
 
 
 def build(way: Way, maps: Mapping[str, int]) -> bytes:
-    """The instructions of one program; `maps` are the file descriptors of `MAPS`."""
+    """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
     return _written(way).assemble(maps)
 
 
 def name(way: Way) -> str:
-    """The program's name in the kernel."""
+    """Return the program's name in the kernel."""
     return f"skep{program_format()}_{way.value}"
 
 
 @functools.cache
 def program_format() -> str:
-    """Seven characters that depend on all programs and maps, as for virtual addresses."""
+    """Return a seven-character hash of all programs and maps, used in program names."""
     return format_of(MAPS, Way, build)
 
 
 def node_entries(nodes: Iterable[SourceRoute]) -> dict[bytes, bytes]:
-    """The contents of `skep_nodes`."""
+    """Encode nodes as entries of `skep_nodes`."""
     return {
         bytes(map(int, node.address.split("."))): struct.pack("<I", node.number) for node in nodes
     }
 
 
 def read_nodes(entries: Iterable[tuple[bytes, bytes]]) -> frozenset[SourceRoute]:
-    """The nodes in `skep_nodes`."""
+    """Decode the entries of `skep_nodes`."""
     return frozenset(
         SourceRoute(int.from_bytes(number, "little"), ".".join(map(str, address)))
         for address, number in entries
@@ -113,7 +113,7 @@ def _written(way: Way) -> Assembler:
 
 
 def _mark(a: Assembler) -> None:
-    """r9 = the number of the node that the packet came in by, which becomes its mark"""
+    """Mark the packet with the number of its ingress node, and leave that number in r9."""
     packets.find(a, packets.PORTS)
     a.load(R1, R7, packets.ADDRESS_IN_MAC, 4)
     a.store(FP, _NUMBER, R1, 4)
@@ -126,8 +126,8 @@ def _mark(a: Assembler) -> None:
 
 
 def _pass_message(a: Assembler) -> None:
-    """A message about an answer of the task quotes the port that the client knows."""
-    packets.find_message(a, "no message")
+    """Rewrite the ports quoted in an ICMP error, which refer to the client's original port."""
+    packets.find_message(a, "not ICMP")
     for at, offset in enumerate((packets.QUOTED_DESTINATION, packets.QUOTED_SOURCE)):
         a.load(R1, R7, offset, 4)
         a.store(FP, _KEY + 4 * at, R1, 4)
@@ -144,7 +144,7 @@ def _pass_message(a: Assembler) -> None:
     a.store(R7, packets.QUOTED_PORTS, R9, 4)
     packets.correct(a, Helper.REPLACE_CHECKSUM, packets.ICMP_CHECKSUM, _OTHER, 0)
     a.jump("next")
-    a.label("no message")
+    a.label("not ICMP")
 
 
 def _let_in(a: Assembler) -> None:
@@ -166,7 +166,8 @@ def _let_in(a: Assembler) -> None:
     _answer_key(a, _KEY)
     a.load(R1, FP, _FOUND_MARK, 4)
     a.jump_if(R1, "!=", R9, "part")
-    # By the same node, TCP knows best what to do, unless the other one has this port from here.
+    # If both came through the same node, let TCP handle it, unless the existing connection's port
+    # was remapped here.
     a.lookup("skep_parted", _BACK)
     a.jump_if(R0, "==", 0, "fresh")
 
@@ -174,16 +175,16 @@ def _let_in(a: Assembler) -> None:
     for at in (0, 4):
         a.load(R1, FP, _KEY + at, 4)
         a.store(FP, _OTHER + at, R1, 4)
-    for turn in range(_TRIES):
+    for attempt in range(_TRIES):
         a.call(Helper.GET_RANDOM)
         a.compute(R0, "&=", 0xFFFF)
-        a.compute(R0, "|=", 0x80)  # in the order of the network: from 32,768
+        a.compute(R0, "|=", 0x80)  # network byte order: 32768 and above
         a.load(R1, FP, _KEY + _KEY_PORTS, 4)
         a.compute(R1, "&=", -0x10000)
         a.compute(R1, "|=", R0)
         a.store(FP, _OTHER + _KEY_PORTS, R1, 4)
-        _find_alike(a, _OTHER, "free", str(turn))
-    a.jump("next")  # the client tries again
+        _find_alike(a, _OTHER, "free", str(attempt))
+    a.jump("next")  # the client will retransmit
 
     a.label("free")
     a.load(R9, FP, _OTHER + _KEY_PORTS, 4)
@@ -194,17 +195,19 @@ def _let_in(a: Assembler) -> None:
     a.update("skep_parted", _BACK, _VALUE)
     a.jump("translate")
 
-    # What is left of earlier connections must not change this one.
+    # Delete stale entries from earlier connections so that they do not affect this one.
     a.label("fresh")
-    _forget(a, _KEY, "fresh answers")
-    a.label("fresh answers")
+    _forget(a, _KEY, "fresh replies")
+    a.label("fresh replies")
     _answer_key(a, _KEY)
     _forget(a, _BACK, "next")
 
 
 def _find_alike(a: Assembler, tuple_at: int, none: str, label: str) -> None:
-    """Puts the mark of the open connection between these ends on the stack. Without one, continues
-    at `none`."""
+    """Store the mark of the open connection with this tuple on the stack.
+
+    Jumps to `not_found` if there is no such connection.
+    """
     a.compute(R1, "=", R6)
     a.compute(R2, "=", FP)
     a.compute(R2, "+=", tuple_at)
@@ -231,18 +234,18 @@ def _find_alike(a: Assembler, tuple_at: int, none: str, label: str) -> None:
 
 
 def _answer_key(a: Assembler, key_at: int) -> None:
-    """Puts the key of the answers at `_BACK`."""
-    for at, other in ((0, 4), (4, 0)):
+    """Store the key for the reply direction at `_BACK`."""
+    for at, target in ((0, 4), (4, 0)):
         a.load(R1, FP, key_at + at, 4)
-        a.store(FP, _BACK + other, R1, 4)
+        a.store(FP, _BACK + target, R1, 4)
     _swap_ports(a, key_at + _KEY_PORTS, _BACK + _KEY_PORTS)
     a.store(FP, _BACK + _KEY_NUMBER, 0, 4)
 
 
 def _swap_ports(a: Assembler, from_at: int, to_at: int) -> None:
-    for at, other in ((0, 2), (2, 0)):
+    for at, target in ((0, 2), (2, 0)):
         a.load(R1, FP, from_at + at, 2)
-        a.store(FP, to_at + other, R1, 2)
+        a.store(FP, to_at + target, R1, 2)
 
 
 def _forget(a: Assembler, key_at: int, then: str) -> None:
@@ -252,6 +255,6 @@ def _forget(a: Assembler, key_at: int, then: str) -> None:
 
 
 def _set_ports(a: Assembler) -> None:
-    """Both ports become r9."""
+    """Set the source and destination ports from r9."""
     a.store(R7, packets.PORTS, R9, 4)
     packets.correct(a, Helper.REPLACE_CHECKSUM, packets.TCP_CHECKSUM, _KEY + _KEY_PORTS, 0)

@@ -1,21 +1,22 @@
-"""Routes the answers of published ports back to the node that the client connected to.
+"""Routes replies on published ports back through the node that the client connected to.
 
-Clients' addresses reach the tasks unchanged, so an answer must leave by the node that its
-connection came in by. In each task's namespace, rules recognize that node by the source MAC, which
-is made from the node's ingress address, and mark the connection with its number. Answers get the
-mark of their connection, and a routing rule for each node sends marked packets to a table with that
-node as the default gateway. Every incoming packet can set the mark, so that connections survive a
-new table. The packet that sets it gets it as well: a TCP socket that is made for the packet adopts
-the mark (tcp_fwmark_accept), and sends all of its packets the right way.
+Client addresses reach tasks unchanged, so a reply must leave through the node that its connection
+entered through. In each task's namespace, nftables rules identify that node by the source MAC,
+which is derived from the node's ingress address, and mark the connection with the node's number.
+Replies inherit the connection mark, and a routing rule for each node sends marked packets to a
+table that has that node as its default gateway. Any incoming packet can set the mark, so
+connections survive a replacement of the table. That packet is marked too, so a TCP socket created
+for it inherits the mark (tcp_fwmark_accept) and routes all of its packets correctly.
 
-The kernel routes an answer once before it is marked, and gives it a source address if its socket
-has none. The address of the task's default route would be wrong for a UDP server that listens on
-all addresses: the client would not know it. So these packets go out by the ingress network: those
-from the ingress address, and those from a published UDP port without an address. A kernel that
-checks sources strictly (rp_filter) asks where an answer would go, and is satisfied with that, too.
+The kernel routes a reply once before it is marked, and picks a source address if the socket has
+none. For a UDP server that listens on all addresses, the source address of the task's default route
+would be wrong, and the client would not recognize it. Two kinds of packets are therefore routed
+through the ingress network: packets from the ingress address, and packets from a published UDP port
+that have no source address yet. This also satisfies strict reverse path filtering (rp_filter).
 
-Clients choose their ports separately for each node, so two connections by two nodes may look the
-same to a task. Zones distinguish them: of two that look the same, the second gets another port.
+A client picks source ports independently for each node, so connections through two nodes can have
+the same tuple at the task. Conntrack zones tell them apart, and the second connection is given a
+different port.
 """
 
 from __future__ import annotations
@@ -29,50 +30,52 @@ from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.reader import Listing, Unfamiliar
 from skep.netproxy.kernel.nft.core.writer import add_elements, delete_elements
 
-# Node number n has routing table and rule priority BASE + n, clear of the kernel's own tables 253
-# to 255. The other rules come after those of the nodes, and before that of the main table at 32766.
+# Node n uses routing table and rule priority BASE + n, which avoids the reserved tables 253 to 255.
+# The remaining rules come after the per-node rules and before the main table's rule at 32766.
 BASE = 10_000
 NODE_NUMBER_LIMIT = 20_000
 MAIN_PRIORITY, SOURCE_PRIORITY, UDP_PRIORITY = 31_001, 31_002, 31_003
 RULE_PRIORITIES = range(BASE, UDP_PRIORITY + 1)
 MAIN_TABLE, OWN_TABLE = 254, BASE
-# Identifies Skep's rules and routes by their origin; the number isn't registered.
+# An unregistered routing protocol number that identifies Skep's rules and routes.
 ROUTE_PROTOCOL = 157
 BASE_RULE_COUNT, MARKING_RULE_COUNT = 3, 3
 
 
 @dataclass(frozen=True, slots=True)
 class SourceRoute:
-    """A node that connections come in by."""
+    """A node that connections can enter through."""
 
     number: int
-    """1 and up; the node's own in the cluster, which never changes."""
+    """The node's number, starting at 1. It is unique in the cluster and never changes."""
     address: str
-    """Its address on the ingress network."""
+    """The node's address on the ingress network."""
 
     @property
     def mac(self) -> str:
-        """The MAC of its end on the ingress network."""
+        """The node's MAC on the ingress network."""
         return mac_of(self.address)
 
     @property
     def table(self) -> int:
-        """The routing table that leads back to it; the priority of the rule as well."""
+        """The routing table for replies through this node. Also the priority of its rule."""
         return BASE + self.number
 
 
 def table_of(node: str) -> str:
-    """The name of the table in the namespaces of this node's tasks."""
+    """Return the name of the nftables table in the namespaces of a node's tasks."""
     return writer.table_name("skepsource", node)
 
 
 def body_of(interface: str) -> str:
-    """The table without nodes. `interface` is the task's end of the ingress network. What comes
-    there from another task, and not from a node, is dropped: a published port is the only way in.
+    """Return the table definition, without any nodes.
 
-    The zone is the end of the source MAC, and holds for incoming packets only. So the kernel
-    notices that the answers of two connections look the same, and changes the port of the second
-    one; for that it needs the chain `parting`, though it is empty.
+    `interface` is the task's link to the ingress network. Connections on it from other tasks, as
+    opposed to nodes, are dropped, so published ports are the only way in.
+
+    The conntrack zone is the end of the source MAC and applies only to the original direction. The
+    kernel therefore detects when two connections have the same reply tuple, and changes the port of
+    the second. This requires the `parting` chain, even though it is empty.
     """
     return f"""\
   map nodes {{
@@ -102,18 +105,26 @@ def body_of(interface: str) -> str:
 
 
 def check_routes(routes: Iterable[SourceRoute]) -> frozenset[SourceRoute]:
-    """Raises Rejected for impossible numbers or addresses, and for those that two nodes share."""
-    found = frozenset(routes)
-    for route in found:
+    """Validate the routes and return them as a set.
+
+    Raises:
+        Rejected: A node number or address is invalid or used by more than one node.
+    """
+    unique = frozenset(routes)
+    for route in unique:
         if not 0 < route.number <= NODE_NUMBER_LIMIT:
-            raise Rejected(f"node number {route.number} is not 1 to {NODE_NUMBER_LIMIT}")
+            raise Rejected(
+                f"invalid node number {route.number}: must be between 1 and {NODE_NUMBER_LIMIT}"
+            )
         check_address(route.address, f"node number {route.number}")
     for name in ("number", "address"):
-        values = [getattr(route, name) for route in found]
+        values = [getattr(route, name) for route in unique]
         if len(set(values)) < len(values):
-            twice = sorted(value for value in set(values) if values.count(value) > 1)
-            raise Rejected(f"nodes share the ingress {name} {twice[0]}; each needs its own")
-    return found
+            duplicates = sorted(value for value in set(values) if values.count(value) > 1)
+            raise Rejected(
+                f"duplicate ingress {name} {duplicates[0]}: must be unique for each node"
+            )
+    return unique
 
 
 def change(
@@ -122,7 +133,10 @@ def change(
     now: frozenset[SourceRoute] | None,
     wanted: frozenset[SourceRoute],
 ) -> str:
-    """The transaction from `now` (None: no table, or one to replace) to `wanted`; "" for none."""
+    """Return the script that changes the table from `current` to `desired`, or "" if they match.
+
+    If `current` is None, the table is created or replaced.
+    """
     table = table_of(node)
     lines = writer.new_table(table, body_of(interface)) if now is None else []
     before = _marks(now or ())
@@ -139,7 +153,7 @@ def _marks(routes: Iterable[SourceRoute]) -> dict[str, int]:
 
 
 def read_table(interface: str, listing: Listing) -> frozenset[SourceRoute] | None:
-    """The nodes in a listed table; None if it isn't as this release makes it."""
+    """Parse the nodes from a table listing. Returns None if this release did not write it."""
     if writer.layout_mark(body_of(interface)) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
@@ -156,24 +170,24 @@ def _read_node(element: object) -> SourceRoute:
     match element:
         case [str(mac), int(number)] if address_of(mac):
             return SourceRoute(number, address_of(mac))
-    raise Unfamiliar(f"a node {element!r}")
+    raise Unfamiliar(f"unexpected node {element!r}")
 
 
 @dataclass(frozen=True, slots=True)
 class IngressLink:
-    """A task's end of the ingress network."""
+    """A task's link to the ingress network."""
 
     interface: str
     address: str
     gateway: str
-    """Its own node's address there."""
+    """The ingress address of the task's node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """A routing rule: the packets that it is for, and the table to look in.
+    """A policy routing rule: a packet selector and the table to look up.
 
-    `is_sourceless` stands for packets without a source address; `has_no_default` ignores the
+    `is_sourceless` matches packets that have no source address yet. `has_no_default` suppresses the
     table's default route.
     """
 
@@ -188,7 +202,7 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """Rules, and default gateways by table."""
+    """Routing rules, and the default gateway of each routing table."""
 
     rules: frozenset[Rule]
     gateways: Mapping[int, str]
@@ -197,15 +211,17 @@ class Routing:
 def routing_of(
     link: IngressLink, routes: Iterable[SourceRoute], udp_ports: Iterable[int]
 ) -> Routing:
-    """The routing of a task that connections reach by these nodes. `udp_ports` are its published
-    ones."""
-    listed = list(routes)
-    rules = {Rule(route.table, route.table, mark=route.number) for route in listed}
+    """Return the routing for a task that receives connections through the given nodes.
+
+    `udp_ports` are the target ports of the task's published UDP ports.
+    """
+    nodes = list(routes)
+    rules = {Rule(route.table, route.table, mark=route.number) for route in nodes}
     rules.add(Rule(MAIN_PRIORITY, MAIN_TABLE, has_no_default=True))
     rules.add(Rule(SOURCE_PRIORITY, OWN_TABLE, source=link.address))
     for port in udp_ports:
         rules.add(Rule(UDP_PRIORITY, OWN_TABLE, udp_port=port, is_sourceless=True))
-    gateways = {route.table: route.address for route in listed}
+    gateways = {route.table: route.address for route in nodes}
     return Routing(frozenset(rules), {OWN_TABLE: link.gateway, **gateways})
 
 
@@ -213,13 +229,13 @@ NO_ROUTING = Routing(frozenset(), {})
 
 
 def changes(now: Routing, wanted: Routing) -> tuple[Routing, Routing]:
-    """The routing to add, and that to remove afterwards."""
+    """Return the routing to add first and the routing to remove afterward."""
     added = dict(wanted.gateways.items() - now.gateways.items())
     removed = {table: now.gateways[table] for table in now.gateways.keys() - wanted.gateways.keys()}
     return Routing(wanted.rules - now.rules, added), Routing(now.rules - wanted.rules, removed)
 
 
 def check_link(link: IngressLink) -> None:
-    """Raises Rejected for anything but addresses."""
+    """Raise Rejected unless the link's address and gateway are valid IPv4 addresses."""
     check_address(link.address, f"address of {link.interface}")
     check_address(link.gateway, f"gateway of {link.interface}")

@@ -1,19 +1,21 @@
-"""The node's nftables table: published ports, and tasks' connections out of the cluster.
+"""The node's nftables table, which implements published ports and egress from the cluster.
 
-A new connection to one of the node's own addresses at a published port is sent to one of the
-service's tasks over the ingress network, in turn, with the client's address unchanged
-(`return_routes` describes the way back). The relay serves loopback addresses and IPv6.
+A new connection to a published port on one of the node's addresses is forwarded over the ingress
+network to one of the service's tasks, in round-robin order. The client's address is preserved; see
+`return_routes` for how replies are routed. The relay serves loopback and IPv6 addresses.
 
-The port of a service without tasks refuses at once. If a new connection to a published port arrives
-untranslated, it was looked up while the table changed, and is dropped: otherwise the kernel would
-leave the client's port untranslated for minutes. The client repeats its attempt after a second.
+Connections to a service without tasks are refused immediately. A new connection that reaches a
+published port untranslated (a "stray") was looked up during a table update. It is dropped, because
+the kernel would otherwise leave that client port untranslated for minutes. The client retries after
+one second.
 
-Packets from the node's gateway subnets to the outside leave with the node's address, also on their
-way to a published port: other nodes may have the same subnets, and the port may lead to the very
-task that connects. No connection may come in by that way.
+Packets from the node's gateway subnets are masqueraded when they leave the cluster. They are also
+masqueraded when they go to a published port, because other nodes may use the same subnets and the
+port may forward to the connecting task itself. New inbound connections through the gateway are
+dropped.
 
-A task's answer on a connection that this node doesn't know (any more) is reset: its client couldn't
-use it. So the task's end of it doesn't stay open.
+If a task replies on a connection that this node does not track, the node sends a reset. The client
+could not use the reply, and the reset keeps the task's socket from staying open.
 """
 
 from __future__ import annotations
@@ -44,14 +46,14 @@ from skep.netproxy.kernel.nft.core.writer import (
 
 PortKey = tuple[int, int]
 """Protocol number and published port."""
-# The priority of a packet for a task that the rules have let through as a new connection. BPF reads
-# it (see `notrack`), and the link to the ingress network clears it. No traffic class has it.
+# The priority assigned to packets that the rules have accepted as a new connection to a task. BPF
+# reads it (see `notrack`), and the ingress link clears it. No traffic class uses this value.
 NEW_PRIORITY = 0x7FFF_7FFF
 
 
 @dataclass(frozen=True, slots=True)
 class IngressPort:
-    """An open port of a service, and the addresses of its tasks."""
+    """A published port of a service and the addresses of the service's tasks."""
 
     protocol: str
     published: int
@@ -62,18 +64,21 @@ class IngressPort:
 
 @dataclass(frozen=True, slots=True)
 class Egress:
-    """The node's gateway subnets, whose packets leave with the node's address except to the subnets
-    of the ingress network (`overlays`), all as a.b.c.d/n. The UDP ports `untracked` carry the
-    networks between nodes; connection tracking there would cost a tenth of every packet."""
+    """Settings for traffic that leaves the node. Subnets are in CIDR notation."""
 
     gateways: tuple[str, ...] = ()
+    """The node's gateway subnets. Packets from them are masqueraded."""
     overlays: tuple[str, ...] = ()
+    """The subnets of the ingress network. Packets to them are not masqueraded."""
     untracked: tuple[int, ...] = ()
+    """The UDP ports that carry overlay traffic between nodes. They bypass conntrack, which would
+    add a tenth to the cost of every packet.
+    """
 
 
 @dataclass(frozen=True)
 class IngressTable:
-    """The contents of the table."""
+    """The contents of the node's nftables table."""
 
     rotations: Rotations[PortKey] = field(default_factory=Rotations)
     refused: frozenset[PortKey] = frozenset()
@@ -82,41 +87,42 @@ class IngressTable:
     untracked: frozenset[int] = frozenset()
 
     def published(self) -> frozenset[PortKey]:
-        """All open ports, with or without tasks."""
+        """Return all published ports, including those without tasks."""
         return self.refused | frozenset(self.rotations.drawn)
 
     def ports(self) -> tuple[IngressPort, ...]:
-        """The ports, without the names of their services."""
-        found = []
+        """Return the published ports, without service names."""
+        ports = []
         for protocol, published in sorted(self.published()):
             target = self.rotations.target((protocol, published)) or Target((), published)
             name, port = PROTOCOL_NAMES[protocol], target.port or published
-            found.append(IngressPort(name, published, port, target.backends))
-        return tuple(found)
+            ports.append(IngressPort(name, published, port, target.backends))
+        return tuple(ports)
 
     def check_invariants(self) -> None:
-        """A port is either served or refused."""
+        """Assert that every port is either forwarded or refused, but not both."""
         assert not self.refused & set(self.rotations.drawn)
         self.rotations.check_invariants()
 
 
 @dataclass(frozen=True)
 class Change:
-    """One transaction: its text ("" for none), and the table after it."""
+    """An nftables transaction: its script ("" if nothing changes) and the resulting table."""
 
     script: str
     after: IngressTable
     touched: tuple[PortKey, ...] = ()
-    """The ports whose old flows may now lead astray, and must be dropped. Those that only gain
-    tasks are left out, since the kernel goes through all flows to find them."""
+    """The ports that may now have stale conntrack entries, which must be deleted. Ports that only
+    gain tasks are omitted, because finding the entries requires a scan of all flows.
+    """
 
 
 def table_of(node: str) -> str:
-    """The name of the node's table."""
+    """Return the name of the node's nftables table."""
     return writer.table_name("skep", node)
 
 
-# This runs for every packet both ways, so it has few steps.
+# These rules run for every packet in both directions, so they are kept minimal.
 COUNTED = """\
     meta l4proto 6 ct status dnat counter name ct original proto-dst map @traffic_6
     meta l4proto 17 ct status dnat counter name ct original proto-dst map @traffic_17
@@ -124,8 +130,10 @@ COUNTED = """\
 
 
 def body_of(interface: str, map_type: str) -> str:
-    """The table without ports. `interface` is the node's link to the ingress network, `map_type`
-    one of `MAP_TYPES`."""
+    """Return the table definition, without any ports.
+
+    `interface` is the node's link to the ingress network, and `map_type` is one of `MAP_TYPES`.
+    """
     key = "meta l4proto . th dport"
     return f"""\
   map ports {{
@@ -192,44 +200,52 @@ def body_of(interface: str, map_type: str) -> str:
 """
 
 
-# Rules in the base chains of `body_of`. If there are fewer, another program has changed the table.
+# The number of rules in the base chains of `body_of`. Fewer rules mean that another process has
+# modified the table.
 BASE_RULE_COUNT = 15
 
 
 def chain_of(key: PortKey) -> str:
-    """The chain of one port."""
+    """Return the name of a port's chain."""
     return f"port_{key[0]}_{key[1]}"
 
 
 def connections_of(key: PortKey) -> str:
-    """The counter of one port's new connections."""
+    """Return the name of the counter for a port's new connections."""
     return f"connections_{key[0]}_{key[1]}"
 
 
 def traffic_of(key: PortKey) -> str:
-    """The counter of one port's packets, both ways."""
+    """Return the name of the counter for a port's packets in both directions."""
     return f"traffic_{key[0]}_{key[1]}"
 
 
 def check_ports(ports: Iterable[IngressPort]) -> dict[PortKey, IngressPort]:
-    """The ports by key. Raises Rejected for invalid ones."""
-    found: dict[PortKey, IngressPort] = {}
+    """Validate the ports and return them by key. Raises Rejected if a port is invalid."""
+    by_key: dict[PortKey, IngressPort] = {}
     for port in ports:
-        where = f"published port {port.published}/{port.protocol}"
+        subject = f"published port {port.published}/{port.protocol}"
         number = PROTOCOL_NUMBERS.get(port.protocol)
         if number is None:
-            raise Rejected(f"{where}: the protocol is tcp or udp")
+            raise Rejected(f"{subject}: invalid protocol: must be tcp or udp")
         for name, value in (("published", port.published), ("target", port.target)):
             if not 0 < value < 65536:
-                raise Rejected(f"{where}: {name} is {value}, and ports are 1 to 65535", field=name)
-        if (number, port.published) in found:
-            raise Rejected(f"{where} is given twice; give each to one service")
+                raise Rejected(
+                    f"{subject}: invalid {name} port {value}: must be between 1 and 65535",
+                    field=name,
+                )
+        if (number, port.published) in by_key:
+            raise Rejected(
+                f"{subject} is specified more than once; a port can belong to only one service"
+            )
         if len(port.backends) > BACKEND_LIMIT:
-            raise Rejected(f"{where}: {len(port.backends)} tasks; at most {BACKEND_LIMIT} fit")
+            raise Rejected(
+                f"{subject}: too many tasks ({len(port.backends)}); the maximum is {BACKEND_LIMIT}"
+            )
         for address in port.backends:
-            check_address(address, where)
-        found[number, port.published] = port
-    return found
+            check_address(address, subject)
+        by_key[number, port.published] = port
+    return by_key
 
 
 def change(
@@ -239,59 +255,62 @@ def change(
     ports: Iterable[IngressPort],
     egress: Egress,
 ) -> Change:
-    """The transaction from `now` (None: no table, or one to replace) to these ports. `body` is that
-    of `body_of`. Raises Rejected."""
-    wanted = check_ports(ports)
+    """Return the transaction that updates the table to the given ports and egress settings.
+
+    If `current` is None, the table is created or replaced from `body`, the result of `body_of`.
+    Raises Rejected if a port or subnet is invalid.
+    """
+    desired = check_ports(ports)
     table = table_of(node)
     lines = writer.new_table(table, body) if now is None else []
     before = now or IngressTable()
-    targets, refused = _split(wanted)
-    turned = turn(before.rotations, with_gone(before.rotations, targets))
+    targets, refused = _split(desired)
+    update = turn(before.rotations, with_gone(before.rotations, targets))
     after = IngressTable(
-        # Leftovers are removed with the next change.
-        turned.after if turned.touched else before.rotations,
+        # Stale map elements are removed with the next backend change.
+        update.after if update.touched else before.rotations,
         refused,
         _subnets(egress.gateways),
         _subnets(egress.overlays),
         frozenset(egress.untracked),
     )
     new = sorted(after.published() - before.published())
-    gone = sorted(before.published() - after.published())
+    removed = sorted(before.published() - after.published())
     for name in ("gateways", "overlays"):
         lines += _set_lines(table, name, getattr(before, name), getattr(after, name))
-    untracked = [frozenset(map(str, each.untracked)) for each in (before, after)]
+    untracked = [frozenset(map(str, state.untracked)) for state in (before, after)]
     lines += _set_lines(table, "untracked", *untracked)
     lines += _counter_lines(table, new)
-    if turned.touched:
-        lines += turned.lines(table, chain_of, _rules_of)
+    if update.touched:
+        lines += update.lines(table, chain_of, _rules_of)
     lines += verdict_lines(table, "ports", _chains(before), _chains(after))
     lines += verdict_lines(table, "guard", _guards(before), _guards(after))
-    lines += turned.removal_lines(table, chain_of)
-    lines += _lines_without_counters(table, gone)
-    lost = (
+    lines += update.removal_lines(table, chain_of)
+    lines += _lines_without_counters(table, removed)
+    shrunk = (
         key
-        for key in turned.touched
+        for key in update.touched
         if not _has_grown(before.rotations.target(key), targets.get(key))
     )
-    touched = tuple(sorted({*lost, *gone, *new}))
+    touched = tuple(sorted({*shrunk, *removed, *new}))
     return Change("\n".join(lines) + "\n" if lines else "", after if lines else before, touched)
 
 
 def _has_grown(before: Target | None, after: Target | None) -> bool:
-    """Whether a port had backends, and still has all of them."""
+    """Return whether a port had backends and has lost none of them."""
     if before is None or after is None:
         return False
     return before.port == after.port and set(before.backends) <= set(after.backends)
 
 
 def check_egress(egress: Egress) -> None:
-    """Raises Rejected for invalid subnets."""
+    """Raise Rejected if a subnet is invalid."""
     _subnets(egress.gateways)
     _subnets(egress.overlays)
 
 
 def udp_targets(ports: Iterable[IngressPort], address: str) -> frozenset[int]:
-    """The UDP ports that the task with this address serves."""
+    """Return the UDP target ports served by the task with the given address."""
     return frozenset(p.target for p in ports if p.protocol == "udp" and address in p.backends)
 
 
@@ -312,7 +331,7 @@ def _subnets(subnets: Iterable[str]) -> frozenset[str]:
     try:
         networks = [ipaddress.IPv4Network(subnet) for subnet in subnets]
     except ValueError as error:
-        raise Rejected(f"a subnet of the node's gateways or networks: {error}") from None
+        raise Rejected(f"invalid gateway or network subnet: {error}") from None
     return frozenset(str(network) for network in ipaddress.collapse_addresses(networks))
 
 
@@ -348,7 +367,7 @@ def _lines_without_counters(table: str, gone: list[PortKey]) -> list[str]:
 
 
 def _rules_of(key: PortKey, drawn: Drawn) -> tuple[str, ...]:
-    # nftables needs the protocol if the port is translated.
+    # nftables requires a protocol match when the port is translated.
     return (f"counter name {connections_of(key)} meta l4proto {key[0]} {drawn.rule()}",)
 
 

@@ -1,1 +1,1 @@
-"""Makes and reads network interfaces and namespaces, by netlink."""
+"""Creates and reads network interfaces and namespaces using netlink."""

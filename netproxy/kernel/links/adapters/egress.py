@@ -1,6 +1,6 @@
-"""The tasks' way out of the cluster, and the node's own end of the ingress network.
+"""The egress network for tasks, and the node's link to the ingress network.
 
-Both connect the node's own namespace to its sandbox by a veth.
+Each uses a veth pair to connect the node's namespace to its sandbox.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GATEWAY_PORT = "skg-host"
 
 
 class Egress:
-    """The way out of one node, by a bridge of its own; it is made when the first task needs it."""
+    """A node's egress network. It has a dedicated bridge, created when the first task needs it."""
 
     def __init__(self, sandbox: Sandbox) -> None:
         self._sandbox = sandbox
@@ -38,7 +38,10 @@ class Egress:
         self._is_made = False
 
     def ensure(self) -> int:
-        """Make what is missing of it; the index of its bridge. Raises OSError and Rejected."""
+        """Create any missing parts of the network and return the index of its bridge.
+
+        Raises OSError or Rejected.
+        """
         sandbox, node = self._sandbox, self._sandbox.config.node
         if self._is_made:
             return sandbox.index(GATEWAY_BRIDGE)
@@ -58,38 +61,42 @@ class Egress:
             prefix_length=self.gateway.prefix_length,
         )
         join_host(sandbox, veth)
-        # The node's rules decide what is forwarded.
+        # The node's nftables rules control what is forwarded.
         netns.sysctl("ipv4/ip_forward", 1)
         self._is_made = True
         return bridge
 
     def missing(self, others: Sequence[str]) -> tuple[str, ...]:
-        """Which of the node's own interfaces aren't there: these, and that of the way out, if it
-        was made."""
-        there = {name for _, name in socket.if_nameindex()}
-        wanted = (*others, self.gateway.interface) if self._is_made else others
-        return tuple(name for name in wanted if name not in there)
+        """Return the expected host interfaces that do not exist.
+
+        Checks `names`, and the gateway interface if the egress network has been created.
+        """
+        existing = {name for _, name in socket.if_nameindex()}
+        expected = (*others, self.gateway.interface) if self._is_made else others
+        return tuple(name for name in expected if name not in existing)
 
     def repair(self) -> None:
-        """Make what is missing of it, if it was ever made."""
+        """Recreate any missing parts of the network, if it was created earlier."""
         if self._is_made:
             self._is_made = False
             self.ensure()
 
     def veth(self, task_id: str) -> Veth:
-        """A task's way out, with the address that it has or now gets. Raises Retryable if no
-        address is left, OSError and Rejected."""
-        node, bridge, given = self._sandbox.config.node, self.ensure(), self._sandbox.egress
-        if task_id not in given:
-            given[task_id] = free_address(self.gateway, given.values())
+        """Return the egress veth for a task, allocating an address if the task has none.
+
+        Raises Retryable if no address is available. May also raise OSError or Rejected.
+        """
+        node, bridge, addresses = self._sandbox.config.node, self.ensure(), self._sandbox.egress
+        if task_id not in addresses:
+            addresses[task_id] = free_address(self.gateway, addresses.values())
         return Veth(
             name=interface_name(EGRESS, task_id),
-            alias=tag(node, task=task_id, egress="1", ip=given[task_id]),
+            alias=tag(node, task=task_id, egress="1", ip=addresses[task_id]),
             bridge=bridge,
             mtu=self._sandbox.underlay.mtu,
             peer=TASK_GATEWAY,
             peer_alias=tag(node, task=task_id, egress="1"),
-            address=given[task_id],
+            address=addresses[task_id],
             prefix_length=self.gateway.prefix_length,
             gateway=self.gateway.address,
             is_isolated=True,
@@ -97,7 +104,7 @@ class Egress:
 
 
 def ensure_ingress(sandbox: Sandbox, link: TaskLink) -> None:
-    """Give the node itself an address on a network. Raises OSError, Rejected and Retryable."""
+    """Attach the node itself to a network. Raises OSError, Rejected or Retryable."""
     node, network_id, address = sandbox.config.node, link.network_id, link.address
     bridge, mtu = sandbox.bridge_of(network_id)
     name = interface_name(INGRESS, network_id)
@@ -119,10 +126,13 @@ def ensure_ingress(sandbox: Sandbox, link: TaskLink) -> None:
 
 
 def join_host(sandbox: Sandbox, veth: Veth) -> None:
-    """Make or complete a veth whose other end is in the node's own namespace.
+    """Create or complete a veth pair with its peer in the node's namespace.
 
-    An end that the node had for another address or network is replaced. Raises OSError, and
-    Rejected if something else has the name.
+    An existing peer for a different address or network is replaced.
+
+    Raises:
+        Rejected: An interface with the peer's name exists and does not belong to this node.
+        OSError: A netlink request failed.
     """
     link = messages.link_named(sandbox.host, veth.peer)
     if (
@@ -132,9 +142,9 @@ def join_host(sandbox: Sandbox, veth: Veth) -> None:
     ):
         if parse_tag(link.alias, sandbox.config.node) is None:
             raise Rejected(
-                f"the interface {veth.peer} is not of node {sandbox.config.node} "
-                f"({link.alias or 'it has no alias'}): one network namespace can hold one node; "
-                "remove what is left of the other, or give this one a namespace of its own"
+                f"interface {veth.peer} does not belong to node {sandbox.config.node} "
+                f"({link.alias or 'no alias'}): only one node can run in a network namespace; "
+                "clean up the other node, or run this node in a separate namespace"
             )
         sandbox.host.ask([messages.drop_link(link.index)])
         link = None
@@ -145,6 +155,6 @@ def join_host(sandbox: Sandbox, veth: Veth) -> None:
 
 
 def _is_half_made(link: LinkRecord, sandbox: Sandbox, veth: Veth) -> bool:
-    """Whether a process of this node made it and died before it could tag this end."""
-    other = messages.link_named(sandbox.netlink, veth.name)
-    return not link.alias and other is not None and other.alias == veth.alias
+    """Return whether this node created the link but crashed before tagging this end."""
+    sandbox_end = messages.link_named(sandbox.netlink, veth.name)
+    return not link.alias and sandbox_end is not None and sandbox_end.alias == veth.alias

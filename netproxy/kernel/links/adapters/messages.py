@@ -1,7 +1,7 @@
-"""Requests to the kernel's rtnetlink, and its answers, in Skep's terms.
+"""Encodes rtnetlink requests and decodes the responses.
 
-Requests are written, and answers read, as the kernel's headers say (linux/if_link.h and others).
-pyroute2 took eight times as long to read them.
+The message formats follow the kernel headers (linux/if_link.h and others). pyroute2 took eight
+times as long to parse the responses.
 """
 
 from __future__ import annotations
@@ -35,21 +35,22 @@ GET_NAMESPACE_NUMBER = 90
 REPLACE, EXCL, CREATE = 0x100, 0x200, 0x400
 NESTED = 0x8000
 UP = 1  # IFF_UP
-STATIC, REACHABLE, PERMANENT = 0x40, 0x02, 0x80  # NUD_NOARP is a bridge's word for static
+STATIC, REACHABLE, PERMANENT = 0x40, 0x02, 0x80  # on a bridge, NUD_NOARP means static
 OF_DEVICE, OF_BRIDGE = 0x02, 0x04  # NTF_SELF, NTF_MASTER
-# Only this process uses the group, for interfaces that it is about to remove.
+# A link group that only this process uses, for interfaces that it is about to delete.
 _DOOMED_GROUP = 0x534B
-# In an answer about a link: 16 bytes of header, then family, a pad and a type (see rtnetlink(7)).
+# In a link response, the index follows the 16-byte header, the family, padding and the type (see
+# rtnetlink(7)).
 _INDEX, _INDEX_OFFSET = struct.Struct("=i"), 20
 SKIP_STATISTICS = 1 << 3  # RTEXT_FILTER_SKIP_STATS
 
-# The fields that all requests of one type have.
-_LINK_FIELDS = struct.Struct("=BxHiII")  # family, type, index, flags, which flags to change
+# The fixed header fields of each message type.
+_LINK_FIELDS = struct.Struct("=BxHiII")  # family, type, index, flags, change mask
 _ADDRESS_FIELDS = struct.Struct("=BBBBI")  # family, prefix length, flags, scope, index
 # Family, two prefix lengths, TOS, table, origin, scope, type, flags.
 _ROUTE_FIELDS = struct.Struct("=8BI")
 _NEIGHBOUR_FIELDS = struct.Struct("=BxxxiHBB")  # family, index, state, flags, type
-# Attributes of links, and of what is nested in them.
+# Link attributes, including nested attributes.
 _ADDRESS, _NAME, _MTU, _MASTER, _PROTINFO, _LINKINFO = 1, 3, 4, 10, 12, 18
 _ALIAS, _GROUP, _NAMESPACE_FD, _EXT_MASK, _NAMESPACE = 20, 27, 28, 29, 37
 _KIND, _DATA = 1, 2
@@ -57,11 +58,11 @@ _MULTICAST_SNOOPING = 23
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_LEARNING, _VXLAN_PROXY, _VXLAN_PORT = 1, 4, 7, 11, 15
 _VETH_PEER = 1
 _PORT_LEARNING, _PORT_FLOOD, _PORT_ISOLATED = 8, 9, 33
-# Of addresses, routes and neighbours.
+# Address, route and neighbor attributes.
 _IF_ADDRESS, _IF_LOCAL = 1, 2
 _ROUTE_DEVICE, _ROUTE_GATEWAY, _ROUTE_SOURCE = 4, 5, 7
 _TO, _MAC = 1, 2
-# Of namespaces, whose answers have no more than a family (4 bytes) before their attributes.
+# Namespace attributes. In these responses, only the family (4 bytes) precedes the attributes.
 _NUMBER, _BY_FD = 1, 3
 _NUMBER_OFFSET, _SIGNED = HEADER_BYTES + 4, struct.Struct("=i")
 _MAIN_TABLE, _BY_ADMINISTRATOR, _UNICAST = 254, 4, 1
@@ -71,24 +72,28 @@ _ETHERNET = 1  # ARPHRD_ETHER
 
 @dataclass(frozen=True, slots=True)
 class Veth:
-    """A veth between a bridge of the sandbox and another namespace, as it should be.
-
-    `name` and `alias` are those of the end on the bridge, whose index is `bridge`; `peer` and
-    `peer_alias` those of the other end, which has the address, leads to further `subnets`, and
-    sends the rest to `gateway`, if there is one. Isolated ones don't reach each other.
-    """
+    """The desired state of a veth pair between a sandbox bridge and another namespace."""
 
     name: str
+    """Name of the end on the bridge."""
     alias: str
+    """Tag of the end on the bridge."""
     bridge: int
+    """Interface index of the bridge."""
     mtu: int
     peer: str
+    """Name of the end in the other namespace."""
     peer_alias: str
+    """Tag of the peer."""
     address: str
+    """IPv4 address of the peer."""
     prefix_length: int
     gateway: str = ""
+    """Default gateway for the peer, or "" for none."""
     is_isolated: bool = False
+    """Whether the bridge port is isolated. Isolated ports cannot reach each other."""
     subnets: tuple[str, ...] = ()
+    """Additional subnets that are routed through the peer."""
 
 
 # ------------------------------------------------------------------------------------- requests
@@ -111,7 +116,7 @@ def _ip(number: int, address: str) -> bytes:
 
 
 def _mac(address: str) -> bytes:
-    """The attribute of a neighbour's MAC, which is made from its address."""
+    """Return the neighbor attribute for the MAC derived from an address."""
     return attribute(_MAC, _packed(mac_of(address)))
 
 
@@ -130,21 +135,24 @@ def _link(number: int, flags: int, index: int, *attributes: bytes, is_up: bool =
 
 
 def make_bridge(name: str, mtu: int, alias: str) -> list[Message]:
-    """Make a bridge that is up."""
-    # Without snooping, the bridge sends no multicast queries into the networks.
+    """Build the requests that create a bridge and bring it up."""
+    # With snooping disabled, the bridge sends no multicast queries to the networks.
     kind = _of_kind("bridge", _byte(_MULTICAST_SNOOPING, 0))
     attributes = (_text(_NAME, name), _number(_MTU, mtu), kind)
     return [_link(NEW_LINK, CREATE | EXCL, 0, *attributes, is_up=True), set_alias(name, alias)]
 
 
 def make_vxlan(name: str, vxlan: Vxlan, namespace_fd: int) -> list[Message]:
-    """Make a VXLAN device in the given namespace. It sends its packets from the asked one."""
+    """Build the request that creates a VXLAN device in the given namespace.
+
+    The device's UDP socket stays in the namespace where the request is sent.
+    """
     data = (
         _number(_VXLAN_ID, vxlan.vni),
         _ip(_VXLAN_LOCAL, vxlan.local),
         attribute(_VXLAN_PORT, vxlan.port.to_bytes(2, "big")),
         _byte(_VXLAN_LEARNING, 0),
-        # The device answers ARP for the peers that it knows, so that no question leaves the node.
+        # The device answers ARP requests for known peers, so they never leave the node.
         _byte(_VXLAN_PROXY, 1),
     )
     attributes = (
@@ -157,20 +165,24 @@ def make_vxlan(name: str, vxlan: Vxlan, namespace_fd: int) -> list[Message]:
 
 
 def make_wireguard(name: str, namespace_fd: int | None = None) -> Message:
-    """Make a WireGuard device in the given namespace. It sends its packets from the asked one."""
-    where = _number(_NAMESPACE_FD, namespace_fd) if namespace_fd is not None else b""
-    return _link(NEW_LINK, CREATE | EXCL, 0, _text(_NAME, name), _of_kind("wireguard"), where)
+    """Build the request that creates a WireGuard device in the given namespace.
+
+    The device's UDP socket stays in the namespace where the request is sent.
+    """
+    namespace = _number(_NAMESPACE_FD, namespace_fd) if namespace_fd is not None else b""
+    return _link(NEW_LINK, CREATE | EXCL, 0, _text(_NAME, name), _of_kind("wireguard"), namespace)
 
 
 def move_link(index: int, namespace_fd: int) -> Message:
-    """Move an interface into another namespace, where it is down."""
+    """Build the request that moves an interface to another namespace, where it will be down."""
     return _link(NEW_LINK, 0, index, _number(_NAMESPACE_FD, namespace_fd))
 
 
 def make_veth(veth: Veth, namespace_fd: int) -> list[Message]:
-    """Make a veth with one end on a bridge, tagged and up, and the other in another namespace.
+    """Build the requests that create a veth pair with its peer in another namespace.
 
-    The other end can't be put up before it is there.
+    The local end is attached to the bridge, tagged and brought up. The peer cannot be brought up
+    until it exists.
     """
     peer = (
         _LINK_FIELDS.pack(0, 0, 0, 0, 0),
@@ -185,18 +197,17 @@ def make_veth(veth: Veth, namespace_fd: int) -> list[Message]:
         _number(_MASTER, veth.bridge),
         _of_kind("veth", attribute(_VETH_PEER, b"".join(peer))),
     )
-    made = _link(NEW_LINK, CREATE | EXCL, 0, *attributes, is_up=True)
-    return [made, set_alias(veth.name, veth.alias)]
+    create = _link(NEW_LINK, CREATE | EXCL, 0, *attributes, is_up=True)
+    return [create, set_alias(veth.name, veth.alias)]
 
 
 def set_alias(name: str, alias: str) -> Message:
-    """Tag an interface."""
+    """Build the request that tags an interface."""
     return _link(NEW_LINK, 0, 0, _text(_NAME, name), _text(_ALIAS, alias))
 
 
 def set_up(index: int, *, mtu: int = 0, master: int = 0, alias: str = "") -> Message:
-    """Put an interface up, with this MTU, on that bridge and with that tag, as far as they are
-    given."""
+    """Build the request that brings an interface up and optionally sets its MTU, bridge and tag."""
     attributes = []
     if alias:
         attributes.append(_text(_ALIAS, alias))
@@ -208,20 +219,22 @@ def set_up(index: int, *, mtu: int = 0, master: int = 0, alias: str = "") -> Mes
 
 
 def set_port(index: int, *, is_isolated: bool = False) -> Message:
-    """Let a bridge's port learn nothing, and have nothing flooded to it but broadcasts."""
+    """Build the request that disables learning and unicast flooding on a bridge port."""
     data = _byte(_PORT_LEARNING, 0) + _byte(_PORT_FLOOD, 0) + _byte(_PORT_ISOLATED, is_isolated)
     fields = _LINK_FIELDS.pack(socket.AF_BRIDGE, 0, index, 0, 0)
     return message(SET_LINK, 0, fields, attribute(_PROTINFO | NESTED, data))
 
 
 def drop_link(index: int) -> Message:
-    """Remove an interface, and a veth's other end."""
+    """Build the request that deletes an interface. Deleting a veth also deletes its peer."""
     return _link(DEL_LINK, 0, index)
 
 
 def drop_links(indexes: Sequence[int]) -> list[Message]:
-    """Remove interfaces all at once, in a namespace that is Skep's own: the kernel waits long
-    for each removal, but only once for that of a group."""
+    """Build the requests that delete several interfaces in a namespace owned by Skep.
+
+    The interfaces are deleted as a group, so the kernel's long wait happens only once.
+    """
     if not indexes:
         return []
     group = _number(_GROUP, _DOOMED_GROUP)
@@ -229,51 +242,51 @@ def drop_links(indexes: Sequence[int]) -> list[Message]:
 
 
 def set_address(index: int, address: str) -> Message:
-    """Give an interface an address, such as "10.0.1.1/24", which it may have already."""
-    plain, _, length = address.partition("/")
+    """Build the request that adds or replaces an address, such as "10.0.1.1/24"."""
+    host, _, length = address.partition("/")
     fields = _ADDRESS_FIELDS.pack(socket.AF_INET, int(length), 0, 0, index)
-    attributes = _ip(_IF_LOCAL, plain) + _ip(_IF_ADDRESS, plain)
+    attributes = _ip(_IF_LOCAL, host) + _ip(_IF_ADDRESS, host)
     return message(NEW_ADDRESS, CREATE | REPLACE, fields, attributes)
 
 
 def drop_address(index: int, address: str) -> Message:
-    """Take an address from an interface."""
-    plain, _, length = address.partition("/")
+    """Build the request that removes an address from an interface."""
+    host, _, length = address.partition("/")
     fields = _ADDRESS_FIELDS.pack(socket.AF_INET, int(length), 0, 0, index)
-    return message(DEL_ADDRESS, 0, fields, _ip(_IF_LOCAL, plain))
+    return message(DEL_ADDRESS, 0, fields, _ip(_IF_LOCAL, host))
 
 
 def default_route(index: int, gateway: str) -> Message:
-    """Set the default route."""
+    """Build the request that sets the default route."""
     return _route(index, 0, _GLOBAL, _ip(_ROUTE_GATEWAY, gateway))
 
 
 def subnet_route(index: int, subnet: str, source: str) -> Message:
-    """Lead to a subnet that is behind an interface; `source` is the interface's own address."""
-    plain, _, length = subnet.partition("/")
-    return _route(index, int(length), _LINK, _ip(_TO, plain) + _ip(_ROUTE_SOURCE, source))
+    """Build the request that adds an on-link route. `source` is the interface's address."""
+    network, _, length = subnet.partition("/")
+    return _route(index, int(length), _LINK, _ip(_TO, network) + _ip(_ROUTE_SOURCE, source))
 
 
 def _route(index: int, length: int, scope: int, attributes: bytes) -> Message:
-    how = (_MAIN_TABLE, _BY_ADMINISTRATOR, scope, _UNICAST)
-    fields = _ROUTE_FIELDS.pack(socket.AF_INET, length, 0, 0, *how, 0)
+    settings = (_MAIN_TABLE, _BY_ADMINISTRATOR, scope, _UNICAST)
+    fields = _ROUTE_FIELDS.pack(socket.AF_INET, length, 0, 0, *settings, 0)
     return message(NEW_ROUTE, CREATE | REPLACE, fields, attributes + _number(_ROUTE_DEVICE, index))
 
 
 def set_peer(index: int, address: str, vtep: str) -> list[Message]:
-    """Lead an address on a VXLAN device to the node `vtep`."""
+    """Build the requests that forward an address on a VXLAN device to the node at `vtep`."""
     state, flags = STATIC | REACHABLE, OF_BRIDGE | OF_DEVICE
     on_bridge = _NEIGHBOUR_FIELDS.pack(socket.AF_BRIDGE, index, state, flags, 0)
-    # What the device answers to ARP questions about the address.
-    neighbour = _NEIGHBOUR_FIELDS.pack(socket.AF_INET, index, PERMANENT, 0, 0)
+    # The device uses the neighbor entry to answer ARP requests for the address.
+    neighbor = _NEIGHBOUR_FIELDS.pack(socket.AF_INET, index, PERMANENT, 0, 0)
     return [
         message(NEW_NEIGHBOUR, CREATE | REPLACE, on_bridge, _mac(address) + _ip(_TO, vtep)),
-        message(NEW_NEIGHBOUR, CREATE | REPLACE, neighbour, _ip(_TO, address) + _mac(address)),
+        message(NEW_NEIGHBOUR, CREATE | REPLACE, neighbor, _ip(_TO, address) + _mac(address)),
     ]
 
 
 def drop_peer(index: int, address: str) -> list[Message]:
-    """Remove the three entries of a peer, each of which may be gone (ENOENT)."""
+    """Build the requests that delete a peer's three entries. Each may fail with ENOENT."""
     return [
         message(DEL_NEIGHBOUR, 0, _NEIGHBOUR_FIELDS.pack(family, index, 0, flags, 0), target)
         for family, flags, target in (
@@ -285,29 +298,31 @@ def drop_peer(index: int, address: str) -> list[Message]:
 
 
 def configure_port(index: int, address: str, *, is_isolated: bool = False) -> list[Message]:
-    """Let a bridge's port have only what is for its address, beside broadcasts.
+    """Build the requests that limit a bridge port to broadcasts and frames for its address.
 
-    Isolated ports don't reach each other.
+    Isolated ports cannot reach each other.
     """
-    # The entry comes last: a port that has it is complete.
+    # The FDB entry is added last, so its presence shows that the port is fully configured.
     fields = _NEIGHBOUR_FIELDS.pack(socket.AF_BRIDGE, index, STATIC, OF_BRIDGE, 0)
     entry = message(NEW_NEIGHBOUR, CREATE | REPLACE, fields, _mac(address))
     return [set_port(index, is_isolated=is_isolated), entry]
 
 
-# -------------------------------------------------------------------------------------- answers
+# ------------------------------------------------------------------------------------ responses
 
 
 def link_named(netlink: Netlink, name: str) -> LinkRecord | None:
-    """One interface by its name."""
-    answer = netlink.get(_get_link(name))
-    return None if answer is None else _link_record(answer)
+    """Return the interface with the given name, or None if it does not exist."""
+    response = netlink.get(_get_link(name))
+    return None if response is None else _link_record(response)
 
 
 def index_named(netlink: Netlink, name: str) -> int:
-    """The index of an interface; 0 if there is none. Much quicker than `link_named`."""
-    answer = netlink.get(_get_link(name))
-    return 0 if answer is None else int(_INDEX.unpack_from(answer, _INDEX_OFFSET)[0])
+    """Return the index of an interface, or 0 if it does not exist. Much faster than
+    `link_named`.
+    """
+    response = netlink.get(_get_link(name))
+    return 0 if response is None else int(_INDEX.unpack_from(response, _INDEX_OFFSET)[0])
 
 
 def _get_link(name: str) -> Message:
@@ -315,36 +330,39 @@ def _get_link(name: str) -> Message:
 
 
 def number_of(netlink: Netlink, namespace: Path) -> int | None:
-    """The number by which links refer to that namespace; None while none does. Raises OSError."""
+    """Return the ID that links use to refer to a namespace, or None if none is assigned yet.
+
+    Raises OSError.
+    """
     with netns.opened(namespace) as fd:
-        answer = netlink.get(
+        response = netlink.get(
             message(GET_NAMESPACE_NUMBER, 0, bytes(4), _number(_BY_FD, fd)),
         )
-    for number, value in attributes(answer[_NUMBER_OFFSET:] if answer else b""):
+    for number, value in attributes(response[_NUMBER_OFFSET:] if response else b""):
         if number == _NUMBER and _SIGNED.unpack(value)[0] >= 0:
             return int(_SIGNED.unpack(value)[0])
     return None
 
 
 def links(netlink: Netlink) -> tuple[LinkRecord, ...]:
-    """All interfaces."""
+    """Return all interfaces."""
     request = _link(GET_LINK, 0, 0, _number(_EXT_MASK, SKIP_STATISTICS))
     return tuple(map(_link_record, netlink.dump(request)))
 
 
 def addresses(netlink: Netlink) -> set[tuple[int, str]]:
-    """All IPv4 addresses, as (interface's index, "10.0.1.1/24")."""
-    found = set()
-    for answer in netlink.dump(
+    """Return all IPv4 addresses as pairs of interface index and address, such as "10.0.1.1/24"."""
+    pairs = set()
+    for response in netlink.dump(
         message(GET_ADDRESS, 0, _ADDRESS_FIELDS.pack(socket.AF_INET, *[0] * 4))
     ):
-        (_, prefix_length, _, _, index), has = _read(answer, _ADDRESS_FIELDS)
-        found.add((index, f"{_ip_in(has[_IF_LOCAL])}/{prefix_length}"))
-    return found
+        (_, prefix_length, _, _, index), attrs = _read(response, _ADDRESS_FIELDS)
+        pairs.add((index, f"{_ip_in(attrs[_IF_LOCAL])}/{prefix_length}"))
+    return pairs
 
 
 def records(netlink: Netlink) -> Records:
-    """All that the namespace holds of what Skep makes."""
+    """Return the links, FDB entries and neighbor entries in the namespace."""
     entries, vteps = set(), {}
     for index, vtep, mac in _neighbours(netlink, socket.AF_BRIDGE, STATIC):
         address = address_of(mac)
@@ -352,45 +370,47 @@ def records(netlink: Netlink) -> Records:
             vteps[index, address] = vtep
         elif address:
             entries.add((index, address))
-    neighbours = {
+    neighbors = {
         (index, address)
         for index, address, mac in _neighbours(netlink, socket.AF_INET, PERMANENT)
         if mac == mac_of(address)
     }
-    return Records(links(netlink), entries, vteps, neighbours)
+    return Records(links(netlink), entries, vteps, neighbors)
 
 
 def _neighbours(netlink: Netlink, family: int, state: int) -> Iterator[tuple[int, str, str]]:
-    """Of those in one of these states: the interface's index, the address and the MAC."""
-    for answer in netlink.dump(message(GET_NEIGHBOUR, 0, _NEIGHBOUR_FIELDS.pack(family, *[0] * 4))):
-        (_, index, its_state, _, _), has = _read(answer, _NEIGHBOUR_FIELDS)
-        if its_state & state:
-            yield index, _ip_in(has.get(_TO, b"")), has.get(_MAC, b"").hex(":")
+    """Yield the interface index, address and MAC of each neighbor in one of the given states."""
+    for response in netlink.dump(
+        message(GET_NEIGHBOUR, 0, _NEIGHBOUR_FIELDS.pack(family, *[0] * 4))
+    ):
+        (_, index, entry_state, _, _), attrs = _read(response, _NEIGHBOUR_FIELDS)
+        if entry_state & state:
+            yield index, _ip_in(attrs.get(_TO, b"")), attrs.get(_MAC, b"").hex(":")
 
 
 def _read(answer: bytes, fields: struct.Struct) -> tuple[tuple[int, ...], dict[int, bytes]]:
-    """The fields that all answers of one type have, and the attributes by number."""
-    found = dict(attributes(answer[HEADER_BYTES + fields.size :]))
-    return fields.unpack_from(answer, HEADER_BYTES), found
+    """Return the fixed header fields of a response, and its attributes by type."""
+    attrs = dict(attributes(answer[HEADER_BYTES + fields.size :]))
+    return fields.unpack_from(answer, HEADER_BYTES), attrs
 
 
 def _link_record(answer: bytes) -> LinkRecord:
-    (_, hardware, index, flags, _), has = _read(answer, _LINK_FIELDS)
-    info = dict(attributes(has.get(_LINKINFO, b"")))
+    (_, hardware, index, flags, _), attrs = _read(answer, _LINK_FIELDS)
+    info = dict(attributes(attrs.get(_LINKINFO, b"")))
     kind = _text_in(info.get(_KIND, b""))
     vxlan = dict(attributes(info[_DATA])) if kind == "vxlan" else {}
     return LinkRecord(
         index,
-        _text_in(has[_NAME]),
+        _text_in(attrs[_NAME]),
         kind,
-        _text_in(has.get(_ALIAS, b"")),
-        _number_in(has[_MTU]),
-        _number_in(has.get(_MASTER, b"")),
+        _text_in(attrs.get(_ALIAS, b"")),
+        _number_in(attrs[_MTU]),
+        _number_in(attrs.get(_MASTER, b"")),
         bool(flags & UP),
         _number_in(vxlan.get(_VXLAN_ID, b"")),
         _ip_in(vxlan.get(_VXLAN_LOCAL, b"")),
         int.from_bytes(vxlan.get(_VXLAN_PORT, b""), "big"),
-        _SIGNED.unpack(has[_NAMESPACE])[0] if _NAMESPACE in has else None,
+        _SIGNED.unpack(attrs[_NAMESPACE])[0] if _NAMESPACE in attrs else None,
         hardware == _ETHERNET,
     )
 
@@ -404,7 +424,7 @@ def _number_in(value: bytes) -> int:
 
 
 def _ip_in(value: bytes) -> str:
-    """An address of either family; "" for none."""
+    """Decode an IPv4 or IPv6 address. Returns "" for an empty value."""
     return (
         socket.inet_ntop(socket.AF_INET if len(value) == 4 else socket.AF_INET6, value)
         if value

@@ -1,4 +1,4 @@
-"""Where a node is on its machine: its address, its UDP ports and its files."""
+"""A node's host settings: its address, UDP ports and file paths."""
 
 from __future__ import annotations
 
@@ -16,66 +16,75 @@ from skep.netproxy.linux import netns
 
 @dataclass(frozen=True)
 class NodeConfig:
-    """A node on this machine, whose `address` the other nodes know.
+    """The network configuration of a node on this host.
 
-    `namespace` is the file of the node's own network namespace, which holds that address; None is
-    the process's namespace. Nodes in different namespaces may share a machine. All nodes of a
-    cluster use the same UDP ports. Tasks get their addresses on the way out from `egress_subnet`.
+    All nodes of a cluster must use the same UDP ports.
     """
 
     node: str
     address: str
+    """The address at which other nodes reach this node."""
     vxlan_port: int = VXLAN_PORT
     wireguard_port: int = WIREGUARD_PORT
     egress_subnet: str = DEFAULT_SUBNET
+    """The subnet from which tasks get their egress addresses."""
     folder: Path = Path("/run/skep")
     namespace: Path | None = None
+    """Path of the node's network namespace, which must hold `address`, or None for the namespace of
+    this process. Nodes in different namespaces can share a host.
+    """
 
     def carriers(self, *, is_encrypting: bool) -> tuple[int, ...]:
-        """The UDP ports that carry networks from node to node."""
+        """Return the UDP ports that carry overlay traffic between nodes."""
         return (self.vxlan_port, self.wireguard_port) if is_encrypting else (self.vxlan_port,)
 
     @property
     def home(self) -> Path:
-        """The folder of this node; raises Rejected for a name that can't be one."""
-        return self.folder / check_id(self.node, "a node")
+        """The node's runtime directory. Raises Rejected if the node ID is invalid."""
+        return self.folder / check_id(self.node, "node ID")
 
     @property
     def sandbox(self) -> Path:
-        """The file that holds the namespace of the bridges."""
+        """The path of the sandbox namespace, which contains the bridges."""
         return self.home / "sandbox"
 
     @property
     def tunnel(self) -> Path:
-        """The file that holds the namespace of WireGuard's inner side."""
+        """The path of the tunnel namespace, which contains the WireGuard device."""
         return self.home / "tunnel"
 
     @property
     def tasks(self) -> Path:
-        """The folder of the files that hold the tasks' namespaces."""
+        """The directory that contains the bind mounts of the task namespaces."""
         return self.home / "netns"
 
     def task(self, task_id: str) -> Path:
-        """The file that holds one task's namespace; raises Rejected for a strange id."""
-        return self.tasks / check_id(task_id, "a task")
+        """Return the path of a task's namespace. Raises Rejected if the ID is invalid."""
+        return self.tasks / check_id(task_id, "task ID")
 
     def task_ids(self) -> list[str]:
-        """The tasks that have such a file, sorted."""
+        """Return the sorted IDs of the tasks that have a namespace file."""
         try:
             return sorted(os.listdir(self.tasks))
         except FileNotFoundError:
             return []
 
     def enter(self) -> None:
-        """Move the calling thread into the node's own namespace, for good. Raises OSError."""
+        """Move the calling thread into the node's namespace permanently. Raises OSError."""
         if self.namespace is not None:
             netns.enter(self.namespace)
 
     def lock(self) -> int:
-        """Lock what the node has in the kernel for one process, wherever its state folder is.
+        """Acquire an exclusive lock on the node's kernel resources.
 
-        The lock ends with the returned descriptor. Raises Rejected while another process has it,
-        and OSError.
+        The lock is independent of the state directory.
+
+        Returns:
+            A file descriptor. Closing it releases the lock.
+
+        Raises:
+            Rejected: Another process holds the lock.
+            OSError: Failed to create or open the node's runtime directory.
         """
         self.home.mkdir(parents=True, exist_ok=True, mode=0o700)
         fd = os.open(self.home, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
@@ -84,7 +93,7 @@ class NodeConfig:
         except BlockingIOError:
             os.close(fd)
             raise Rejected(
-                f"another netproxy of node {self.node} runs on this machine, and has {self.home}; "
-                "stop that one first, or give this node an id of its own"
+                f"another netproxy for node {self.node} is already running on this host and has "
+                f"locked {self.home}; stop it first, or use a different node ID"
             ) from None
         return fd

@@ -1,8 +1,8 @@
-"""The namespaces of a node itself: its sandbox, with the bridges, and its tunnel.
+"""A node's internal namespaces: the sandbox, which contains the bridges, and the tunnel.
 
-They are apart because a bridge passes broadcasts to the namespace that it is in. A socket for the
-packets of encrypted networks would receive them there from all tasks of the node, and from machines
-that can send to an unencrypted network. The tunnel has no bridge.
+They are separate because a bridge delivers broadcasts to its own namespace. If the socket for
+encrypted networks were there, it would receive packets from every task on the node and from any
+host that can send to an unencrypted network. The tunnel namespace has no bridge.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from skep.netproxy.kernel.links.adapters import messages
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
 
-LOOPBACK = 1  # its index in every namespace
-# Bridged frames are not filtered, and nothing is routed from one network to another.
+LOOPBACK = 1  # interface index in every namespace
+# Do not filter bridged frames, and do not route between networks.
 SWITCHES = (
     ("bridge/bridge-nf-call-iptables", 0),
     ("bridge/bridge-nf-call-ip6tables", 0),
@@ -26,17 +26,18 @@ SWITCHES = (
 
 
 def ensure(path: Path) -> Netlink:
-    """A socket in the namespace that the file holds, which is made if need be. Raises OSError."""
+    """Return a netlink socket in the namespace at `path`, creating it if needed. Raises OSError."""
     return find(path) or netns.run_in_new(_opened, path)
 
 
 def find(path: Path) -> Netlink | None:
-    """A socket in the namespace, if there is one. Raises OSError."""
+    """Return a netlink socket in the namespace, or None if it does not exist. Raises OSError."""
     return netns.run_inside(path, _opened) if netns.is_namespace(path) else None
 
 
 def _opened() -> Netlink:
-    # Each time, since the filter of bridged frames may have been loaded only now, and be on.
+    # Set these every time, because br_netfilter may have just been loaded and is enabled by
+    # default.
     for name, value in SWITCHES:
         netns.sysctl(name, value)
     netlink = Netlink()

@@ -1,7 +1,7 @@
-"""A node's sandbox: the namespace that holds the bridges, and the changes of what is in it.
+"""Manages a node's sandbox, the network namespace that contains the bridges.
 
-Its contents are read when it is opened and after a failure; otherwise they are known from what was
-done. All of this blocks, and belongs to one thread that is in the node's own namespace.
+The state is read from the kernel on open and after a failure. Otherwise it is tracked from the
+changes made. All calls block and must run on a single thread in the node's namespace.
 """
 
 from __future__ import annotations
@@ -47,20 +47,21 @@ from skep.netproxy.linux.netlink import Message, Netlink
 
 
 class Sandbox:
-    """The open sandbox of one node, which is made if need be. Raises OSError and Rejected."""
+    """A handle to a node's sandbox, which is created if needed. Raises OSError or Rejected."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config
         config.tasks.mkdir(parents=True, exist_ok=True, mode=0o700)
         self.overlays: dict[str, Overlay] = {}
         self.ports: dict[str, Port] = {}
-        """By interface."""
+        """Bridge ports, keyed by interface name."""
         self.egress: dict[str, str] = {}
-        """The tasks' addresses on the way out."""
+        """Egress addresses, keyed by task ID."""
         self._indexes: dict[str, int] = {}
         self._is_read = False
         self.host = Netlink()
-        # Sockets in the sandbox, and in the tunnel, which is made with the first encrypted network.
+        # Netlink sockets in the sandbox and in the tunnel namespace, which is created with the
+        # first encrypted network.
         self.netlink = self.host
         self.tunnel: Netlink | None = None
         try:
@@ -70,13 +71,13 @@ class Sandbox:
             raise
 
     def close(self) -> None:
-        """Close the sockets; nothing in the kernel changes."""
+        """Close the sockets, leaving the kernel state unchanged."""
         for netlink in (self.host, self.netlink, self.tunnel):
             if netlink is not None:
                 netlink.close()
 
     def ensure_tunnel(self) -> Netlink:
-        """The socket in the tunnel, which is made if need be. Raises OSError."""
+        """Return the socket in the tunnel namespace, creating it if needed. Raises OSError."""
         if self.tunnel is None:
             self.tunnel = node_namespaces.ensure(self.config.tunnel)
         return self.tunnel
@@ -84,7 +85,7 @@ class Sandbox:
     # ------------------------------------------------------------------------------ reading
 
     def read(self) -> ObservedLinks:
-        """Read what is there, and remove what a process left untagged when it died."""
+        """Read the sandbox state, and delete untagged links left by a crashed process."""
         self.underlay = _underlay(self.host, self.config)
         self._open_sandbox()
         if self.tunnel is not None:
@@ -93,7 +94,8 @@ class Sandbox:
         self.tunnel = node_namespaces.find(self.config.tunnel)
         records = messages.records(self.netlink)
         if self.tunnel is not None:
-            # After the links: the kernel numbers the namespace when it first names it, in a link.
+            # Must follow the link dump: the kernel assigns the namespace ID when it first reports a
+            # link that refers to it.
             number = messages.number_of(self.netlink, self.config.tunnel)
             records = replace(records, tunnel=number)
         self.drop([link.index for link in records.links if self._is_stray(link)])
@@ -105,10 +107,11 @@ class Sandbox:
         return observed
 
     def _open_sandbox(self) -> None:
-        """Open a socket in the sandbox in place of the last one, since its file may hold another
-        namespace by now.
+        """Reopen the socket in the sandbox, because the path may now refer to a different
+        namespace.
 
-        If the file is lost, the last socket alone keeps the tasks' networks alive, and stays open.
+        If the path no longer exists, the old socket stays open, since it is the only thing that
+        keeps the tasks' networks alive.
         """
         if self.netlink is self.host:
             self.netlink = node_namespaces.ensure(self.config.sandbox)
@@ -117,19 +120,19 @@ class Sandbox:
         if opened is None:
             raise OSError(
                 errno.ENOENT,
-                f"{self.config.sandbox} holds no namespace any more; restart netproxy, which makes "
-                "the networks again",
+                f"{self.config.sandbox} is no longer a network namespace; restart netproxy to "
+                "recreate the networks",
             )
         self.netlink.close()
         self.netlink = opened
 
     def ensure_read(self) -> None:
-        """Read what is there if a failure made it uncertain. Raises OSError."""
+        """Reread the sandbox state if a failure has invalidated it. Raises OSError."""
         if not self._is_read:
             self.read()
 
     def invalidate(self) -> None:
-        """Have what is there read again before it is next used."""
+        """Mark the cached state as stale, so that it is reread before its next use."""
         self._is_read = False
 
     def _is_stray(self, link: LinkRecord) -> bool:
@@ -137,16 +140,18 @@ class Sandbox:
         return is_managed and parse_tag(link.alias, self.config.node) is None
 
     def index(self, name: str) -> int:
-        """The index of an interface in the sandbox. Raises OSError (ENODEV)."""
+        """Return the index of an interface in the sandbox. Raises OSError (ENODEV)."""
         if name not in self._indexes:
             index = messages.index_named(self.netlink, name)
             if not index:
-                raise OSError(errno.ENODEV, f"{name} is not in the sandbox")
+                raise OSError(errno.ENODEV, f"interface {name} not found in the sandbox")
             self._indexes[name] = index
         return self._indexes[name]
 
     def bridge_of(self, network_id: str) -> tuple[int, int]:
-        """The index of a network's bridge, and its MTU. Raises Retryable if it has none yet."""
+        """Return the index and MTU of a network's bridge. Raises Retryable if it does not exist
+        yet.
+        """
         self.ensure_read()
         overlay = self.overlays.get(network_id)
         if overlay is None or overlay.bridge is None:
@@ -156,9 +161,9 @@ class Sandbox:
     # ---------------------------------------------------------------------------- networks
 
     def execute(self, steps: Sequence[Step]) -> list[str]:
-        """Take these steps; returns what failed, for people.
+        """Execute the steps and return any error messages.
 
-        After a failure, the other steps of the same network wait for the next call.
+        After a failure, the remaining steps for that network are skipped until the next call.
         """
         done: list[Step] = []
         problems: list[str] = []
@@ -166,10 +171,10 @@ class Sandbox:
         for (network_id, is_peer), run in itertools.groupby(steps, key=_run_of):
             if network_id in failed:
                 continue
-            take = self._set_peers if is_peer else self._take
-            texts = take(list(run), done)
-            if texts:
-                problems.extend(texts)
+            execute_run = self._set_peers if is_peer else self._take
+            errors = execute_run(list(run), done)
+            if errors:
+                problems.extend(errors)
                 failed.add(network_id)
                 self.invalidate()
         self.overlays = applied(self.overlays, done)
@@ -201,10 +206,11 @@ class Sandbox:
             case DropVxlan():
                 self._remove(device)
             case RemoveNetwork():
-                was_there = bridge in self._indexes
+                existed = bridge in self._indexes
                 self._remove(device, bridge)
-                if was_there and any(p.network_id == step.network_id for p in self.ports.values()):
-                    # The ports are off their bridge, which counts when the network comes back.
+                if existed and any(p.network_id == step.network_id for p in self.ports.values()):
+                    # The ports have lost their bridge and must be reattached if the network is
+                    # recreated.
                     self.invalidate()
             case Join():
                 index = self.index(step.port.interface)
@@ -214,14 +220,14 @@ class Sandbox:
                 raise AssertionError(step)
 
     def _make_vxlan(self, name: str, vxlan: Vxlan, network_id: str) -> None:
-        # It sends its packets from the namespace that is asked for it.
-        asked = self.ensure_tunnel() if vxlan.is_encrypted else self.host
+        # The device sends its packets from the namespace in which it is requested.
+        netlink = self.ensure_tunnel() if vxlan.is_encrypted else self.host
         with netns.opened(self.config.sandbox) as fd:
-            asked.ask(messages.make_vxlan(name, vxlan, fd))
+            netlink.ask(messages.make_vxlan(name, vxlan, fd))
         self.netlink.ask([messages.set_alias(name, tag(self.config.node, net=network_id))])
         index = self.index(name)
         master = self.index(interface_name(BRIDGE, network_id))
-        # The port is closed before any peer is set on it.
+        # Disable learning and flooding on the port before adding any peers.
         self.netlink.ask([messages.set_up(index, master=master), messages.set_port(index)])
 
     def _remove(self, *names: str) -> None:
@@ -229,7 +235,7 @@ class Sandbox:
         self.netlink.ask([messages.drop_link(index) for index in indexes], but_for=(errno.ENODEV,))
 
     def _set_peers(self, steps: Sequence[Step], done: list[Step]) -> list[str]:
-        """Entries of one network, all in few calls."""
+        """Add and remove the peer entries of one network in batches."""
         requests: list[list[Message]] = []
         try:
             index = self.index(interface_name(VXLAN, steps[0].network_id))
@@ -243,8 +249,8 @@ class Sandbox:
         except OSError as error:
             return [f"{reason(steps[0])}: {error}"]
         problems: list[str] = []
-        for step, asked in zip(steps, requests, strict=True):
-            errors = [error for error in itertools.islice(results, len(asked)) if error]
+        for step, step_requests in zip(steps, requests, strict=True):
+            errors = [error for error in itertools.islice(results, len(step_requests)) if error]
             if isinstance(step, DropPeer):
                 errors = [error for error in errors if error.errno != errno.ENOENT]
             if errors:
@@ -256,23 +262,30 @@ class Sandbox:
     # ------------------------------------------------------------------------------- veths
 
     def make(self, veths: Sequence[Veth], namespace_fd: int) -> None:
-        """Make veths that aren't there, all in few calls. Raises OSError."""
-        made = [request for veth in veths for request in messages.make_veth(veth, namespace_fd)]
+        """Create veth pairs in batches. Raises OSError."""
+        create_requests = [
+            request for veth in veths for request in messages.make_veth(veth, namespace_fd)
+        ]
         try:
-            self.netlink.ask(made)
+            self.netlink.ask(create_requests)
         except FileExistsError:
-            # The ends here of a namespace that lost its file, but that a process or a socket holds.
+            # These are the sandbox ends for a namespace whose file was removed, but that a process
+            # or socket keeps alive.
             self.remove([veth.name for veth in veths])
-            self.netlink.ask(made)
-        asked = []
+            self.netlink.ask(create_requests)
+        port_requests = []
         for veth in veths:
             self._indexes.pop(veth.name, None)
             index = self.index(veth.name)
-            asked += messages.configure_port(index, veth.address, is_isolated=veth.is_isolated)
-        self.netlink.ask(asked)
+            port_requests += messages.configure_port(
+                index, veth.address, is_isolated=veth.is_isolated
+            )
+        self.netlink.ask(port_requests)
 
     def complete(self, veth: Veth, namespace_fd: int, *, has_peer: bool) -> None:
-        """Make a veth, or complete it if its other end is there already. Raises OSError."""
+        """Create a veth pair, or finish configuring it if its peer already exists. Raises
+        OSError.
+        """
         link = messages.link_named(self.netlink, veth.name) if has_peer else None
         if link is None:
             self.make([veth], namespace_fd)
@@ -284,61 +297,62 @@ class Sandbox:
             self.netlink.ask([up, *port])
 
     def settle(self, names: Iterable[str]) -> None:
-        """Have these ports carry packets at once, now that their other ends are up. Raises OSError.
+        """Make bridge ports forward immediately after their peers have come up. Raises OSError.
 
-        The kernel would do it within a second and lose packets until then. It does it at once where
-        an interface is looked up by its name (from Linux 6.9 on).
+        The kernel can otherwise take up to a second, dropping packets in the meantime. Since Linux
+        6.9, looking up an interface by name triggers the update.
         """
         for name in names:
             messages.index_named(self.netlink, name)
 
     def remove(self, names: Sequence[str]) -> None:
-        """Remove these interfaces, as far as they are there. Raises OSError."""
+        """Delete interfaces by name, ignoring any that do not exist. Raises OSError."""
         indexes = [messages.index_named(self.netlink, name) for name in names]
         self.drop([index for index in indexes if index])
         for name in names:
             self._indexes.pop(name, None)
 
     def drop(self, indexes: Sequence[int]) -> None:
-        """Remove interfaces by their indexes. Raises OSError."""
+        """Delete interfaces by index. Raises OSError."""
         self.netlink.ask(messages.drop_links(indexes), but_for=(errno.ENODEV,))
 
 
 def finish_peers(netlink: Netlink, veths: Sequence[Veth], links: Mapping[str, LinkRecord]) -> bool:
-    """Give the other ends of veths, in the namespace of `netlink`, their tags and addresses and put
-    them up, as far as that is missing. `links` are the interfaces that were there before.
+    """Tag, address and bring up the veth peers in the namespace of `netlink`, where needed.
 
-    Returns whether anything was missing. Raises OSError.
+    `links` are the interfaces that already existed. Returns whether any requests were sent. Raises
+    OSError.
     """
     addresses = messages.addresses(netlink) if links else set()
-    asked: list[Message] = []
+    requests: list[Message] = []
     for veth in veths:
         link = links.get(veth.peer)
         index = link.index if link else messages.index_named(netlink, veth.peer)
         if not index:
-            raise OSError(errno.ENODEV, f"{veth.peer} has gone while it was being made")
+            raise OSError(errno.ENODEV, f"interface {veth.peer} disappeared during setup")
         address = f"{veth.address}/{veth.prefix_length}"
         if (index, address) not in addresses:
-            asked.append(messages.set_address(index, address))
+            requests.append(messages.set_address(index, address))
         if link is None or not link.is_up or link.alias != veth.peer_alias:
-            asked.append(messages.set_up(index, alias=veth.peer_alias))
+            requests.append(messages.set_up(index, alias=veth.peer_alias))
         if veth.gateway and (link is None or not link.is_up):
-            asked.append(messages.default_route(index, veth.gateway))
-        asked += (messages.subnet_route(index, each, veth.address) for each in veth.subnets)
-    netlink.ask(asked)
-    return bool(asked)
+            requests.append(messages.default_route(index, veth.gateway))
+        requests += (messages.subnet_route(index, subnet, veth.address) for subnet in veth.subnets)
+    netlink.ask(requests)
+    return bool(requests)
 
 
 def _underlay(host: Netlink, config: NodeConfig) -> Underlay:
-    mac_of(config.address)  # raises Rejected for what is no IPv4 address
+    mac_of(config.address)  # raises Rejected unless it is an IPv4 address
     for index, address in messages.addresses(host):
         if address.partition("/")[0] == config.address:
             mtus = {link.index: link.mtu for link in messages.links(host)}
             return Underlay(config.address, config.vxlan_port, mtus[index])
-    # It may come later, as at boot with DHCP: systemd starts netproxy again after this error.
+    # The address may appear later, for example from DHCP at boot. systemd restarts netproxy after
+    # this error.
     raise OSError(
-        f"no interface has the address {config.address} by which other nodes reach node "
-        f"{config.node}; give it the address of an interface of this machine"
+        f"no interface has the address {config.address} that node {config.node} advertises; "
+        "configure the node with the address of a local interface"
     )
 
 

@@ -1,7 +1,7 @@
-"""The tasks' network namespaces: made, completed, and removed.
+"""Creates, repairs and removes the network namespaces of tasks.
 
-A file holds each namespace, /run/skep/<node>/netns/<task id>, so it outlives every process. One
-that exists is completed, and what the task does in it is not disturbed.
+Each namespace is bind-mounted at /run/skep/<node>/netns/<task id>, so it outlives any process. An
+existing namespace is completed in place without disrupting the task.
 """
 
 from __future__ import annotations
@@ -28,15 +28,17 @@ from skep.netproxy.kernel.links.core.overlays import Port, TaskLink
 from skep.netproxy.linux import netns
 from skep.netproxy.linux.netlink import Netlink
 
-# The kernel's rp_filter: a source must be reachable by some interface, or needn't be.
+# rp_filter modes: the source must be reachable through some interface, or is not validated.
 LOOSE, OFF = 2, 0
-MAX_LINKS = 64  # no task is on more networks; each costs an interface on both sides
+MAX_LINKS = 64  # networks per task; each needs an interface on both sides
 
 
 @dataclass(frozen=True, slots=True)
 class TaskNamespace:
-    """A task's namespace: the file that holds it, and its number in the kernel
-    (SO_NETNS_COOKIE), which is 0 for one that is only half made, a file without a namespace."""
+    """A task's network namespace: its path and its cookie (SO_NETNS_COOKIE).
+
+    The cookie is 0 if the file exists but no namespace is mounted on it.
+    """
 
     task_id: str
     path: str
@@ -44,7 +46,7 @@ class TaskNamespace:
 
 
 class Tasks:
-    """The tasks of one node. All of this blocks, and belongs to the sandbox's thread."""
+    """The task namespaces of one node. All methods block and must run on the sandbox thread."""
 
     def __init__(self, sandbox: Sandbox, egress: Egress) -> None:
         self._sandbox = sandbox
@@ -54,29 +56,38 @@ class Tasks:
     def attach(
         self, task_id: str, links: Sequence[TaskLink], *, has_egress: bool, takes_any_source: bool
     ) -> TaskNamespace:
-        """Make or complete a task's namespace with these links and, if it `has_egress`, a way out.
+        """Create or complete a task's namespace and links.
 
-        With `takes_any_source`, packets may come from addresses that no interface leads to. Raises
-        Rejected, Retryable for a network that isn't set up yet, and OSError; the next `attach` or
-        `detach` finds what was made before the error.
+        After an error, the next `attach` or `detach` picks up whatever was already created.
+
+        Args:
+            task_id: ID of the task.
+            links: The task's link to each of its networks.
+            has_egress: Whether to also connect the task to the egress network.
+            allow_any_source: Whether to accept packets from addresses that have no route.
+
+        Raises:
+            Rejected: The task ID or a link is invalid.
+            Retryable: A network has not been set up yet.
+            OSError: A system call failed.
         """
         path = self._config.task(task_id)
         _check_links(links)
-        self._sandbox.ensure_read()  # also for a task without networks, which has a way out
+        self._sandbox.ensure_read()  # a task without networks still has an egress link
         bridges = [self._sandbox.bridge_of(link.network_id) for link in links]
-        is_there = netns.is_namespace(path)
+        exists = netns.is_namespace(path)
         reverse_path = OFF if takes_any_source else LOOSE
-        if is_there:
+        if exists:
             netlink = netns.run_inside(path, lambda: _opened(reverse_path, is_new=False))
         else:
             netlink = netns.run_in_new(lambda: _opened(reverse_path, is_new=True), path)
         try:
-            veths = [self._veth(task_id, *each) for each in zip(links, bridges, strict=True)]
+            veths = [self._veth(task_id, *pair) for pair in zip(links, bridges, strict=True)]
             if has_egress:
                 veths.append(self._egress.veth(task_id))
-            present = {link.name: link for link in messages.links(netlink)} if is_there else {}
+            present = {link.name: link for link in messages.links(netlink)} if exists else {}
             with netns.opened(path) as fd:
-                if is_there:
+                if exists:
                     for veth in veths:
                         self._sandbox.complete(veth, fd, has_peer=veth.peer in present)
                 else:
@@ -92,7 +103,7 @@ class Tasks:
 
     def _veth(self, task_id: str, link: TaskLink, bridge: tuple[int, int]) -> Veth:
         node, name = self._config.node, interface_name(TASK, task_id, link.network_id)
-        # Noted before it is made, so that `detach` removes it whatever happens.
+        # Record the port before creating it, so that `detach` removes it even after a failure.
         self._sandbox.ports[name] = Port(name, link.network_id, link.address, task_id)
         index, mtu = bridge
         return Veth(
@@ -108,10 +119,12 @@ class Tasks:
         )
 
     def detach(self, task_ids: Collection[str]) -> None:
-        """Remove these tasks' namespaces and all their links, as far as they exist. A process
-        that is still in a namespace keeps it, without links. Raises OSError."""
+        """Remove the tasks' namespaces and links, if they exist. Raises OSError.
+
+        A process that is still running in a namespace keeps it alive, but without links.
+        """
         self._sandbox.ensure_read()
-        # All at once: the kernel waits as long for one task's interfaces as for those of many.
+        # Delete in one batch: the kernel's wait is the same for one task as for many.
         self._sandbox.remove([name for task_id in task_ids for name in self._interfaces(task_id)])
         for task_id in task_ids:
             for name in self._interfaces(task_id):
@@ -120,7 +133,7 @@ class Tasks:
             netns.remove(self._config.task(task_id))
 
     def _interfaces(self, task_id: str) -> list[str]:
-        """The sandbox's ends of a task's links."""
+        """Return the names of the sandbox ends of a task's links."""
         ports = self._sandbox.ports.values()
         names = [port.interface for port in ports if port.task_id == task_id]
         if task_id in self._sandbox.egress:
@@ -128,37 +141,43 @@ class Tasks:
         return names
 
     def attached(self) -> tuple[TaskNamespace, ...]:
-        """All tasks that have a namespace, also a half-made one, by id. Raises OSError."""
-        found = []
+        """Return all task namespaces, including incomplete ones, sorted by task ID. Raises
+        OSError.
+        """
+        namespaces = []
         for task_id in self._config.task_ids():
             path = self._config.task(task_id)
             cookie = netns.run_inside(path, _cookie) if netns.is_namespace(path) else 0
-            found.append(TaskNamespace(task_id, str(path), cookie))
-        return tuple(found)
+            namespaces.append(TaskNamespace(task_id, str(path), cookie))
+        return tuple(namespaces)
 
 
 def _check_links(links: Sequence[TaskLink]) -> None:
     if len(links) > MAX_LINKS:
-        raise Rejected(f"a task can be on {MAX_LINKS} networks at most, not on {len(links)}")
+        raise Rejected(
+            f"too many networks ({len(links)}): a task can be attached to at most {MAX_LINKS}"
+        )
     interfaces = [link.interface for link in links]
     for link in links:
         mac_of(link.address)
         if not 0 < link.prefix_length <= 32:
-            raise Rejected(f"/{link.prefix_length} of {link.address} is no prefix length")
+            raise Rejected(f"invalid prefix length /{link.prefix_length} for {link.address}")
         name = link.interface
         if not name or len(name) > NAME_LIMIT or "/" in name or name in ("lo", TASK_GATEWAY):
             raise Rejected(
-                f"{name!r} can't name a task's interface: use up to {NAME_LIMIT} characters "
-                f"without '/', and neither 'lo' nor {TASK_GATEWAY!r}"
+                f"invalid interface name {name!r}: must be 1 to {NAME_LIMIT} characters, must not "
+                f"contain '/', and must not be 'lo' or {TASK_GATEWAY!r}"
             )
-    for what in (interfaces, [link.network_id for link in links]):
-        if len(set(what)) < len(what):
-            raise Rejected(f"a task's interfaces and networks must differ: {', '.join(what)}")
+    for names in (interfaces, [link.network_id for link in links]):
+        if len(set(names)) < len(names):
+            raise Rejected(f"a task's interfaces and networks must be unique: {', '.join(names)}")
 
 
 def _opened(reverse_path: int, *, is_new: bool) -> Netlink:
-    """In the task's namespace: its socket. All switches are set before the loopback is up, which
-    therefore says that they were."""
+    """Initialize the current task namespace and return a netlink socket in it.
+
+    The loopback interface is brought up last, so its state shows whether the sysctls have been set.
+    """
     netlink = Netlink()
     try:
         loopback = None if is_new else messages.link_named(netlink, "lo")
@@ -173,12 +192,13 @@ def _opened(reverse_path: int, *, is_new: bool) -> Netlink:
 
 def _switch(reverse_path: int) -> None:
     netns.sysctl("ipv4/ip_unprivileged_port_start", 0)
-    # A task on two networks is no way from the one to the other.
+    # A task on two networks must not route between them.
     netns.sysctl("ipv4/ip_forward", 0)
     netns.reuse_ports()
     for scope in ("all", "default"):
         netns.sysctl(f"ipv4/conf/{scope}/rp_filter", reverse_path)
-        # Managers assign addresses; looking for duplicates would only delay the first packet.
+        # Managers assign addresses, so duplicate address detection would only delay the first
+        # packet.
         netns.sysctl(f"ipv6/conf/{scope}/accept_dad", 0)
 
 

@@ -1,1 +1,1 @@
-"""The networks of one node: what is wanted, what is there, and the steps between."""
+"""The desired and observed networks of a node, and the steps that reconcile them."""

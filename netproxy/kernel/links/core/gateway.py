@@ -1,7 +1,7 @@
-"""The tasks' way out of the cluster: a network of the node's own, with addresses that the node
-assigns.
+"""The egress network: a node-local network through which tasks reach external addresses.
 
-The addresses mean nothing on other nodes, and tasks can't reach each other by them.
+The node allocates its addresses. They are meaningless on other nodes, and tasks cannot use them to
+reach each other.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ DEFAULT_SUBNET = "172.29.0.0/16"
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """The node's end of that network: its interface in the node's own namespace, its address,
-    and the subnet."""
+    """The node's gateway on the egress network. Its interface is in the node's namespace."""
 
     subnet: str
     address: str
@@ -28,22 +27,26 @@ class Gateway:
 
 
 def gateway_of(subnet: str) -> Gateway:
-    """The gateway of a subnet, which gets the first address; raises Rejected."""
+    """Return the gateway for a subnet, at its first host address. Raises Rejected."""
     try:
         network = ipaddress.IPv4Network(subnet)
     except ValueError as error:
-        raise Rejected(f"the gateway's subnet {subnet!r} is no IPv4 network: {error}") from None
+        raise Rejected(
+            f"invalid egress subnet {subnet!r}: must be an IPv4 network: {error}"
+        ) from None
     if network.prefixlen > 30:
-        raise Rejected(f"the gateway's subnet {subnet} has no room for tasks; use a /30 or wider")
+        raise Rejected(f"egress subnet {subnet} is too small; use a /30 or larger")
     return Gateway(subnet, str(network.network_address + 1), network.prefixlen)
 
 
 def free_address(gateway: Gateway, taken: Iterable[str]) -> str:
-    """The lowest free address; raises Retryable if there is none."""
+    """Return the lowest free address. Raises Retryable if the subnet is exhausted."""
     network = ipaddress.IPv4Network(gateway.subnet)
     used = {int(ipaddress.IPv4Address(address)) for address in taken}
     first = int(network.network_address) + 2
     for number in range(first, int(network.broadcast_address)):
         if number not in used:
             return str(ipaddress.IPv4Address(number))
-    raise Retryable(f"all addresses of {gateway.subnet} are given to tasks; use a wider subnet")
+    raise Retryable(
+        f"no addresses available in egress subnet {gateway.subnet}; use a larger subnet"
+    )

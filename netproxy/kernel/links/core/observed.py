@@ -1,4 +1,4 @@
-"""The content of a sandbox, assembled from what the kernel reports about its parts."""
+"""The observed state of a sandbox, assembled from the kernel's netlink records."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from skep.netproxy.kernel.links.core.overlays import Bridge, Overlay, Port, Vxla
 
 @dataclass(frozen=True, slots=True)
 class LinkRecord:
-    """A network interface. `master` is the index of its bridge or 0. `vni`, `local` and `port`
-    are those of a VXLAN device, and `namespace` is the number of the namespace that it sends its
-    packets from, None for its own."""
+    """A network interface, as reported by the kernel."""
 
     index: int
     name: str
@@ -22,46 +20,52 @@ class LinkRecord:
     alias: str = ""
     mtu: int = 0
     master: int = 0
+    """Index of the interface's bridge, or 0."""
     is_up: bool = False
     vni: int = 0
+    """VXLAN network identifier. VXLAN devices only."""
     local: str = ""
+    """VXLAN source address."""
     port: int = 0
+    """VXLAN UDP port."""
     namespace: int | None = None
+    """ID of the namespace that a VXLAN device sends from, or None for its own."""
     is_ethernet: bool = False
 
 
 Key = tuple[int, str]
-"""An interface's index, and an IPv4 address."""
+"""An interface index and an IPv4 address."""
 
 
 @dataclass(frozen=True, slots=True)
 class Records:
-    """All that one namespace holds.
-
-    `entries` are static forwarding entries of bridges for the addresses' MACs, `vteps` those of
-    VXLAN devices, and `neighbours` permanent ones. `tunnel` is the number of the tunnel's namespace
-    here.
-    """
+    """The netlink records of one namespace."""
 
     links: tuple[LinkRecord, ...] = ()
     entries: Set[Key] = frozenset()
+    """Static bridge FDB entries for the MACs of these addresses."""
     vteps: Mapping[Key, str] = field(default_factory=dict)
+    """FDB entries of VXLAN devices, with the remote VTEP of each."""
     neighbours: Set[Key] = frozenset()
+    """Permanent neighbor entries."""
     tunnel: int | None = None
+    """ID of the tunnel namespace, as seen from this namespace."""
 
 
 @dataclass(frozen=True)
 class ObservedLinks:
-    """A node's sandbox: its networks by id, their ports by interface, and the tasks' addresses
-    on the way out of the cluster."""
+    """The observed state of a node's sandbox."""
 
     overlays: Mapping[str, Overlay] = field(default_factory=dict)
+    """Networks, keyed by ID."""
     ports: Mapping[str, Port] = field(default_factory=dict)
+    """Bridge ports, keyed by interface name."""
     egress: Mapping[str, str] = field(default_factory=dict)
+    """Egress addresses, keyed by task ID."""
 
 
 def assemble(node: str, records: Records) -> ObservedLinks:
-    """Builds the observed state from the interfaces that have this node's tags."""
+    """Build the observed state from the interfaces that carry this node's tags."""
     bridges: dict[str, LinkRecord] = {}
     devices: dict[str, LinkRecord] = {}
     ports: list[tuple[Port, LinkRecord]] = []

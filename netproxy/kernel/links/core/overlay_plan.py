@@ -1,4 +1,4 @@
-"""Checks the overlay networks that managers have sent, and converts them to `Overlay`."""
+"""Validates the overlay networks that managers send and converts them to `Overlay` objects."""
 
 from __future__ import annotations
 
@@ -13,25 +13,29 @@ from skep.netproxy.kernel.links.core.names import check_id, is_address
 from skep.netproxy.kernel.links.core.overlays import Bridge, Overlay, Peer, Vxlan
 
 VNI_LIMIT = 1 << 24
-# What VXLAN over IPv4 adds to each frame: Ethernet 14, IP 20, UDP 8, VXLAN 8 bytes.
+# Per-frame overhead of VXLAN over IPv4, in bytes: Ethernet 14, IP 20, UDP 8, VXLAN 8.
 VXLAN_OVERHEAD = 50
-# What WireGuard over IPv4 adds to each packet: IP 20, UDP 8, its header and tag 32 bytes.
+# Per-packet overhead of WireGuard over IPv4, in bytes: IP 20, UDP 8, header and tag 32.
 WIREGUARD_OVERHEAD = 60
-# Packets are padded to 16 bytes, by wireguard-go even beyond the MTU. All nodes use the same size.
+# Packets are padded to a multiple of 16 bytes, and wireguard-go pads even beyond the MTU. All nodes
+# reserve the same amount.
 WIREGUARD_PADDING = 15
 
 
 @dataclass(frozen=True, slots=True)
 class Underlay:
-    """The network below the overlays of one node: its address, the UDP port that all nodes use, and
-    the MTU of the address's interface. `tunnel` is its address in the tunnel; if that is "",
-    `hindrance` says why there is none."""
+    """The network that carries a node's overlays."""
 
     address: str
+    """The node's address."""
     port: int
+    """The VXLAN UDP port, which is the same on all nodes."""
     mtu: int
+    """MTU of the interface that has the address."""
     tunnel: str = ""
-    hindrance: str = "nothing is known of it"
+    """The node's address in the WireGuard tunnel, or "" if there is no tunnel."""
+    hindrance: str = "unknown reason"
+    """Why there is no tunnel."""
 
     @property
     def overlay_mtu(self) -> int:
@@ -40,7 +44,7 @@ class Underlay:
 
     @property
     def tunnel_mtu(self) -> int:
-        """The MTU in the tunnel."""
+        """The MTU of the WireGuard tunnel."""
         return self.mtu - WIREGUARD_OVERHEAD - WIREGUARD_PADDING
 
     @property
@@ -55,33 +59,33 @@ def wanted_overlays(
     underlay: Underlay,
     found: Mapping[str, Overlay],
 ) -> tuple[dict[str, Overlay], list[str]]:
-    """The overlays that a node should have, and for a person the problems.
+    """Return the desired overlays of a node, and any error messages.
 
-    Invalid peers are left out. An invalid network stays as it is, so that its tasks aren't cut off
-    by a manager's error. An encrypted one never becomes unencrypted, as a manager without support
-    for encryption would have it.
+    Invalid peers are skipped. An invalid network is left unchanged, so that a manager bug does not
+    disconnect its tasks. An encrypted network is never downgraded, which a manager without
+    encryption support would otherwise cause.
     """
-    wanted: dict[str, Overlay] = {}
+    desired: dict[str, Overlay] = {}
     problems: list[str] = []
     vnis = Counter(network.vni for network in networks)
     for network in networks:
         try:
             if vnis[network.vni] > 1:
-                raise Rejected(f"VNI {network.vni} is given to {vnis[network.vni]} networks")
+                raise Rejected(f"VNI {network.vni} is assigned to {vnis[network.vni]} networks")
             if not network.is_encrypted and _is_encrypted(found.get(network.network_id)):
                 raise Rejected(
-                    "it is encrypted here, and a manager says that it isn't, which no network ever "
-                    "becomes; are all managers of one release?"
+                    "a manager reports this encrypted network as unencrypted, but encryption "
+                    "cannot be disabled; check that all managers run the same release"
                 )
-            overlay, refused = _overlay(network, peers.get(network.network_id, ()), underlay)
+            overlay, peer_errors = _overlay(network, peers.get(network.network_id, ()), underlay)
         except Rejected as error:
             problems.append(f"network {network.network_id}: {error}")
             if network.network_id in found:
-                wanted[network.network_id] = _left(found[network.network_id], network)
+                desired[network.network_id] = _left(found[network.network_id], network)
             continue
-        wanted[network.network_id] = overlay
-        problems.extend(f"network {network.network_id}: {text}" for text in refused)
-    return wanted, problems
+        desired[network.network_id] = overlay
+        problems.extend(f"network {network.network_id}: {text}" for text in peer_errors)
+    return desired, problems
 
 
 def _is_encrypted(found: Overlay | None) -> bool:
@@ -89,40 +93,42 @@ def _is_encrypted(found: Overlay | None) -> bool:
 
 
 def _left(found: Overlay, network: NetworkEntry) -> Overlay:
-    left = replace(found, loose=())
-    is_clear = found.vxlan is not None and not found.vxlan.is_encrypted
-    if network.is_encrypted and is_clear:
-        left = replace(left, vxlan=None, peers={})
-    return left
+    preserved = replace(found, loose=())
+    is_unencrypted = found.vxlan is not None and not found.vxlan.is_encrypted
+    if network.is_encrypted and is_unencrypted:
+        preserved = replace(preserved, vxlan=None, peers={})
+    return preserved
 
 
 def _overlay(
     network: NetworkEntry, peers: Sequence[Peer], underlay: Underlay
 ) -> tuple[Overlay, list[str]]:
-    check_id(network.network_id, "a network")
+    check_id(network.network_id, "network ID")
     if not 0 < network.vni < VNI_LIMIT:
-        raise Rejected(f"VNI {network.vni} is not between 1 and {VNI_LIMIT - 1}")
+        raise Rejected(f"invalid VNI {network.vni}: must be between 1 and {VNI_LIMIT - 1}")
     try:
         for subnet in network.subnets:
             ipaddress.IPv4Network(subnet)
     except ValueError as error:
-        raise Rejected(f"its subnet {subnet!r} is no IPv4 network: {error}") from None
+        raise Rejected(f"invalid subnet {subnet!r}: must be an IPv4 network: {error}") from None
     if network.is_encrypted and not underlay.tunnel:
-        raise Rejected(f"it is encrypted, which this node can't: {underlay.hindrance}")
+        raise Rejected(f"encryption is not available on this node: {underlay.hindrance}")
     local, mtu = underlay.address, underlay.overlay_mtu
     if network.is_encrypted:
         local, mtu = underlay.tunnel, underlay.encrypted_mtu
-    good, refused = {}, []
+    valid_peers, errors = {}, []
     for peer in peers:
         if not is_address(peer.address) or not is_address(peer.vtep):
-            refused.append(f"no IPv4 addresses: {peer.address!r} by {peer.vtep!r}")
+            errors.append(
+                f"invalid peer {peer.address!r} via {peer.vtep!r}: both must be IPv4 addresses"
+            )
         elif peer.vtep != local:
-            # An entry for a task of this node would make a loop.
-            good[peer.address] = peer.vtep
+            # An entry for a local task would create a loop.
+            valid_peers[peer.address] = peer.vtep
     overlay = Overlay(
         network.network_id,
         Bridge(mtu),
         Vxlan(network.vni, local, underlay.port, mtu, is_encrypted=network.is_encrypted),
-        good,
+        valid_peers,
     )
-    return overlay, refused
+    return overlay, errors

@@ -1,7 +1,7 @@
-"""The overlay networks of one node, wanted or observed, and the steps from one to the other.
+"""A node's overlay networks, and the steps that reconcile observed with desired state.
 
-A network is a bridge with a VXLAN device. A peer is a task of the network on another node, with
-static entries that lead its address to that node; nothing is learned from traffic.
+A network is a bridge with a VXLAN device. A peer is a task of the network on another node. Static
+entries forward its address to that node, and nothing is learned from traffic.
 """
 
 from __future__ import annotations
@@ -12,8 +12,10 @@ from dataclasses import dataclass, field, replace
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A task of a network on another node, whose address is `vtep`: in the underlay, or in the
-    tunnel for an encrypted network."""
+    """A task on another node.
+
+    `vtep` is that node's underlay address, or its tunnel address if the network is encrypted.
+    """
 
     address: str
     vtep: str
@@ -21,8 +23,10 @@ class Peer:
 
 @dataclass(frozen=True, slots=True)
 class TaskLink:
-    """A task's address on a network, and the name of its interface there, by which it reaches
-    further `subnets` of the network."""
+    """A task's address and interface on a network.
+
+    `subnets` are the network's other subnets, which are routed through the same interface.
+    """
 
     network_id: str
     address: str
@@ -33,7 +37,7 @@ class TaskLink:
 
 @dataclass(frozen=True, slots=True)
 class Bridge:
-    """The bridge of a network. One that is not ready is down."""
+    """The bridge of a network. `is_ready` is false if the bridge is down."""
 
     mtu: int
     is_ready: bool = True
@@ -41,21 +45,23 @@ class Bridge:
 
 @dataclass(frozen=True, slots=True)
 class Vxlan:
-    """The device that carries a network to the other nodes. One that is not ready is down or not
-    on the bridge. An encrypted one sends its packets from the node's tunnel, into and out of
-    which only WireGuard leads; others send theirs from the node's own namespace."""
+    """The VXLAN device that connects a network to the other nodes."""
 
     vni: int
     local: str
     port: int
     mtu: int
     is_ready: bool = True
+    """Whether the device is up and attached to the bridge."""
     is_encrypted: bool = False
+    """Whether the device sends from the tunnel namespace, which is connected only through
+    WireGuard. Otherwise it sends from the node's namespace.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """The sandbox's end of a veth, as its tag says. `task_id` is "" for the node's own."""
+    """The sandbox end of a veth pair, as described by its tag. `task_id` is "" for the node."""
 
     interface: str
     network_id: str
@@ -65,14 +71,15 @@ class Port:
 
 @dataclass(frozen=True)
 class Overlay:
-    """One network on one node. `peers` are vteps by address, "" if the entries of one are
-    incomplete; `loose` are ports that are not on the bridge as they should be."""
+    """The state of one network on one node."""
 
     network_id: str
     bridge: Bridge | None = None
     vxlan: Vxlan | None = None
     peers: Mapping[str, str] = field(default_factory=dict)
+    """The VTEP of each peer address, or "" if the peer's entries are incomplete."""
     loose: tuple[Port, ...] = ()
+    """Ports that are not properly attached to the bridge."""
 
 
 # ----------------------------------------------------------------------------------------- steps
@@ -80,14 +87,14 @@ class Overlay:
 
 @dataclass(frozen=True, slots=True)
 class DropVxlan:
-    """Remove a network's VXLAN device, and the entries on it."""
+    """Delete a network's VXLAN device and its entries."""
 
     network_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class MakeBridge:
-    """Make a network's bridge."""
+    """Create a network's bridge."""
 
     network_id: str
     bridge: Bridge
@@ -95,7 +102,7 @@ class MakeBridge:
 
 @dataclass(frozen=True, slots=True)
 class ChangeBridge:
-    """Give a bridge its MTU, and put it up."""
+    """Set a bridge's MTU and bring it up."""
 
     network_id: str
     bridge: Bridge
@@ -103,7 +110,7 @@ class ChangeBridge:
 
 @dataclass(frozen=True, slots=True)
 class MakeVxlan:
-    """Make a network's VXLAN device and put it on the bridge."""
+    """Create a network's VXLAN device and attach it to the bridge."""
 
     network_id: str
     vxlan: Vxlan
@@ -111,7 +118,7 @@ class MakeVxlan:
 
 @dataclass(frozen=True, slots=True)
 class ChangeVxlan:
-    """Give a VXLAN device its MTU, and put it up and on the bridge; nothing else can change."""
+    """Set a VXLAN device's MTU, bring it up and attach it. Its other settings are immutable."""
 
     network_id: str
     vxlan: Vxlan
@@ -119,7 +126,7 @@ class ChangeVxlan:
 
 @dataclass(frozen=True, slots=True)
 class SetPeer:
-    """Lead an address to the node `vtep`."""
+    """Forward an address to the node at `vtep`."""
 
     network_id: str
     address: str
@@ -128,7 +135,7 @@ class SetPeer:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Put a port back on its network's bridge."""
+    """Reattach a port to its network's bridge."""
 
     network_id: str
     port: Port
@@ -136,7 +143,7 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class DropPeer:
-    """Remove the entries of an address."""
+    """Delete the entries for a peer address."""
 
     network_id: str
     address: str
@@ -163,24 +170,25 @@ Step = (
 
 
 def diff(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> list[Step]:
-    """The steps from `found` to `wanted`, in order.
+    """Return the ordered steps that turn `observed` into `desired`.
 
-    VXLAN devices in the way go first, since no two may have the same VNI. Then each network is
-    completed, its peers before its ports. What is no longer wanted goes last, peers before
-    networks.
+    Conflicting VXLAN devices are deleted first, because VNIs must be unique. Each network is then
+    completed, peers before ports. Obsolete resources are removed last, peers before networks.
     """
     ops: list[Step] = [DropVxlan(network_id) for network_id in _in_the_way(wanted, found)]
     dropped = {op.network_id for op in ops}
-    last: list[Step] = []
+    removals: list[Step] = []
     for network_id, want in sorted(wanted.items()):
         have = found.get(network_id, Overlay(network_id))
         if network_id in dropped:
             have = replace(have, vxlan=None, peers={})
         ops.extend(_makes(want, have))
-        gone = have.peers.keys() - want.peers.keys()
-        last.extend(DropPeer(network_id, address) for address in _by_number(gone))
-    last.extend(RemoveNetwork(network_id) for network_id in sorted(found.keys() - wanted.keys()))
-    return ops + last
+        removed = have.peers.keys() - want.peers.keys()
+        removals.extend(DropPeer(network_id, address) for address in _by_number(removed))
+    removals.extend(
+        RemoveNetwork(network_id) for network_id in sorted(found.keys() - wanted.keys())
+    )
+    return ops + removals
 
 
 def _in_the_way(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> Iterator[str]:
@@ -194,10 +202,10 @@ def _in_the_way(wanted: Mapping[str, Overlay], found: Mapping[str, Overlay]) -> 
             continue
         want = wanted.get(network_id)
         if want is None:
-            is_in_the_way = (have.vxlan.vni, have.vxlan.port) in claimed
+            conflicts = (have.vxlan.vni, have.vxlan.port) in claimed
         else:
-            is_in_the_way = want.vxlan is None or not _is_same_device(want.vxlan, have.vxlan)
-        if is_in_the_way:
+            conflicts = want.vxlan is None or not _is_same_device(want.vxlan, have.vxlan)
+        if conflicts:
             yield network_id
 
 
@@ -225,67 +233,76 @@ def _by_number(addresses: Iterable[str]) -> list[str]:
 
 
 def applied(found: Mapping[str, Overlay], ops: Iterable[Step]) -> dict[str, Overlay]:
-    """The networks after these steps."""
+    """Return the state of the networks after the given steps."""
     after = dict(found)
     peers: dict[str, dict[str, str]] = {}
     for op in ops:
         key = op.network_id
-        now = after.get(key, Overlay(key))
+        overlay = after.get(key, Overlay(key))
         match op:
             case RemoveNetwork():
                 after.pop(key, None)
                 peers.pop(key, None)
                 continue
             case MakeBridge() | ChangeBridge():
-                now = replace(now, bridge=op.bridge)
+                overlay = replace(overlay, bridge=op.bridge)
             case MakeVxlan() | ChangeVxlan():
-                now = replace(now, vxlan=op.vxlan)
+                overlay = replace(overlay, vxlan=op.vxlan)
             case DropVxlan():
-                now = replace(now, vxlan=None)
+                overlay = replace(overlay, vxlan=None)
                 peers[key] = {}
             case SetPeer():
-                peers.setdefault(key, dict(now.peers))[op.address] = op.vtep
+                peers.setdefault(key, dict(overlay.peers))[op.address] = op.vtep
             case DropPeer():
-                peers.setdefault(key, dict(now.peers)).pop(op.address, None)
+                peers.setdefault(key, dict(overlay.peers)).pop(op.address, None)
             case Join():
-                now = replace(now, loose=tuple(port for port in now.loose if port != op.port))
-        after[key] = now
-    for key, those in peers.items():
-        after[key] = replace(after[key], peers=those)
+                overlay = replace(
+                    overlay, loose=tuple(port for port in overlay.loose if port != op.port)
+                )
+        after[key] = overlay
+    for key, network_peers in peers.items():
+        after[key] = replace(after[key], peers=network_peers)
     return after
 
 
 def reason(op: Step) -> str:
-    """The difference that makes this step necessary, for people."""
-    where = f"network {op.network_id}"
+    """Describe the difference that makes a step necessary."""
+    subject = f"network {op.network_id}"
     match op:
         case DropVxlan():
-            return f"{where}: its VXLAN device is in the way"
+            return f"{subject}: conflicting VXLAN device"
         case MakeBridge():
-            return f"{where}: it has no bridge"
+            return f"{subject}: bridge is missing"
         case ChangeBridge(bridge=bridge):
-            return f"{where}: its bridge should be up with MTU {bridge.mtu}"
+            return f"{subject}: bridge should be up with MTU {bridge.mtu}"
         case MakeVxlan(vxlan=vxlan):
             kind = "encrypted VXLAN" if vxlan.is_encrypted else "VXLAN"
-            return f"{where}: it has no {kind} device for VNI {vxlan.vni} from {vxlan.local}"
+            return f"{subject}: {kind} device for VNI {vxlan.vni} from {vxlan.local} is missing"
         case ChangeVxlan(vxlan=vxlan):
-            return f"{where}: its VXLAN device should be up on the bridge with MTU {vxlan.mtu}"
+            return (
+                f"{subject}: VXLAN device should be up and attached to the bridge with MTU "
+                f"{vxlan.mtu}"
+            )
         case SetPeer():
-            return f"{where}: {op.address} should be reached by {op.vtep}"
+            return f"{subject}: {op.address} should be forwarded to {op.vtep}"
         case Join():
-            return f"{where}: {op.port.interface} ({op.port.address}) is not on its bridge"
+            return (
+                f"{subject}: {op.port.interface} ({op.port.address}) is not attached to the bridge"
+            )
         case DropPeer():
-            return f"{where}: {op.address} should not be reached by another node any more"
+            return f"{subject}: stale peer entry for {op.address}"
         case RemoveNetwork():
-            return f"{where}: it is not wanted here"
+            return f"{subject}: no longer needed on this node"
 
 
 def check_invariants(overlays: Mapping[str, Overlay]) -> None:
-    """Raises AssertionError for what can't be true of a node's networks, wanted or observed."""
-    taken: dict[tuple[int, int], str] = {}
+    """Assert that a node's desired or observed networks are consistent."""
+    owners: dict[tuple[int, int], str] = {}
     for network_id, overlay in overlays.items():
         assert overlay.network_id == network_id, overlay
-        assert overlay.vxlan is not None or not overlay.peers, f"peers of no device: {overlay}"
+        assert overlay.vxlan is not None or not overlay.peers, (
+            f"peers without a VXLAN device: {overlay}"
+        )
         if overlay.vxlan is not None:
             key = (overlay.vxlan.vni, overlay.vxlan.port)
-            assert taken.setdefault(key, network_id) == network_id, f"{key} is used twice"
+            assert owners.setdefault(key, network_id) == network_id, f"{key} is used twice"

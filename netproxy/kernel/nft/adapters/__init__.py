@@ -1,1 +1,1 @@
-"""Calls libnftables, and reads counters and tracked connections."""
+"""Wrappers for libnftables, nftables counters and conntrack."""

@@ -1,4 +1,4 @@
-"""A cache of the state of many namespaces, and of the errors of work on them."""
+"""Per-namespace state caching and error handling."""
 
 from __future__ import annotations
 
@@ -10,51 +10,53 @@ from skep.netproxy.kernel.nft.adapters.nft import NftFailed
 
 T = TypeVar("T")
 
-# Errors that stop work on one namespace alone; they are reported, and the work is tried again.
+# Errors that affect only one namespace. They are reported, and the operation is retried.
 NAMESPACE_ERRORS = (NftFailed, OSError)
 
 
 class NamespaceCache(Generic[T]):
-    """One value for each of many namespaces, dropped when the file holds another namespace."""
+    """A cache with one value per namespace, invalidated when the namespace at a path is
+    replaced.
+    """
 
     def __init__(self) -> None:
         self._values: dict[str, tuple[tuple[int, int, int], T]] = {}
 
     def get(self, namespace: str) -> T | None:
-        """The value, or None. Raises OSError if there is no such namespace."""
-        now = _identity(namespace)
+        """Return the cached value, or None. Raises OSError if the namespace does not exist."""
+        current = _identity(namespace)
         identity, value = self._values.get(namespace, (None, None))
-        return value if identity == now else None
+        return value if identity == current else None
 
     def set(self, namespace: str, value: T) -> None:
-        """Keep a value. Raises OSError as `get`."""
+        """Cache a value. Raises OSError if the namespace does not exist."""
         self._values[namespace] = (_identity(namespace), value)
 
     def forget(self, namespace: str) -> None:
-        """Drop the value of one namespace; idempotent."""
+        """Evict the value for one namespace. Idempotent."""
         self._values.pop(namespace, None)
 
     def forget_all(self) -> None:
-        """Drop all values."""
+        """Evict all values."""
         self._values.clear()
 
     def names(self) -> tuple[str, ...]:
-        """The namespaces that have a value."""
+        """Return the paths of the namespaces that have a cached value."""
         return tuple(self._values)
 
 
 def _identity(namespace: str) -> tuple[int, int, int]:
-    """Distinguishes a namespace from an earlier one with the same file name.
+    """Return an identity that distinguishes a namespace from an earlier one at the same path.
 
-    The kernel reuses inode numbers, but only some milliseconds after a namespace has ended, so the
-    two differ in time.
+    The kernel reuses inode numbers, but only several milliseconds after a namespace is destroyed,
+    so the timestamps differ.
     """
-    found = os.stat(namespace)
-    return found.st_dev, found.st_ino, found.st_ctime_ns
+    stat = os.stat(namespace)
+    return stat.st_dev, stat.st_ino, stat.st_ctime_ns
 
 
 def attempt(where: str, work: Callable[[], object]) -> tuple[str, ...]:
-    """Do the work; returns what stopped it, as a problem for people."""
+    """Run `work` and return an error message, prefixed with `subject`, if it fails."""
     try:
         work()
     except NAMESPACE_ERRORS as error:

@@ -1,15 +1,15 @@
-"""Makes flows choose a backend again after their backend was removed.
+"""Deletes stale conntrack entries so that flows select a new backend after theirs is removed.
 
-The kernel remembers where a flow goes as long as it is busy, so a client that keeps its port would
-be sent to a removed backend for ever: with UDP in any case, and with TCP while nothing answers, as
-behind a lost node, since each attempt counts as the same flow. So would a UDP client whose packets
-have gone nowhere since before its port was published. TCP connections that were answered are left
-alone: they end by themselves.
+Conntrack keeps a flow's translation as long as the flow is active, so a client that reuses its port
+would be sent to a removed backend forever. This always affects UDP. It affects TCP while there is
+no reply, for example when the node is lost, because every attempt counts as the same flow. A UDP
+client that started sending before the port was published is stuck in the same way. TCP connections
+that have seen a reply are left to close on their own.
 
-Virtual addresses by BPF need none of this. There, a socket gets its backend when it connects, and
-the kernel remembers nothing by the client's port.
+Virtual IPs in BPF mode do not need this. There, a socket gets its backend when it connects, and the
+kernel keeps no state for the client's port.
 
-Connections that BPF has led to a backend are made known to the kernel here, too.
+This module also creates conntrack entries for connections that BPF has load balanced.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from skep.netproxy.linux.netlink import (
 )
 from skep.netproxy.linux.resets import Ends
 
-# Of the reader's namespace; most new ones have no connections yet.
+# Reports on the reader's namespace. Most new namespaces have no connections yet.
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-# In this time, answers may still arrive to packets that left before the backend was removed.
+# How long to wait for replies to packets that were sent before the backend was removed.
 ANSWER_S = 0.1
 
 # linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h
@@ -60,18 +60,21 @@ _IS_CLOSING, _IS_LIBERAL = 4, 8  # IP_CT_TCP_FLAG_CLOSE_INIT, IP_CT_TCP_FLAG_BE_
 _STATES = ((3, "established"), (5, "close_wait"), (6, "last_ack"))
 # linux/if_addr.h: struct ifaddrmsg, RTM_GETADDR and IFA_LOCAL
 _ADDRESS_FAMILY, _GET_ADDRESS, _LOCAL = struct.pack("=B7x", socket.AF_INET), 22, 2
-# An answer begins with a flow's ends as its client sees them, and as its backend does. Of the first
-# this reads the length, the address and port that the client sends to, and the protocol; of the
-# second the length and the backend's address. To go through the attributes takes 50 times as long,
-# and a busy node has 100,000 flows.
+# A response starts with the flow's original tuple and its reply tuple. This struct reads the
+# length, destination address, protocol and destination port from the first, and the length and
+# backend address from the second. Parsing the attributes takes 50 times as long, and a busy node
+# has 100,000 flows.
 _ENDS_AT, _ENDS_BYTES = HEADER_BYTES + len(_FAMILY), 52
 _ENDS = struct.Struct("=H 18x 4s 8x B 15x 2s 2x H 10x 4s")
 
 
 @dataclass(frozen=True, slots=True)
 class FlowTarget:
-    """The backends of flows to this address (None: any of the namespace's own) and this port
-    (None: any)."""
+    """The valid backends for flows to an address and port.
+
+    An `address` of None matches any local address of the namespace, and a `port` of None matches
+    any port.
+    """
 
     address: str | None
     port: int | None
@@ -80,8 +83,10 @@ class FlowTarget:
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """A TCP connection that the kernel passes on to a backend, as its client and as its backend see
-    it; and its key in the kernel."""
+    """A TCP connection that the kernel forwards to a backend.
+
+    It holds the tuples seen by the client and by the backend, and the key of the conntrack entry.
+    """
 
     client: Ends
     backend: Ends
@@ -89,77 +94,82 @@ class Flow:
 
 
 IsAstray = Callable[[bytes, bytes, bytes], bool]
-"""Whether a flow to this address and port shouldn't lead to this backend."""
+"""A predicate for whether a flow to an address and port has an invalid backend."""
 
 
 def settle(protocol: int, targets: Iterable[FlowTarget]) -> None:
-    """Drop the flows to these targets that lead anywhere but to their backends; of TCP, only those
-    that nothing has answered.
+    """Delete the flows to these targets that are not forwarded to one of their backends.
 
-    Blocks, and works on the calling thread's namespace. Leaves flows of loopback addresses alone.
-    Raises OSError.
+    TCP flows are deleted only if they have seen no reply, and flows to loopback addresses are
+    ignored. Blocks, and operates on the calling thread's namespace. Raises OSError.
     """
-    listed = list(targets)
-    if not listed or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
+    target_list = list(targets)
+    if not target_list or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
         return
-    request, is_astray = _request(protocol, listed), _judge(listed)
+    request, is_stale = _request(protocol, target_list), _judge(target_list)
     with Netlink(NETLINK_NETFILTER) as netlink:
         if protocol == TCP:
-            if not any(_drops(protocol, netlink.dump(request), is_astray)):
+            if not any(_drops(protocol, netlink.dump(request), is_stale)):
                 return
             time.sleep(ANSWER_S)
-        drops = list(_drops(protocol, netlink.dump(request), is_astray))
+        drops = list(_drops(protocol, netlink.dump(request), is_stale))
         netlink.ask(drops, but_for=(errno.ENOENT,))
 
 
 def translated(backends: Collection[str]) -> list[Flow]:
-    """The connections of the calling thread's namespace that lead to one of these backends by
-    another address. Raises OSError."""
+    """Return the TCP connections that DNAT forwards to one of the given backends.
+
+    Operates on the calling thread's namespace. Raises OSError.
+    """
     if not backends or (_COUNT.exists() and _COUNT.read_text().strip() == "0"):
         return []
-    wanted = frozenset(map(socket.inet_aton, backends))
-    asked = _nested(_ORIGINAL, _nested(_PORTS, attribute(_PROTOCOL, bytes([TCP]))))
-    asked += _nested(_FILTER, attribute(_ORIGINAL, struct.pack("=I", _BY_PROTOCOL)))
-    found = []
+    packed_backends = frozenset(map(socket.inet_aton, backends))
+    query = _nested(_ORIGINAL, _nested(_PORTS, attribute(_PROTOCOL, bytes([TCP]))))
+    query += _nested(_FILTER, attribute(_ORIGINAL, struct.pack("=I", _BY_PROTOCOL)))
+    flows = []
     with Netlink(NETLINK_NETFILTER) as netlink:
-        for answer in netlink.dump(message(_GET, 0, _FAMILY, asked)):
-            length, address, number, _, reply_length, backend = _ENDS.unpack_from(answer, _ENDS_AT)
+        for response in netlink.dump(message(_GET, 0, _FAMILY, query)):
+            length, address, number, _, reply_length, backend = _ENDS.unpack_from(
+                response, _ENDS_AT
+            )
             if number != TCP or not length == reply_length == _ENDS_BYTES:
                 continue
-            if backend in wanted and backend != address:
-                parts = dict(attributes(answer[_ENDS_AT:]))
-                found.append(Flow(_ends(parts[_ORIGINAL]), _ends(parts[_REPLY]), _key(parts)))
-    return found
+            if backend in packed_backends and backend != address:
+                parts = dict(attributes(response[_ENDS_AT:]))
+                flows.append(Flow(_ends(parts[_ORIGINAL]), _ends(parts[_REPLY]), _key(parts)))
+    return flows
 
 
 def forget(flows: Iterable[Flow]) -> None:
-    """Pass on nothing more of these connections. Raises OSError."""
+    """Delete the conntrack entries of the given connections. Raises OSError."""
     drops = [message(_DELETE, 0, _FAMILY, flow.key) for flow in flows]
     with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.ask(drops, but_for=(errno.ENOENT,))
 
 
 def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
-    """Track and translate an established TCP connection from now on, in place of any earlier one
-    between the same ends. `ended_sides` have sent a FIN. Returns False if the kernel has no room.
-    Raises OSError."""
-    own, peer = (client.host, client.port), (client.peer_host, client.peer_port)
+    """Create a conntrack entry with DNAT for an established TCP connection.
+
+    Any existing entry with the same tuple is replaced. `closed_sides` is the number of sides that
+    have sent a FIN. Returns False if the conntrack table is full. Raises OSError.
+    """
+    source, peer = (client.host, client.port), (client.peer_host, client.peer_port)
     state, name = _STATES[ended_sides]
     timeout_s = int(_COUNT.with_name(f"nf_conntrack_tcp_timeout_{name}").read_text())
-    # Without the mark of closing, the next connection from that port would get the same backend.
+    # Without the closing flag, the next connection from that port would get the same backend.
     flags = _IS_LIBERAL | (_IS_CLOSING if ended_sides else 0)
     sides = b"".join(attribute(side, bytes([flags, flags])) for side in _FLAGS_OF_SIDES)
     address, port = socket.inet_aton(backend[0]), _packed(backend[1])
     parts = (
-        _nested(_ORIGINAL, _tuple(own, peer)),
-        _nested(_REPLY, _tuple(peer, own)),
+        _nested(_ORIGINAL, _tuple(source, peer)),
+        _nested(_REPLY, _tuple(peer, source)),
         _nested(_TRANSLATED, _range(address) + _nested(_TO_PORTS, _range(port))),
         _nested(_STATE, _nested(_TCP, attribute(_TCP_STATE, bytes([state])) + sides)),
         attribute(_STATUS, struct.pack("!I", _IS_OPEN)),
         attribute(_TIMEOUT, struct.pack("!I", timeout_s)),
     )
     with Netlink(NETLINK_NETFILTER) as netlink:
-        netlink.ask([_drop(own, peer), _drop(backend, own)], but_for=(errno.ENOENT,))
+        netlink.ask([_drop(source, peer), _drop(backend, source)], but_for=(errno.ENOENT,))
         (error,) = netlink.attempt([message(_NEW, _CREATE, _FAMILY, b"".join(parts))])
     if error is not None and error.errno not in (errno.ENOMEM, errno.EEXIST):
         raise error
@@ -167,14 +177,14 @@ def adopt(client: Ends, backend: tuple[str, int], ended_sides: int) -> bool:
 
 
 def disown(client: Ends) -> None:
-    """Undo `adopt`. Raises OSError."""
+    """Delete the entry that `adopt` created. Raises OSError."""
     drop = _drop((client.host, client.port), (client.peer_host, client.peer_port))
     with Netlink(NETLINK_NETFILTER) as netlink:
         netlink.ask([drop], but_for=(errno.ENOENT,))
 
 
 def _drop(source: tuple[str, int], destination: tuple[str, int]) -> Message:
-    """The kernel finds a connection by the packets of either direction."""
+    """Build a delete request. The tuple of either direction identifies the connection."""
     return message(_DELETE, 0, _FAMILY, _nested(_ORIGINAL, _tuple(source, destination)))
 
 
@@ -202,16 +212,16 @@ def _ends(part: bytes) -> Ends:
 
 
 def _key(parts: Mapping[int, bytes]) -> bytes:
-    """With its id, a later flow between the same ends is not taken for it."""
+    """Return a flow's key, including its ID so that a later flow with the same tuple differs."""
     return _nested(_ORIGINAL, parts[_ORIGINAL]) + attribute(_ID, parts[_ID])
 
 
 def _request(protocol: int, targets: list[FlowTarget]) -> Message:
-    """Ask for all flows of the protocol, or the only target's own if the kernel can choose (since
-    5.8); of TCP, for those without an answer (since 5.15).
+    """Build the request that dumps the flows of a protocol.
 
-    A list takes the kernel some 9 ms, as it goes through the connections of all namespaces, so
-    there is one for all targets.
+    The kernel filters by address and port if there is a single target (Linux 5.8 or later), and by
+    unreplied state for TCP (5.15 or later). A dump takes about 9 ms because it walks the
+    connections of all namespaces, so all targets share one request.
     """
     address, port = b"", b""
     flags = _BY_PROTOCOL
@@ -223,12 +233,12 @@ def _request(protocol: int, targets: list[FlowTarget]) -> Message:
         flags |= _BY_PORT
     ends = _nested(_ADDRESSES, address)
     ends += _nested(_PORTS, attribute(_PROTOCOL, bytes([protocol])) + port)
-    asked = _nested(_ORIGINAL, ends)
-    asked += _nested(_FILTER, attribute(_ORIGINAL, struct.pack("=I", flags)))
+    query = _nested(_ORIGINAL, ends)
+    query += _nested(_FILTER, attribute(_ORIGINAL, struct.pack("=I", flags)))
     if protocol == TCP:
-        asked += attribute(_STATUS, struct.pack("!I", 0))
-        asked += attribute(_STATUS_MASK, struct.pack("!I", _IS_ANSWERED))
-    return message(_GET, 0, _FAMILY, asked)
+        query += attribute(_STATUS, struct.pack("!I", 0))
+        query += attribute(_STATUS_MASK, struct.pack("!I", _IS_ANSWERED))
+    return message(_GET, 0, _FAMILY, query)
 
 
 def _nested(number: int, value: bytes) -> bytes:
@@ -240,14 +250,14 @@ def _packed(port: int) -> bytes:
 
 
 def _drops(protocol: int, answers: Iterable[bytes], is_astray: IsAstray) -> Iterator[Message]:
-    """Requests to drop those of the listed flows that are astray."""
-    for answer in answers:
-        length, address, number, port, reply_length, backend = _ENDS.unpack_from(answer, _ENDS_AT)
-        # Other lengths belong to other protocols, and to other programs' zones.
+    """Yield a delete request for each stale flow in a dump."""
+    for response in answers:
+        length, address, number, port, reply_length, backend = _ENDS.unpack_from(response, _ENDS_AT)
+        # Other lengths belong to other protocols or to third-party conntrack zones.
         if number != protocol or not length == reply_length == _ENDS_BYTES:
             continue
         if is_astray(address, port, backend):
-            parts = dict(attributes(answer[_ENDS_AT:]))
+            parts = dict(attributes(response[_ENDS_AT:]))
             if protocol != TCP or _is_unanswered(parts[_STATE]):
                 yield message(_DELETE, 0, _FAMILY, _key(parts))
 
@@ -257,7 +267,7 @@ def _is_unanswered(state: bytes) -> bool:
 
 
 def _judge(targets: list[FlowTarget]) -> IsAstray:
-    own = _own_addresses() if any(target.address is None for target in targets) else frozenset()
+    local = _own_addresses() if any(target.address is None for target in targets) else frozenset()
     backends = {
         (
             target.address and socket.inet_aton(target.address),
@@ -267,17 +277,19 @@ def _judge(targets: list[FlowTarget]) -> IsAstray:
     }
 
     @functools.cache
-    def is_astray(address: bytes, port: bytes, backend: bytes) -> bool:
-        addresses = (address, None) if address in own else (address,)
-        keys = ((each, number) for each in addresses for number in (port, None))
+    def is_stale(address: bytes, port: bytes, backend: bytes) -> bool:
+        addresses = (address, None) if address in local else (address,)
+        keys = ((candidate, number) for candidate in addresses for number in (port, None))
         return any(backend not in backends.get(key, (backend,)) for key in keys)
 
-    return is_astray
+    return is_stale
 
 
 def _own_addresses() -> frozenset[bytes]:
-    """Those of the namespace, but for loopback addresses."""
+    """Return the addresses of the current namespace, excluding loopback addresses."""
     with Netlink() as netlink:
-        answers = netlink.dump(message(_GET_ADDRESS, 0, _ADDRESS_FAMILY))
-    parts = (dict(attributes(answer[HEADER_BYTES + len(_ADDRESS_FAMILY) :])) for answer in answers)
-    return frozenset(each[_LOCAL] for each in parts if each[_LOCAL][0] != 127)
+        responses = netlink.dump(message(_GET_ADDRESS, 0, _ADDRESS_FAMILY))
+    parts = (
+        dict(attributes(response[HEADER_BYTES + len(_ADDRESS_FAMILY) :])) for response in responses
+    )
+    return frozenset(attrs[_LOCAL] for attrs in parts if attrs[_LOCAL][0] != 127)

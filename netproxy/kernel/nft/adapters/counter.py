@@ -1,8 +1,8 @@
-"""Reads one counter of an nftables table by its name.
+"""Reads a named nftables counter directly over netlink.
 
-libnftables would first read all rules and elements of the namespace, which takes 17 ms of CPU with
-a thousand virtual addresses, and each change reads a counter first. The message is small and fixed
-(linux/netfilter/nf_tables.h).
+libnftables would first load all rules and elements in the namespace, which takes 17 ms of CPU with
+a thousand virtual IPs, and every update starts by reading a counter. The netlink message is small
+and has a fixed format (linux/netfilter/nf_tables.h).
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ _PACKETS = 2  # NFTA_COUNTER_PACKETS
 
 
 def packets(table: str, counter: str) -> int:
-    """The number of packets that it has counted in the calling thread's namespace; 0 if there is
-    no such counter. Raises OSError."""
+    """Return a counter's packet count, or 0 if the counter does not exist.
+
+    Operates on the calling thread's namespace. Raises OSError.
+    """
     texts = ((_TABLE, table), (_NAME, counter))
-    asked = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
+    query = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
     netlink = Netlink(NETLINK_NETFILTER)
     try:
-        answer = netlink.get(message(_GET_OBJECT, 0, _FAMILY, asked + attribute(_TYPE, _COUNTER)))
+        response = netlink.get(message(_GET_OBJECT, 0, _FAMILY, query + attribute(_TYPE, _COUNTER)))
     finally:
         netlink.close()
-    if answer is None:
+    if response is None:
         return 0
-    data = dict(attributes(answer[HEADER_BYTES + len(_FAMILY) :])).get(_DATA, b"")
+    data = dict(attributes(response[HEADER_BYTES + len(_FAMILY) :])).get(_DATA, b"")
     return int.from_bytes(dict(attributes(data)).get(_PACKETS, b""), "big")

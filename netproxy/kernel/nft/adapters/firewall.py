@@ -1,4 +1,4 @@
-"""Reads the rules of other programs whenever any rule has changed; see `core.firewall`."""
+"""Inspects third-party nftables rules whenever the ruleset changes; see `core.firewall`."""
 
 from __future__ import annotations
 
@@ -25,33 +25,35 @@ _LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 
 
 class Firewall:
-    """That of the namespace that the calling thread is in, which must always be the same."""
+    """The firewall of the calling thread's namespace. All calls must use the same namespace."""
 
     def __init__(self, nft: Nft) -> None:
         self._nft = nft
         self._known: tuple[bytes, str] | None = None
 
     def why_it_needs_all(self) -> str:
-        """Why its rules must see every forwarded connection, in words; "" if they needn't. Blocks.
-        Raises OSError."""
+        """Return why the firewall must see every forwarded connection, or "" if it does not.
+
+        Blocks. Raises OSError.
+        """
         if _LEGACY_TABLES.exists() and _LEGACY_TABLES.read_text().strip():
-            return "the rules of iptables-legacy can't be read"
+            return "cannot read iptables-legacy rules"
         generation = _generation()
         if self._known is None or self._known[0] != generation:
             try:
                 self._known = generation, self._read()
             except (NftFailed, ValueError, LookupError, msgspec.DecodeError) as error:
-                self._known = generation, f"its rules can't be read: {error}"
+                self._known = generation, f"failed to read firewall rules: {error}"
         return self._known[1]
 
     def _read(self) -> str:
         tables = foreign_tables(self._nft.run("list tables"))
-        listed = (self._nft.run(f"list table {table}", is_terse=True) for table in tables)
-        return next(filter(None, map(rule_that_needs_all, listed)), "")
+        listings = (self._nft.run(f"list table {table}", is_terse=True) for table in tables)
+        return next(filter(None, map(rule_that_needs_all, listings)), "")
 
 
 def _generation() -> bytes:
-    """It changes with each transaction of nftables."""
+    """Return the ruleset generation, which changes with every nftables transaction."""
     with Netlink(NETLINK_NETFILTER) as netlink:
-        answer = netlink.get(message(_GET_GENERATION, 0, _FAMILY)) or b""
-    return dict(attributes(answer[HEADER_BYTES + len(_FAMILY) :]))[_GENERATION]
+        response = netlink.get(message(_GET_GENERATION, 0, _FAMILY)) or b""
+    return dict(attributes(response[HEADER_BYTES + len(_FAMILY) :]))[_GENERATION]

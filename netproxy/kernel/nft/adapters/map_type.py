@@ -1,10 +1,9 @@
-"""Finds out how this machine's libnftables must be given the map of backends, which has numbers as
-keys.
+"""Detects how the backend map, which has integer keys, must be declared for this libnftables.
 
-The kernel draws numbers in the machine's byte order. libnftables 1.1.7 writes the keys of a map
-declared by `typeof numgen` in network order, without an error, and only the number 0 is ever found;
-1.0.6 refuses the other declaration. So one element is written in a new namespace, and read back
-from the kernel.
+The kernel generates numbers in host byte order. libnftables 1.1.7 silently writes the keys of a map
+declared with `typeof numgen` in network byte order, so only key 0 ever matches. Version 1.0.6
+rejects the alternative declaration. To find out which works, this module writes one element in a
+new namespace and reads it back from the kernel.
 """
 
 from __future__ import annotations
@@ -38,19 +37,25 @@ _NUMBER, _ADDRESS = 8193, "192.0.2.1"
 
 @functools.cache
 def map_type() -> str:
-    """The one of `MAP_TYPES` that works here. Blocks for some 50 ms, the first time.
+    """Return the entry of `MAP_TYPES` that works on this host.
 
-    Raises OSError, and Rejected if libnftables is missing or none works.
+    The first call blocks for about 50 ms.
+
+    Raises:
+        Rejected: libnftables is not installed, or no declaration works.
+        OSError: A system call failed.
     """
     nft = Nft()
-    for declared in MAP_TYPES:
-        if run_in_new(functools.partial(_works, nft, declared)):
-            return declared
-    raise Rejected("this version of libnftables stores maps of numbers in no way that works")
+    for declaration in MAP_TYPES:
+        if run_in_new(functools.partial(_works, nft, declaration)):
+            return declaration
+    raise Rejected(
+        "unsupported libnftables version: maps with integer keys are not stored correctly"
+    )
 
 
 def _works(nft: Nft, declared: str) -> bool:
-    """Whether a number is stored as the kernel draws it, and listed as it was written."""
+    """Return whether a key is stored in host byte order and listed unchanged."""
     lines = (
         f"table ip {_PROBE} {{",
         f"{map_of(declared)}  chain drawing {{ }}",
@@ -61,7 +66,7 @@ def _works(nft: Nft, declared: str) -> bool:
     try:
         nft.run("\n".join(lines) + "\n")
         listing = nft.read(_PROBE)
-        assert listing is not None, "it was made just now"
+        assert listing is not None, "the probe table was just created"
         is_listed = read_backends(listing.elements["backends"]) == {_NUMBER: _ADDRESS}
     except (NftFailed, Unfamiliar):
         return False
@@ -69,15 +74,15 @@ def _works(nft: Nft, declared: str) -> bool:
 
 
 def _stored_keys() -> Iterator[bytes]:
-    """The keys of the map, as the kernel compares them."""
+    """Yield the raw keys of the probe map, as stored in the kernel."""
     texts = ((_TABLE, _PROBE), (_SET, "backends"))
-    asked = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
+    query = b"".join(attribute(number, text.encode() + b"\0") for number, text in texts)
     netlink = Netlink(NETLINK_NETFILTER)
     try:
-        answers = netlink.dump(message(_GET_ELEMENTS, 0, _FAMILY, asked))
+        responses = netlink.dump(message(_GET_ELEMENTS, 0, _FAMILY, query))
     finally:
         netlink.close()
-    for answer in answers:
-        listed = dict(attributes(answer[HEADER_BYTES + len(_FAMILY) :]))[_ELEMENTS]
-        for _, element in attributes(listed):
+    for response in responses:
+        elements = dict(attributes(response[HEADER_BYTES + len(_FAMILY) :]))[_ELEMENTS]
+        for _, element in attributes(elements):
             yield dict(attributes(dict(attributes(element))[_KEY]))[_VALUE]

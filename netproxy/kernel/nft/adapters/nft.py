@@ -1,9 +1,9 @@
-"""Transactions of nftables, by libnftables: no process is started, and no output parsed but JSON.
+"""nftables transactions through libnftables, without subprocesses and with JSON output only.
 
-All functions block and work on the namespace that the calling thread is in. A transaction waits
-some 16 ms for the kernel, whatever its size. Only one runs at a time: the library may have a
-context per thread, but it looks names up with functions whose buffers the whole process shares
-(strtok, getprotobyname), and two threads at once end in wrong rules or a crash.
+All functions block and operate on the calling thread's network namespace. A transaction waits about
+16 ms for the kernel, regardless of its size. Transactions are serialized. Even with a context per
+thread, the library resolves names using functions that are not thread-safe (strtok,
+getprotobyname), so concurrent calls produce wrong rules or crash.
 """
 
 from __future__ import annotations
@@ -28,14 +28,15 @@ LIBRARY = "libnftables.so.1"
 _JSON, _NUMERIC_PROTOCOLS, _TERSE = 1 << 4, 1 << 7, 1 << 11
 _POSITION = re.compile(r"\S+:(\d+):\d+")
 _LOCK = threading.Lock()
-# Characters of an error, and of the line that it is in: a line may list thousands of elements.
+# Maximum length of an error message and of the line it quotes. A line can list thousands of
+# elements.
 ERROR_LIMIT = 500
 
 
 class NftFailed(Retryable):
-    """The kernel or libnftables refused a transaction, and did nothing of it.
+    """The kernel or libnftables rejected a transaction, and none of it was applied.
 
-    `line` is the offending line, "" if it is unknown.
+    `line` is the offending line, or "" if unknown.
     """
 
     def __init__(self, message: str, line: str = "") -> None:
@@ -44,28 +45,31 @@ class NftFailed(Retryable):
 
 
 class Nft:
-    """The library. Raises Rejected if it is missing."""
+    """A wrapper for libnftables. Raises Rejected if the library is not installed."""
 
     def __init__(self, library: str = LIBRARY) -> None:
         try:
             self._library = ctypes.CDLL(library)
         except OSError as error:
             raise Rejected(
-                f"{library} can't be loaded ({error}); install it: apt-get install libnftables1"
+                f"failed to load {library} ({error}); install it with: apt-get install libnftables1"
             ) from None
         self._library.nft_ctx_new.restype = ctypes.c_void_p
         self._library.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
         self._library.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
 
     def run(self, script: str, *, is_terse: bool = False) -> str:
-        """Run all commands of the script, or none; returns their output as JSON, if `is_terse`
-        without the elements of sets. Raises NftFailed."""
+        """Run a script atomically and return its output as JSON.
+
+        If `terse` is set, set elements are omitted from the output. Raises NftFailed.
+        """
         library = self._library
         with _LOCK:
-            # A context has a socket, which belongs to this thread's namespace: none is kept.
+            # Contexts are not reused, because each has a socket bound to the creating thread's
+            # namespace.
             context = ctypes.c_void_p(library.nft_ctx_new(0))
             if not context:
-                raise NftFailed("libnftables has no room for a context")
+                raise NftFailed("failed to allocate a libnftables context")
             try:
                 library.nft_ctx_buffer_output(context)
                 library.nft_ctx_buffer_error(context)
@@ -79,18 +83,20 @@ class Nft:
                 library.nft_ctx_free(context)
 
     def read(self, table: str) -> Listing | None:
-        """The content of an IPv4 table; None if there is none. Raises NftFailed."""
+        """Return the contents of an IPv4 table, or None if it does not exist. Raises NftFailed."""
         text = self._list(f"table ip {table}")
         return None if text is None else read_listing(text)
 
     def read_counters(self, table: str) -> Listing | None:
-        """The same of a table's counters alone."""
+        """Return only the counters of an IPv4 table, or None if it does not exist."""
         text = self._list(f"counters table ip {table}")
         return None if text is None else read_listing(text)
 
     def forward_drops(self, interface: str) -> tuple[DropsForwarded, ...]:
-        """The chains that drop forwarded packets by default, in tables without rules about
-        `interface`. Raises NftFailed."""
+        """Return the forward chains with a drop policy, in tables that never mention `interface`.
+
+        Raises NftFailed.
+        """
         return tuple(
             drop
             for drop in read_forward_drops(self.run("list chains"))
@@ -98,12 +104,14 @@ class Nft:
         )
 
     def pass_docker(self, interfaces: Iterable[str]) -> None:
-        """Have Docker's firewall, if there is one, accept what is forwarded from or to these
-        interfaces. Raises NftFailed."""
+        """Allow forwarding to and from the interfaces in Docker's firewall, if it exists.
+
+        Raises NftFailed.
+        """
         self._change_docker(docker.passing, interfaces)
 
     def leave_docker(self, interfaces: Iterable[str]) -> None:
-        """Undo that. Raises NftFailed."""
+        """Remove the rules that `add_docker_rules` added. Raises NftFailed."""
         self._change_docker(docker.removing, interfaces)
 
     def _change_docker(
@@ -114,16 +122,18 @@ class Nft:
             self.run(script)
 
     def has(self, table: str) -> bool:
-        """Whether there is such an IPv4 table. Raises NftFailed."""
+        """Return whether an IPv4 table exists. Raises NftFailed."""
         return self._list(f"counters table ip {table}") is not None
 
     def delete(self, table: str) -> None:
-        """Delete an IPv4 table with all that is in it; idempotent. Raises NftFailed."""
+        """Delete an IPv4 table and its contents. Idempotent. Raises NftFailed."""
         if self.has(table):
             self.run(f"delete table ip {table}")
 
     def _run_file(self, context: ctypes.c_void_p, script: str) -> int:
-        """Run a file in memory: for text in a buffer, libnftables doesn't report the line."""
+        """Run a script from an in-memory file, since libnftables reports no line numbers for
+        buffers.
+        """
         fd = os.memfd_create("skep.nft", os.MFD_CLOEXEC)
         with open(fd, "wb") as file:
             file.write(script.encode())
@@ -141,9 +151,12 @@ class Nft:
 
 
 def _failure(text: str, script: str) -> NftFailed:
-    """From libnftables' output: the position, the error, the line, and a pointer below it."""
+    """Build an exception from libnftables' error output.
+
+    The output consists of the position, the message, the offending line and a marker below it.
+    """
     first = text.partition("\n")[0][:ERROR_LIMIT]
-    reason = first.partition("Error: ")[2] or first or "failed without a reason"
+    reason = first.partition("Error: ")[2] or first or "unknown error"
     position = _POSITION.match(first)
     lines = script.splitlines()
     if position is None or not 0 < int(position[1]) <= len(lines):

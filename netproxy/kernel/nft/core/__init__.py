@@ -1,1 +1,1 @@
-"""Writes the text of nftables' transactions, and reads listed tables."""
+"""Generates nftables scripts and parses table listings."""

@@ -1,6 +1,7 @@
-"""Docker's firewall drops what a machine forwards, except for Docker's own networks and what a
-chain for the rules of others accepts. iptables has to read that chain as well, and refuses to if it
-has more than simple rules.
+"""Rules that let Skep's traffic through Docker's firewall.
+
+Docker drops all forwarded packets except for its own networks and whatever the DOCKER-USER chain
+accepts. iptables must be able to read that chain too, so it can contain only simple rules.
 """
 
 from __future__ import annotations
@@ -14,16 +15,22 @@ CHAIN = "ip filter DOCKER-USER"
 
 
 def passing(text: str, interfaces: Iterable[str]) -> str:
-    """The commands that are missing for the chain to accept what enters or leaves by these
-    interfaces. `text` is the listed chain."""
+    """Return the commands that add the missing accept rules for the given interfaces.
+
+    `text` is the JSON listing of the chain.
+    """
     rules = list(_rules(text))
     present = {_accepted(rule) for rule in rules}
-    # The user's own rules come first, since they may be there to drop something. Docker's last rule
-    # ends the chain.
-    ends = bool(rules) and rules[-1]["expr"][-1] == {"return": None}
-    place = f"insert rule {CHAIN} position {rules[-1]['handle']}" if ends else f"add rule {CHAIN}"
+    # Keep the user's rules first, since they may be meant to drop traffic. Docker's last rule
+    # returns from the chain.
+    ends_with_return = bool(rules) and rules[-1]["expr"][-1] == {"return": None}
+    command = (
+        f"insert rule {CHAIN} position {rules[-1]['handle']}"
+        if ends_with_return
+        else f"add rule {CHAIN}"
+    )
     return "".join(
-        f'{place} {key} "{name}" accept\n'
+        f'{command} {key} "{name}" accept\n'
         for name in interfaces
         for key in ("iifname", "oifname")
         if (key, name) not in present
@@ -31,7 +38,7 @@ def passing(text: str, interfaces: Iterable[str]) -> str:
 
 
 def removing(text: str, interfaces: Iterable[str]) -> str:
-    """The commands that remove these rules again."""
+    """Return the commands that delete the accept rules for the given interfaces."""
     names = set(interfaces)
     return "".join(
         f"delete rule {CHAIN} handle {rule['handle']}\n"
@@ -45,8 +52,8 @@ def _rules(text: str) -> Iterator[dict[str, Any]]:
 
 
 def _accepted(rule: dict[str, Any]) -> tuple[str, str]:
-    """The direction and the interface of which a rule accepts everything; empty for others."""
-    match [each for each in rule["expr"] if "counter" not in each]:
+    """Return the direction and interface that a rule accepts unconditionally, or empty strings."""
+    match [expression for expression in rule["expr"] if "counter" not in expression]:
         case [
             {"match": {"op": "==", "left": {"meta": {"key": str(key)}}, "right": str(name)}},
             {"accept": None},

@@ -1,9 +1,9 @@
-"""Finds rules of other programs that must see every forwarded connection.
+"""Detects third-party rules that must see every forwarded connection.
 
-Most rules treat all connections of one client to one port alike. Some don't: they limit their
-number or rate, log or mark them, hand them to a program, or look at the client's port. Only what is
-known to be of the first kind passes for it. The names are those of libnftables-json(5) and
-iptables-extensions(8).
+Most rules treat all connections from one client to one port the same way. Others limit their number
+or rate, log or mark them, queue them to user space, or match on the source port. A rule is
+considered uniform only if all of its statements are on an allowlist. The names come from
+libnftables-json(5) and iptables-extensions(8).
 """
 
 from __future__ import annotations
@@ -22,13 +22,15 @@ _ALIKE_OF_IPTABLES = frozenset(
     | {"udp", "DNAT", "MASQUERADE", "REDIRECT", "REJECT", "SNAT"}
 )
 _VARYING = frozenset({"numgen", "jhash", "symhash"})
-# Forwarded packets don't come here.
+# Forwarded packets do not traverse these hooks.
 _LOCAL_HOOKS = ("input", "output")
 
 
 def foreign_tables(listed: str) -> list[str]:
-    """Family and name of the listed tables that packets of IPv4 may meet, except Skep's own. Raises
-    as `read_listing`."""
+    """Return the family and name of each third-party table that IPv4 packets can traverse.
+
+    Raises the same errors as `read_listing`.
+    """
     return [
         f"{body['family']} {body['name']}"
         for kind, body in items_of(listed)
@@ -39,20 +41,22 @@ def foreign_tables(listed: str) -> list[str]:
 
 
 def rule_that_needs_all(listed: str) -> str:
-    """The first such rule of a listed table, in words; "" if it has none. Raises as
-    `read_listing`."""
+    """Describe the first rule in a table that must see every connection, or return "".
+
+    Raises the same errors as `read_listing`.
+    """
     items = list(items_of(listed))
     local = {b["name"] for kind, b in items if kind == "chain" and b.get("hook") in _LOCAL_HOOKS}
     for kind, body in items:
         if kind == "rule" and body["chain"] not in local:
             for word in _unknown(body["expr"]):
-                return f"table {body['family']} {body['table']}, chain {body['chain']} has {word}"
+                return f"table {body['family']} {body['table']}, chain {body['chain']} uses {word}"
     return ""
 
 
 def _unknown(statements: list[Any]) -> Iterator[str]:
     for statement in statements:
-        # Older releases give iptables' extensions no name, or as text.
+        # Older versions list iptables extensions without a name, or as plain text.
         pairs = statement.items() if isinstance(statement, dict) else [(str(statement), None)]
         for word, body in pairs:
             if word == "xt" and isinstance(body, dict):
@@ -72,5 +76,5 @@ def _varying(part: Any) -> Iterator[str]:
             yield "sport"
         part = list(part.values())
     if isinstance(part, list):
-        for each in part:
-            yield from _varying(each)
+        for child in part:
+            yield from _varying(child)

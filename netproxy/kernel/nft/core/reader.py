@@ -1,7 +1,7 @@
-"""Reads tables that libnftables lists as JSON.
+"""Parses the JSON table listings of libnftables.
 
-A table that differs from what Skep writes is replaced as a whole, so readers return None or raise
-Unfamiliar rather than guess.
+A table that differs from what Skep writes is replaced entirely, so the parsers return None or raise
+UnexpectedRuleset rather than guess.
 """
 
 from __future__ import annotations
@@ -14,28 +14,33 @@ import msgspec
 
 
 class Unfamiliar(Exception):
-    """The table holds something that this release of Skep doesn't write."""
+    """The table contains something that this release of Skep does not write."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """One table: its rules by chain, its elements by map or set, and its counters."""
+    """The contents of one table: rules by chain, elements by map or set, and counters."""
 
     rules: Mapping[str, list[Any]]
-    """Chain to the expressions of its rules, if any."""
+    """The expressions of each rule, keyed by chain. The list is empty for an empty chain."""
     elements: Mapping[str, list[Any]]
     counters: Mapping[str, tuple[int, int]]
     """Packets and bytes."""
     base_chains: frozenset[str] = frozenset()
-    """Chains that are attached to a hook of the kernel's."""
+    """The chains that are attached to a netfilter hook."""
 
     def base_rule_count(self) -> int:
-        """The number of rules in the base chains."""
+        """Return the number of rules in the base chains."""
         return sum(len(self.rules[chain]) for chain in self.base_chains)
 
 
 def read_listing(text: str) -> Listing:
-    """A listed table in libnftables' JSON. Raises msgspec.DecodeError, KeyError for other JSON."""
+    """Parse a table listing in libnftables' JSON format.
+
+    Raises:
+        msgspec.DecodeError: The text is not valid JSON.
+        KeyError: The JSON is not a listing.
+    """
     rules: dict[str, list[Any]] = {}
     elements: dict[str, list[Any]] = {}
     counters: dict[str, tuple[int, int]] = {}
@@ -64,7 +69,10 @@ class DropsForwarded:
 
 
 def read_forward_drops(text: str) -> tuple[DropsForwarded, ...]:
-    """Such chains for IPv4 packets among the listed ones. Raises as `read_listing`."""
+    """Return the IPv4 forward chains in a listing that have a drop policy.
+
+    Raises the same errors as `read_listing`.
+    """
     return tuple(
         DropsForwarded(body["family"], body["table"], body["name"])
         for kind, body in items_of(text)
@@ -76,34 +84,36 @@ def read_forward_drops(text: str) -> tuple[DropsForwarded, ...]:
 
 
 def items_of(text: str) -> Iterator[tuple[str, Any]]:
-    """The kind and the content of each listed item. Raises msgspec.DecodeError, KeyError for other
-    JSON."""
+    """Yield the kind and body of each item in a listing.
+
+    Raises the same errors as `read_listing`.
+    """
     for item in msgspec.json.decode(text)["nftables"]:
         yield from item.items()
 
 
 def key_of(element: Any) -> tuple[Any, ...]:
-    """A key of a map as a tuple of its parts."""
+    """Return the components of a map key as a tuple."""
     if isinstance(element, dict):
         if "concat" not in element:
-            raise Unfamiliar(f"an element {element!r}")
+            raise Unfamiliar(f"unexpected element {element!r}")
         return tuple(element["concat"])
     return (element,)
 
 
 def subnet_of(element: Any) -> str:
-    """An element of a set of subnets, as a.b.c.d/n."""
+    """Return an element of a subnet set in CIDR notation."""
     if isinstance(element, str):
         return f"{element}/32"
     match element:
         case {"prefix": {"addr": str(address), "len": int(length)}}:
             return f"{address}/{length}"
-    raise Unfamiliar(f"a subnet {element!r}")
+    raise Unfamiliar(f"unexpected subnet {element!r}")
 
 
 def target_of(verdict: Any) -> str:
-    """The chain that an element of a verdict map leads to."""
+    """Return the chain that a verdict map element jumps to."""
     match verdict:
         case {"goto": {"target": str(chain)}}:
             return chain
-    raise Unfamiliar(f"a verdict {verdict!r}")
+    raise Unfamiliar(f"unexpected verdict {verdict!r}")

@@ -1,23 +1,25 @@
-"""Exact round robin over changing backends, without a moment in which connections fail.
+"""Exact round-robin load balancing that updates backends without failing connections.
 
-All services of a table share one map, `backends`, from numbers to addresses. The only rule of a
-service's chain draws the next number of its run, and sends the connection to the address there:
+All services in a table share one map, `backends`, from numbers to addresses. Each service's chain
+has a single rule, which generates the next number in the service's range and forwards the
+connection to the address mapped to it:
 
     dnat to numgen inc mod 3 offset 8192 map @backends
 
-A packet that is in a chain while a transaction is committed continues in the old chain, but sees
-the new map. If the old run were gone from the map, the packet would pass untranslated, and the
-kernel would remember that for its connection. So a new run is written beside the old one, which is
-removed with the next transaction. For this each service has a block of numbers with two halves.
+A packet that is traversing a chain when a transaction commits continues in the old chain but sees
+the new map. If the old range had been removed from the map, the packet would pass untranslated, and
+conntrack would keep its connection that way. A new range is therefore written next to the old one,
+which is removed by the next transaction. For this purpose, each service has a block of numbers with
+two halves.
 
-Writing a long run again for each change would take 20 ms of processor time per thousand backends.
-It is changed in place: a removed backend is replaced by a new one or by the last one, and numbers
-beyond the new end stay for one more transaction. A packet that looks up a number between the
-kernel's removal of the old address and its addition of the new one is dropped by the guard, and its
-sender repeats it.
+Rewriting a long range on every change would cost 20 ms of CPU time per thousand backends, so long
+ranges are updated in place. A removed backend is replaced by a new one or by the last one, and
+numbers past the new end remain for one more transaction. If a packet looks up a number after the
+kernel has removed the old address but before it has added the new one, the guard drops the packet
+and the sender retransmits it.
 
-Named maps also keep transactions of several threads apart: libnftables numbers nameless ones by one
-counter for the whole process.
+Named maps also isolate transactions on different threads, because libnftables numbers anonymous
+maps with a process-wide counter.
 """
 
 from __future__ import annotations
@@ -29,29 +31,29 @@ from typing import Any, Generic, TypeVar
 from skep.netproxy.kernel.nft.core import writer
 from skep.netproxy.kernel.nft.core.reader import Unfamiliar
 
-# Far more than any service has had. A block has two halves of this size.
+# Far more backends than any service has had. A block consists of two halves of this size.
 BACKEND_LIMIT = 4096
 BLOCK = 2 * BACKEND_LIMIT
-# Runs of at least this length are changed in place.
+# Ranges of at least this length are updated in place.
 IN_PLACE_FROM = 64
 # Numbers, and the sum of offset and modulus, must fit into 32 bits.
 BLOCK_LIMIT = 2**32 // BLOCK - 1
 
-# Declarations of the map. Each works only with some versions of libnftables, and the first one that
-# does is used. Another order would replace the tables of running nodes.
+# Possible declarations of the map. Each works only with some libnftables versions, and the first
+# that works is used. Changing the order would replace the tables on running nodes.
 MAP_TYPES = ("typeof numgen inc mod 2 : ip daddr", "type mark : ipv4_addr")
 
 K = TypeVar("K", bound=Hashable)
 
 
 def map_of(map_type: str) -> str:
-    """The declaration of the map of backends."""
+    """Return the declaration of the backend map."""
     return f"  map backends {{\n    {map_type}\n  }}\n"
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The backends of one service, and the port there (None: the original one)."""
+    """The backends of one service and their port. A `port` of None keeps the original port."""
 
     backends: tuple[str, ...]
     port: int | None = None
@@ -59,7 +61,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Drawn:
-    """The numbers that a service's rule draws from, and the port that it sets."""
+    """The range of numbers that a service's rule generates, and the target port that it sets."""
 
     offset: int
     count: int
@@ -67,53 +69,57 @@ class Drawn:
 
     @property
     def numbers(self) -> range:
-        """All numbers of the run."""
+        """All numbers in the range."""
         return range(self.offset, self.offset + self.count)
 
     def rule(self) -> str:
-        """The rule for nftables."""
+        """Return the nftables DNAT rule."""
         port = "" if self.port is None else f" : {self.port}"
         return f"dnat to numgen inc mod {self.count} offset {self.offset} map @backends{port}"
 
 
 @dataclass(frozen=True)
 class Rotations(Generic[K]):
-    """The runs of a table's services, and the contents of its map. The next change removes the
-    numbers `left`, which no rule draws any more."""
+    """The round-robin state of a table."""
 
     drawn: Mapping[K, Drawn] = field(default_factory=dict)
+    """The number range of each service."""
     elements: Mapping[int, str] = field(default_factory=dict)
+    """The contents of the backend map."""
     left: frozenset[int] = frozenset()
+    """Numbers that no rule generates anymore. The next change removes them."""
 
     def target(self, key: K) -> Target | None:
-        """A service's target; None if the table doesn't have the service."""
-        drawn = self.drawn.get(key)
-        if drawn is None:
+        """Return a service's target, or None if the service is not in the table."""
+        numgen = self.drawn.get(key)
+        if numgen is None:
             return None
-        return Target(tuple(map(self.elements.__getitem__, drawn.numbers)), drawn.port)
+        return Target(tuple(map(self.elements.__getitem__, numgen.numbers)), numgen.port)
 
     def check_invariants(self) -> None:
-        """Each run is complete, begins at a half, and has a block of its own."""
-        blocks = [drawn.offset // BLOCK for drawn in self.drawn.values()]
+        """Assert that each range is complete, aligned to a half block, and alone in its block."""
+        blocks = [numgen.offset // BLOCK for numgen in self.drawn.values()]
         assert len(set(blocks)) == len(blocks), "two services in one block"
-        for key, drawn in self.drawn.items():
-            assert drawn.offset % BACKEND_LIMIT == 0, (key, drawn)
-            assert 0 < drawn.count <= BACKEND_LIMIT, (key, drawn)
+        for key, numgen in self.drawn.items():
+            assert numgen.offset % BACKEND_LIMIT == 0, (key, numgen)
+            assert 0 < numgen.count <= BACKEND_LIMIT, (key, numgen)
             assert self.target(key) is not None
-        in_use = {number for drawn in self.drawn.values() for number in drawn.numbers}
+        in_use = {number for numgen in self.drawn.values() for number in numgen.numbers}
         assert self.left == self.elements.keys() - in_use
 
 
 def found(drawn: Mapping[K, Drawn], elements: Mapping[int, str]) -> Rotations[K]:
-    """The rotations that were read from a table."""
-    in_use = {number for each in drawn.values() for number in each.numbers}
+    """Build the round-robin state from the ranges and map elements read from a table."""
+    in_use = {number for numgen in drawn.values() for number in numgen.numbers}
     return Rotations(drawn, elements, frozenset(elements.keys() - in_use))
 
 
 @dataclass(frozen=True)
 class Turn(Generic[K]):
-    """The part of a transaction that concerns backends. The rules of services that are `updated` in
-    place stay as they are."""
+    """The part of a transaction that updates backends.
+
+    Services in `updated` are modified in place and keep their rules.
+    """
 
     after: Rotations[K]
     added: tuple[K, ...]
@@ -134,7 +140,10 @@ class Turn(Generic[K]):
         chain_of: Callable[[K], str],
         rules_of: Callable[[K, Drawn], tuple[str, ...]],
     ) -> list[str]:
-        """The lines about backends and chains. The caller adds those that jump to the chains."""
+        """Return the commands that update the backend map and the service chains.
+
+        The caller adds the commands that jump to the chains.
+        """
         lines = writer.delete_elements(table, "backends", map(str, self.taken))
         lines += writer.add_elements(
             table, "backends", (f"{number} : {address}" for number, address in self.put.items())
@@ -147,94 +156,105 @@ class Turn(Generic[K]):
         return lines
 
     def removal_lines(self, table: str, chain_of: Callable[[K], str]) -> list[str]:
-        """The lines that remove chains, to which nothing may jump any more."""
+        """Return the commands that delete chains. Nothing may still reference the chains."""
         return [f"delete chain ip {table} {chain_of(key)}" for key in self.removed]
 
 
 def turn(now: Rotations[K], wanted: Mapping[K, Target | None]) -> Turn[K]:
-    """The change that gives these services their targets, or removes them (None). Others stay.
-    Targets must have backends."""
-    taken = set(now.left)
-    drawn, left = dict(now.drawn), set[int]()
-    put: dict[int, str] = {}
+    """Plan the update that sets the targets of the given services.
+
+    A target of None removes the service, and any other target must have backends. Services that are
+    not listed stay unchanged.
+    """
+    to_delete = set(now.left)
+    ranges, stale = dict(now.drawn), set[int]()
+    to_add: dict[int, str] = {}
     added: list[K] = []
     changed: list[K] = []
     updated: list[K] = []
     removed: list[K] = []
-    # A block with leftovers isn't free, since late packets may still draw from it.
+    # A block with stale elements is not free, because in-flight packets may still use it.
     blocks = _free_blocks(now)
     for key, target in wanted.items():
         before, old = now.target(key), now.drawn.get(key)
         if target is None:
             if old is not None:
                 removed.append(key)
-                left.update(old.numbers)
-                del drawn[key]
+                stale.update(old.numbers)
+                del ranges[key]
             continue
         assert 0 < len(target.backends) <= BACKEND_LIMIT, (key, len(target.backends))
         count = len(target.backends)
         if before is None or old is None:
             added.append(key)
-            drawn[key] = Drawn(next(blocks) * BLOCK, count, target.port)
-            put.update(zip(drawn[key].numbers, target.backends, strict=True))
+            ranges[key] = Drawn(next(blocks) * BLOCK, count, target.port)
+            to_add.update(zip(ranges[key].numbers, target.backends, strict=True))
         elif _is_same(before, target):
             continue
         elif min(old.count, count) >= IN_PLACE_FROM:
-            drawn[key] = Drawn(old.offset, count, target.port)
-            run = zip(
-                drawn[key].numbers, _update_in_place(before.backends, target.backends), strict=True
+            ranges[key] = Drawn(old.offset, count, target.port)
+            new_elements = zip(
+                ranges[key].numbers, _update_in_place(before.backends, target.backends), strict=True
             )
-            stays = dict(zip(old.numbers, before.backends, strict=True))
-            put.update((number, address) for number, address in run if stays.get(number) != address)
-            left.update(old.numbers[count:])
-            (updated if drawn[key] == old else changed).append(key)
+            old_elements = dict(zip(old.numbers, before.backends, strict=True))
+            to_add.update(
+                (number, address)
+                for number, address in new_elements
+                if old_elements.get(number) != address
+            )
+            stale.update(old.numbers[count:])
+            (updated if ranges[key] == old else changed).append(key)
         else:
             changed.append(key)
-            drawn[key] = Drawn(old.offset ^ BACKEND_LIMIT, count, target.port)
-            put.update(zip(drawn[key].numbers, target.backends, strict=True))
-            left.update(old.numbers)
-    taken |= put.keys() & now.elements.keys()
+            ranges[key] = Drawn(old.offset ^ BACKEND_LIMIT, count, target.port)
+            to_add.update(zip(ranges[key].numbers, target.backends, strict=True))
+            stale.update(old.numbers)
+    to_delete |= to_add.keys() & now.elements.keys()
     elements = dict(now.elements)
-    for number in taken:
+    for number in to_delete:
         del elements[number]
-    elements.update(put)
+    elements.update(to_add)
     return Turn(
-        after=Rotations(drawn, elements, frozenset(left)),
+        after=Rotations(ranges, elements, frozenset(stale)),
         added=tuple(added),
         changed=tuple(changed),
         updated=tuple(updated),
         removed=tuple(removed),
-        put=put,
-        taken=tuple(sorted(taken)),
+        put=to_add,
+        taken=tuple(sorted(to_delete)),
     )
 
 
 def with_gone(now: Rotations[K], wanted: Mapping[K, Target]) -> dict[K, Target | None]:
-    """`wanted`, and the removal of all other services."""
+    """Return `desired` with a removal (None) added for every other service."""
     return {**dict.fromkeys(key for key in now.drawn if key not in wanted), **wanted}
 
 
 def _is_same(one: Target, other: Target) -> bool:
-    """Whether targets are equal in any order, which changes in place alter."""
+    """Return whether two targets are equal, ignoring backend order, which in-place updates
+    change.
+    """
     return one.port == other.port and sorted(one.backends) == sorted(other.backends)
 
 
 def _update_in_place(run: tuple[str, ...], backends: tuple[str, ...]) -> list[str]:
-    """The new run, in which as many backends as possible keep their number."""
-    stays, was = set(backends), set(run)
+    """Order the new backends so that as many as possible keep their number."""
+    desired, existing = set(backends), set(run)
     count = len(backends)
-    spare = iter([a for a in run[count:] if a in stays] + [a for a in backends if a not in was])
-    return [*(a if a in stays else next(spare) for a in run[:count]), *spare]
+    spare = iter(
+        [a for a in run[count:] if a in desired] + [a for a in backends if a not in existing]
+    )
+    return [*(a if a in desired else next(spare) for a in run[:count]), *spare]
 
 
 def _free_blocks(now: Rotations[K]) -> Iterator[int]:
-    """Lazily, since most changes need none."""
+    """Yield the free blocks lazily, since most changes need none."""
     used = {number // BLOCK for number in now.elements}
     yield from (block for block in range(BLOCK_LIMIT) if block not in used)
 
 
 def read_rule(expressions: list[Any]) -> Drawn:
-    """Read a service's rule. Raises Unfamiliar."""
+    """Parse a service's DNAT rule. Raises UnexpectedRuleset."""
     match expressions[-1] if expressions else None:
         case {
             "dnat": {
@@ -251,16 +271,16 @@ def read_rule(expressions: list[Any]) -> Drawn:
         }:
             port = rest.get("port")
             return Drawn(offset, count, port if isinstance(port, int) else None)
-    raise Unfamiliar(f"a rule {expressions!r}")
+    raise Unfamiliar(f"unexpected rule {expressions!r}")
 
 
 def read_backends(elements: list[Any]) -> dict[int, str]:
-    """Read the map of backends. Raises Unfamiliar."""
-    found: dict[int, str] = {}
+    """Parse the backend map. Raises UnexpectedRuleset."""
+    backends: dict[int, str] = {}
     for element in elements:
         match element:
             case [int(number), str(address)]:
-                found[number] = address
+                backends[number] = address
             case _:
-                raise Unfamiliar(f"a backend {element!r}")
-    return found
+                raise Unfamiliar(f"unexpected backend {element!r}")
+    return backends

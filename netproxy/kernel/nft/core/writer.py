@@ -1,7 +1,7 @@
-"""Writes scripts for nftables: names, and lines about the elements of maps and sets.
+"""Helpers for generating nftables scripts: table names, and commands for map and set elements.
 
-Protocols are written and read as numbers. For their names, libnftables calls libc functions that
-share one buffer among all threads, and many namespaces are changed in parallel.
+Protocols are written and read as numbers. To resolve protocol names, libnftables calls libc
+functions that share a buffer across threads, and many namespaces are updated in parallel.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ PROTOCOL_NUMBERS: Mapping[str, int] = {"tcp": TCP, "udp": UDP}
 PROTOCOL_NAMES: Mapping[int, str] = {number: name for name, number in PROTOCOL_NUMBERS.items()}
 
 STRAYS = "strays"
-# The names of the maps that lead to these chains say what they are for.
+# Targets of the guard maps: `stray` drops untranslated packets, and `refuse` rejects connections.
 GUARD_CHAINS = f"""\
   counter {STRAYS} {{ }}
   chain stray {{
@@ -28,9 +28,12 @@ GUARD_CHAINS = f"""\
 
 
 def table_name(kind: str, node: str) -> str:
-    """The name of a node's table. `kind` distinguishes the tables of one node in a namespace; a
-    character that nftables don't allow is written as its number."""
-    assert node, "a node has a name"
+    """Return the name of one of a node's tables.
+
+    `kind` distinguishes the node's tables within a namespace. Characters that nftables does not
+    allow are hex-escaped.
+    """
+    assert node, "node must not be empty"
     safe = "".join(
         c if c.isascii() and (c.isalnum() or c in "-.") else f"_{ord(c):x}_" for c in node
     )
@@ -38,13 +41,15 @@ def table_name(kind: str, node: str) -> str:
 
 
 def layout_mark(body: str) -> str:
-    """The name of an empty chain that identifies the text of a table, so that the table of
-    another release of Skep is recognized and replaced as a whole."""
+    """Return the name of an empty chain that encodes a hash of the table definition.
+
+    It lets Skep detect a table from another release and replace it entirely.
+    """
     return f"layout_{hashlib.sha256(body.encode()).hexdigest()[:12]}"
 
 
 def new_table(table: str, body: str) -> list[str]:
-    """Lines that make the table, in place of an existing one."""
+    """Return the commands that create a table, replacing any existing one."""
     return [
         f"table ip {table} {{ }}",
         f"delete table ip {table}",
@@ -56,13 +61,13 @@ def new_table(table: str, body: str) -> list[str]:
 
 
 def add_elements(table: str, name: str, elements: Iterable[str]) -> list[str]:
-    """Lines that add elements to a map or set; none for none."""
+    """Return the commands that add elements to a map or set, if there are any."""
     text = ", ".join(elements)
     return [f"add element ip {table} {name} {{ {text} }}"] if text else []
 
 
 def delete_elements(table: str, name: str, keys: Iterable[str]) -> list[str]:
-    """Lines that delete elements from a map or set; none for none."""
+    """Return the commands that delete elements from a map or set, if there are any."""
     text = ", ".join(keys)
     return [f"delete element ip {table} {name} {{ {text} }}"] if text else []
 
@@ -70,7 +75,7 @@ def delete_elements(table: str, name: str, keys: Iterable[str]) -> list[str]:
 def verdict_lines(
     table: str, name: str, now: Mapping[str, str], then: Mapping[str, str]
 ) -> list[str]:
-    """Lines that change a verdict map from `now` to `then`, both from keys to chains."""
+    """Return the commands that update a verdict map. Both mappings are from key to chain."""
     old = [key for key in sorted(now) if then.get(key) != now[key]]
     new = [key for key in sorted(then) if now.get(key) != then[key]]
     lines = delete_elements(table, name, old)

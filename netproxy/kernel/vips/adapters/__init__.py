@@ -1,1 +1,1 @@
-"""Puts virtual addresses into the kernel, and reads their counters."""
+"""Programs virtual IPs into the kernel and reads their counters."""

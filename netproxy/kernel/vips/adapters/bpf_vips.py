@@ -1,11 +1,11 @@
-"""Virtual addresses by BPF: the programs on the node's control group, and their maps.
+"""Virtual IPs in BPF mode: the programs on the node's cgroup, and their maps.
 
-Tasks join a folder below the control group `skep/<node>` of the v2 tree. The programs are attached
-to that group and keep the maps alive, so VIPs work while no netproxy runs, and the next one finds
-them.
+Tasks run in a child of the cgroup `skep/<node>` in the v2 hierarchy. The programs are attached to
+that cgroup and keep the maps alive, so VIPs keep working while netproxy is down and the next
+process can adopt them.
 
-A connect that began before a change returns may still reach a removed backend, as one a moment
-earlier would have; none that begins later does. Open connections continue.
+A connect call that starts before an update returns may still reach a removed backend, just as a
+slightly earlier call would have. Later calls never do. Established connections are not affected.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ from skep.netproxy.kernel.vips.core.scopes import (
 )
 from skep.netproxy.kernel.vips.core.slots import Slots
 
-# Folders with limits are beside it: with version 2, a group with processes can't have them. No task
-# has this name.
+# Cgroups with resource limits are siblings of this one, because in cgroup v2 a group that contains
+# processes cannot have such children. The name cannot collide with a task ID.
 TASKS_FOLDER = "net.tasks"
 ALL_ATTACH_TYPES = (*ATTACH_TYPES.values(), traffic.ATTACH_TYPE)
 
 
 def supported() -> str | None:
-    """None, or why this machine can't have VIPs by BPF, and what would help."""
+    """Return why this host cannot use BPF for VIPs and how to fix it, or None if it can."""
     root = cgroup.root()
     if root is None:
-        return "there is no cgroup v2 tree at /sys/fs/cgroup or /sys/fs/cgroup/unified"
+        return "cgroup v2 is not mounted at /sys/fs/cgroup or /sys/fs/cgroup/unified"
     if not os.access(root, os.W_OK):
-        return f"{root} can't be written to: netproxy must run as root, outside of containers"
+        return f"{root} is not writable: netproxy must run as root, outside of a container"
     probe = Assembler()
     probe.compute(Register.R1, "=", -errno.ECONNREFUSED)
     probe.call(Helper.SET_RETVAL)
@@ -57,42 +57,42 @@ def supported() -> str | None:
         fd = bpf.load_program("skep_probe", probe.assemble({}), ATTACH_TYPES[Kind.CONNECT4])
     except OSError as error:
         if error.errno == errno.EPERM:
-            return "bpf(2) is not permitted: netproxy needs CAP_BPF and CAP_NET_ADMIN (root)"
+            return "bpf(2) is not permitted: netproxy requires CAP_BPF and CAP_NET_ADMIN (root)"
         if error.errno == errno.ENOSYS:
-            return "this kernel has no bpf(2)"
+            return "this kernel does not support bpf(2)"
         if error.errno == errno.EINVAL:
-            return "this kernel is too old, or built without CONFIG_CGROUP_BPF: 5.18 is needed"
-        return f"a trial program could not be loaded: {error}"
+            return "Linux 5.18 or later with CONFIG_CGROUP_BPF is required"
+        return f"failed to load a probe program: {error}"
     os.close(fd)
     return None
 
 
 def folder_of(node: str) -> Path:
-    """The node's control group. Raises Rejected."""
+    """Return the path of the node's cgroup. Raises Rejected."""
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}", node):
-        raise Rejected(f"{node!r} can't be a node's name: it names a cgroup")
+        raise Rejected(f"invalid node name {node!r}: must be a valid cgroup name")
     if (root := cgroup.root()) is None:
-        raise Rejected("there is no cgroup v2 tree; `supported` says so")
+        raise Rejected("cgroup v2 is not mounted")
     return root / "skep" / node
 
 
 def remove(node: str) -> None:
-    """Detach a node's programs, of whatever version, and remove its control group.
+    """Detach a node's programs, from any release, and remove its cgroup.
 
-    Folders in which a process still lives stay. Idempotent. Raises OSError and Rejected.
+    Cgroups that still contain processes are left in place. Idempotent. Raises OSError or Rejected.
     """
-    folder = None if cgroup.root() is None else folder_of(node)
-    if folder is not None and folder.exists():
-        with cgroup.opened(folder) as fd:
+    directory = None if cgroup.root() is None else folder_of(node)
+    if directory is not None and directory.exists():
+        with cgroup.opened(directory) as fd:
             for program in cgroup.programs_on(fd, ALL_ATTACH_TYPES):
                 cgroup.detach(fd, program)
-        cgroup.remove(folder)
+        cgroup.remove(directory)
 
 
 class BpfVips:
-    """See `modes.VipMode`. Addresses are translated when a task connects, and not per packet.
+    """The BPF implementation of `modes.VipMode`, which translates at connect time, not per packet.
 
-    Every change is a handful of system calls, and takes well under a millisecond for one service.
+    Each update takes a few system calls, and well under a millisecond for one service.
     """
 
     name = "bpf"
@@ -105,30 +105,32 @@ class BpfVips:
         counts_traffic: bool = False,
         now_ns: Callable[[], int] = time.monotonic_ns,
     ) -> None:
-        """Take over what an earlier process has left, or begin. Raises Rejected and Retryable.
+        """Adopt the programs and maps of a previous process, or create them.
 
-        Programs of another version stay until `apply` has filled the maps of the new ones. Both run
-        until then: what the old one has turned into a backend is no VIP to the new one.
+        Programs from another release stay attached until `apply` has filled the new maps. Running
+        both is safe, because an address that the old program has translated to a backend is not a
+        VIP for the new program.
 
-        `now_ns` counts from the machine's start, since generations outlive this process.
+        `now_ns` must count from boot, since generations outlive this process. Raises Rejected or
+        Retryable.
         """
         self.folder = folder_of(node)
-        own = self.folder / TASKS_FOLDER
-        self.cgroup = str(own)
+        tasks_cgroup = self.folder / TASKS_FOLDER
+        self.cgroup = str(tasks_cgroup)
         self._now_ns = now_ns
         self._opened = contextlib.ExitStack()
         self._maps: dict[str, bpf.Map] = {}
-        self._outdated: list[cgroup.Attached] = []  # programs of other versions
-        # What the maps hold by our own doing; None: compare with what they really hold.
+        self._outdated: list[cgroup.Attached] = []  # programs from other releases
+        # The state last written to the maps, or None if the maps must be reread.
         self._applied: tuple[Backends, dict[int, Networks]] | None = None
         self._traffic: bpf.Map | None = None
         self._slots: Slots | None = None
         self._generation = 0
         try:
-            with _retryable(f"VIP programs on {self.folder}"):
-                cgroup.make(own)
-                with cgroup.opened(self.folder) as folder:
-                    self._adopt_or_load(folder)
+            with _retryable(f"failed to set up VIP programs on {self.folder}"):
+                cgroup.make(tasks_cgroup)
+                with cgroup.opened(self.folder) as cgroup_fd:
+                    self._adopt_or_load(cgroup_fd)
                 self._memory = self._opened.enter_context(self._maps["skep_backends"].memory())
                 self._read_slots()
                 if counts_traffic:
@@ -152,34 +154,35 @@ class BpfVips:
     ) -> tuple[str, ...]:
         networks = {scope.cookie: scope.networks for scope in scopes.values()}
         try:
-            with _retryable("the maps"):
+            with _retryable("failed to update BPF maps"):
                 self._apply(backends, networks, is_all=is_all)
         except (Retryable, Rejected) as error:
             self._applied = None
-            return (f"virtual addresses: {error}",)
+            return (f"virtual IPs: {error}",)
         self._applied = (backends, networks) if is_all else None
         return ()
 
     def _apply(self, backends: Backends, networks: Mapping[int, Networks], *, is_all: bool) -> None:
         if self._applied is None or not is_all:
             before: Mapping[int, Networks] = self.scopes()
-            wanted = maps.parse_services(backends)
-            held = self._read()
-            wanted = maps.with_gone(wanted, held)
+            desired = maps.parse_services(backends)
+            current = self._read()
+            desired = maps.with_gone(desired, current)
         else:
             backends_before, before = self._applied
             keys = changed(backends_before, backends)
-            wanted = maps.parse_services({key: backends.get(key) for key in keys})
-            held = self._read(wanted)
+            desired = maps.parse_services({key: backends.get(key) for key in keys})
+            current = self._read(desired)
         scopes = {
-            maps.parse_cookie(cookie): maps.parse_scope(cookie, each)
-            for cookie, each in networks.items()
-            if before.get(cookie) != each
+            maps.parse_cookie(cookie): maps.parse_scope(cookie, scope_networks)
+            for cookie, scope_networks in networks.items()
+            if before.get(cookie) != scope_networks
         }
-        # A namespace comes to know a network when its VIPs are there, and forgets it before.
+        # Add a network to a namespace only after its VIPs exist, and remove it before they are
+        # deleted.
         if is_all:
             self._maps["skep_scopes"].delete(list(map(maps.parse_cookie, before.keys() - networks)))
-        self._write(held, wanted)
+        self._write(current, desired)
         self._maps["skep_scopes"].update(list(scopes.items()))
         if self._outdated:
             with cgroup.opened(self.folder) as folder:
@@ -191,14 +194,14 @@ class BpfVips:
             key = maps.parse_cookie(scope.cookie)
             value = maps.parse_scope(scope.cookie, scope.networks)
         except Rejected as error:
-            raise Retryable(f"virtual addresses: {error}") from error
-        with _retryable(f"VIPs in namespace {scope.cookie}"):
+            raise Retryable(f"virtual IPs: {error}") from error
+        with _retryable(f"failed to add VIPs to namespace {scope.cookie}"):
             self._maps["skep_scopes"].update([(key, value)])
         if self._applied is not None:
             self._applied[1][scope.cookie] = scope.networks
 
     def detach(self, scope: TaskScope) -> None:
-        with _retryable(f"VIPs in namespace {scope.cookie}"):
+        with _retryable(f"failed to remove VIPs from namespace {scope.cookie}"):
             self._maps["skep_scopes"].delete([maps.parse_cookie(scope.cookie)])
         if self._applied is not None:
             self._applied[1].pop(scope.cookie, None)
@@ -209,24 +212,26 @@ class BpfVips:
     # --------------------------------------------------------------------- reading
 
     def backends(self) -> Backends:
-        """The backends of each virtual address in the kernel's maps. Raises Retryable."""
+        """Read the backends of each virtual IP from the maps. Raises Retryable."""
         with _retryable("VIPs"):
             return maps.read_backends(self._read().services)
 
     def scopes(self) -> dict[int, Networks]:
-        """The networks of each namespace, by its cookie. Raises Retryable."""
+        """Read the networks of each namespace from the maps, keyed by cookie. Raises Retryable."""
         with _retryable("VIPs"):
             return dict(maps.read_scope(value) for _, value in self._maps["skep_scopes"].items())
 
     def differences(self, backends: Backends, scopes: Mapping[str, TaskScope]) -> tuple[str, ...]:
-        found, there = differences(backends, self.backends()), self.scopes()
+        problems, observed = differences(backends, self.backends()), self.scopes()
         for task_id, scope in scopes.items():
-            if set(there.get(scope.cookie, ())) != set(scope.networks):
-                found.append(f"task {task_id}: the kernel has other networks for it than it is on")
-        return tuple(found)
+            if set(observed.get(scope.cookie, ())) != set(scope.networks):
+                problems.append(
+                    f"task {task_id}: networks in the BPF map do not match the task's attachments"
+                )
+        return tuple(problems)
 
     def counters(self) -> VipCounters:
-        with _retryable("counters of VIPs"):
+        with _retryable("failed to read VIP counters"):
             connects = self._maps["skep_counters"].items()
             counted = () if self._traffic is None else self._traffic.items()
             return VipCounters(
@@ -237,9 +242,9 @@ class BpfVips:
     # -------------------------------------------------------------- programs and maps
 
     def _adopt_or_load(self, folder: int) -> None:
-        found = cgroup.programs_on(folder, ATTACH_TYPES.values())
-        main = programs.name(Kind.SENDMSG4)  # which uses all the maps
-        adopted = next((program for program in found if program.info.name == main), None)
+        attached = cgroup.programs_on(folder, ATTACH_TYPES.values())
+        main = programs.name(Kind.SENDMSG4)  # references every map
+        adopted = next((program for program in attached if program.info.name == main), None)
         if adopted is not None:
             self._maps = cgroup.maps_of(adopted)
             map_ids = frozenset(adopted.info.map_ids)
@@ -249,14 +254,15 @@ class BpfVips:
         for table in self._maps.values():
             self._opened.callback(table.close)
         in_place = set()
-        for program in found:
+        for program in attached:
             kind = next((kind for kind in Kind if programs.name(kind) == program.info.name), None)
             if kind is None or kind in in_place or not map_ids.issuperset(program.info.map_ids):
                 self._outdated.append(program)
             else:
                 in_place.add(kind)
                 os.close(program.fd)
-        # The main one first, so that the maps of an opening that breaks off here are found.
+        # Load the main program first, so that the maps can be found again if startup is
+        # interrupted.
         descriptors = {name: table.fd for name, table in self._maps.items()}
         for kind in sorted(set(Kind) - in_place, key=lambda kind: kind is not Kind.SENDMSG4):
             code = programs.build(kind, descriptors)
@@ -264,28 +270,28 @@ class BpfVips:
 
     def _write(self, held: Held, wanted: maps.Wanted) -> None:
         slots = self._slots or self._read_slots()
-        self._slots = None  # after an error, only the maps know which slots are in use
+        self._slots = None  # after an error, slot usage must be reread from the maps
         self._generation = max(self._generation + 1, self._now_ns())
         writes = maps.plan(held, wanted, slots, self._generation)
         for first, contents in writes.slots:
-            at = first * maps.SLOT_BYTES
-            self._memory[at : at + len(contents)] = contents
-        for name, gone, entries in writes.maps:
-            self._maps[name].delete(gone)
+            offset = first * maps.SLOT_BYTES
+            self._memory[offset : offset + len(contents)] = contents
+        for name, removed, entries in writes.maps:
+            self._maps[name].delete(removed)
             self._maps[name].update(entries)
         for first, count in writes.slots_freed:
             slots.give(first, count, self._generation)
         self._slots = slots
 
     def _read_slots(self) -> Slots:
-        """Which slots are in use, and the newest generation."""
+        """Rebuild the slot allocator and the latest generation from the maps."""
         services = [maps.read_place(value) for _, value in self._maps["skep_services"].items()]
         self._generation = max((self._generation, *(generation for _, generation in services)))
-        self._slots = Slots(SLOT_COUNT, [place for place, _ in services])
+        self._slots = Slots(SLOT_COUNT, [slot_range for slot_range, _ in services])
         return self._slots
 
     def _read(self, keys: maps.Wanted | None = None) -> Held:
-        """Reads the maps' entries of these services, or of all."""
+        """Read the map entries of the given services, or of all services if `keys` is None."""
         services = self._maps["skep_services"]
         if keys is None:
             return Held(
@@ -300,15 +306,15 @@ class BpfVips:
 
     def _entry(self, key: bytes, value: bytes) -> Entry:
         (first, count), _ = maps.read_place(value)
-        at, size = first * maps.SLOT_BYTES, count * maps.SLOT_BYTES
-        return Entry(first, count, maps.read_slots(key, self._memory[at : at + size]))
+        offset, size = first * maps.SLOT_BYTES, count * maps.SLOT_BYTES
+        return Entry(first, count, maps.read_slots(key, self._memory[offset : offset + size]))
 
 
 @contextlib.contextmanager
 def _retryable(what: str) -> Iterator[None]:
-    """Turns errors of the kernel into Retryable: most are of memory, or a full map."""
+    """Convert OSError to Retryable, since most errors mean low memory or a full map."""
     try:
         yield
     except OSError as error:
-        full = ": the table is full" if error.errno == errno.E2BIG else ""
+        full = ": the map is full" if error.errno == errno.E2BIG else ""
         raise Retryable(f"{what}: {error}{full}") from error

@@ -1,4 +1,4 @@
-"""The two ways to have virtual addresses, BPF and nftables, and the switch between them."""
+"""The two implementations of virtual IPs, BPF and nftables, and migration between them."""
 
 from __future__ import annotations
 
@@ -17,69 +17,77 @@ BPF, NFT, AUTO = BpfVips.name, NftVips.name, "auto"
 
 
 class VipMode(Protocol):
-    """One way to have virtual addresses. Everything blocks for a moment, some of it for 16 ms."""
+    """An implementation of virtual IPs. All methods block briefly, some for 16 ms."""
 
     name: str
     cgroup: str
-    """The control group that tasks must join, or ""."""
+    """The cgroup that tasks must join, or ""."""
     hindrance: str | None
-    """Why it isn't the better mode; None for that one, and for one that was asked for."""
+    """Why this mode is used instead of BPF. None for BPF or an explicitly requested mode."""
 
     def apply(
         self, backends: Backends, scopes: Mapping[str, TaskScope], *, is_all: bool
     ) -> tuple[str, ...]:
-        """Have these virtual addresses in these namespaces, by task id; returns what failed.
-        Unless these are all namespaces, others are left as they are."""
+        """Apply virtual IPs to the namespaces in `scopes`, and return any error messages.
+
+        `scopes` is keyed by task ID. Other namespaces are left unchanged unless `is_all` is set.
+        """
 
     def attach(self, scope: TaskScope, backends: Backends) -> None:
-        """The same for one more namespace. Raises Retryable."""
+        """Apply virtual IPs to one additional namespace. Raises Retryable."""
 
     def detach(self, scope: TaskScope) -> None:
-        """The namespace is about to be removed. Raises Retryable."""
+        """Release a namespace that is about to be removed. Raises Retryable."""
 
     def differences(self, backends: Backends, scopes: Mapping[str, TaskScope]) -> tuple[str, ...]:
-        """How the kernel differs from what is wanted, for people."""
+        """Describe how the kernel state differs from the desired state."""
 
     def counters(self) -> VipCounters:
-        """The counters' present values. From any thread. Raises Retryable."""
+        """Return the current counters. Thread-safe. Raises Retryable."""
 
     def forget(self) -> None:
-        """Compare everything with the kernel in the next `apply`: another program has changed
-        it."""
+        """Make the next `apply` reread the kernel state, after another process has changed it."""
 
     def close(self) -> None:
-        """Close descriptors; virtual addresses go on working."""
+        """Close file descriptors. Virtual IPs keep working."""
 
 
 def choose(node: str, wanted: str, *, counts_traffic: bool = False) -> VipMode:
-    """The mode that was asked for; `auto` takes BPF where the kernel has it, and only that
-    counts bytes. Raises Rejected with what is missing."""
-    hindrance = bpf_vips.supported() if wanted in (AUTO, BPF) else "not asked for"
-    if hindrance is None:
+    """Open the requested mode.
+
+    `auto` selects BPF if the kernel supports it. Only BPF mode can count traffic.
+
+    Raises:
+        Rejected: The host does not meet a requirement of the mode.
+    """
+    reason = bpf_vips.supported() if wanted in (AUTO, BPF) else "not requested"
+    if reason is None:
         try:
             return BpfVips(node, counts_traffic=counts_traffic)
         except (OSError, Retryable) as error:
-            raise Rejected(f"virtual addresses by BPF: {error}") from error
+            raise Rejected(f"cannot use BPF for virtual IPs: {error}") from error
     if wanted == BPF:
-        raise Rejected(f"virtual addresses by BPF: {hindrance}; --vip nft needs no BPF")
+        raise Rejected(f"cannot use BPF for virtual IPs: {reason}; use --vip nft instead")
     if (missing := nft_vips.supported()) is not None:
         raise Rejected(missing)
-    return NftVips(node, f"not by BPF: {hindrance}" if wanted == AUTO else None)
+    return NftVips(node, f"BPF unavailable: {reason}" if wanted == AUTO else None)
 
 
 def described(mode: VipMode) -> str:
-    """The mode, and why it isn't the better one, for people."""
-    why = f" ({mode.hindrance})" if mode.hindrance else ""
-    return f"virtual addresses by {mode.name}{why}"
+    """Describe the mode, including the reason for any fallback to nftables."""
+    suffix = f" ({mode.hindrance})" if mode.hindrance else ""
+    return f"virtual IPs via {mode.name}{suffix}"
 
 
 class ModeSwitch:
-    """Removes what an earlier process with the other mode has left. Blocks; one call at a time.
+    """Cleanup of the state left by a previous process that used the other mode.
 
-    Connections notice nothing. BPF translates an address when a task connects, and nftables don't
-    see it any more; and the rules of all tasks are in place before the BPF programs go. In the
-    other direction, running programs are not in the control group that BPF works on, and can't be
-    moved into it: they keep their rules to their end, while new tasks use BPF.
+    Methods block, and calls must not overlap.
+
+    Connections are not disrupted. BPF translates an address at connect time, so nftables never sees
+    the VIP, and all tasks have their rules before the BPF programs are detached. When switching to
+    BPF, running tasks are not in the cgroup that BPF applies to and cannot be moved into it. They
+    keep their nftables rules until they exit, while new tasks use BPF.
     """
 
     def __init__(self, node: str, mode: str) -> None:
@@ -91,35 +99,46 @@ class ModeSwitch:
         self._rules: NftVips | None = None
 
     def apply(self, backends: Backends, scopes: Mapping[str, TaskScope]) -> tuple[str, ...]:
-        """Leave the other mode, once this one has been applied to all of these namespaces;
-        returns what failed, and is tried again."""
+        """Clean up the other mode, and return any error messages. The next call retries failures.
+
+        Call this only after the current mode has been applied to all of the namespaces.
+        """
         if not self._is_bpf:
             return () if self._is_removed else self._remove_programs()
-        new = {i: each for i, each in scopes.items() if self._checked.get(i) != each}
+        new = {
+            task_id: scope
+            for task_id, scope in scopes.items()
+            if self._checked.get(task_id) != scope
+        }
         if new:
             self._find(new)
         self._checked = dict(scopes)
         self._translated &= scopes.keys()
         if self._rules is None or not self._translated:
             return ()
-        return self._rules.apply(backends, {i: scopes[i] for i in self._translated}, is_all=False)
+        return self._rules.apply(
+            backends, {task_id: scopes[task_id] for task_id in self._translated}, is_all=False
+        )
 
     def _remove_programs(self) -> tuple[str, ...]:
         try:
             bpf_vips.remove(self._node)
         except (OSError, Rejected) as error:
-            return (f"virtual addresses by BPF can't be removed: {error}",)
+            return (f"failed to remove the BPF programs for virtual IPs: {error}",)
         self._is_removed = True
         return ()
 
     def _find(self, scopes: Mapping[str, TaskScope]) -> None:
-        """Note which of these have rules. Only processes of the other mode make them, so that a
-        namespace needs to be checked once."""
+        """Record which of the namespaces have nftables rules.
+
+        Only a process in nftables mode creates them, so each namespace needs to be checked only
+        once.
+        """
         try:
             rules = self._rules or NftVips(self._node)
         except Rejected:
-            return  # without libnftables there are no rules
-        jobs = ((i, partial(rules.has_table, each.path)) for i, each in scopes.items())
-        found = {task_id for task_id, has_table in run_each(jobs) if has_table}
-        self._translated = (self._translated - scopes.keys()) | found
+            return  # no libnftables, so no rules
+        jobs = ((i, partial(rules.has_table, scope.path)) for i, scope in scopes.items())
+        with_rules = {task_id for task_id, has_table in run_each(jobs) if has_table}
+        self._translated = (self._translated - scopes.keys()) | with_rules
         self._rules = rules

@@ -1,4 +1,4 @@
-"""Virtual addresses by nftables, in each task's own namespace; see `core.nft_table`."""
+"""Virtual IPs in nftables mode, with a table in each task's namespace; see `core.nft_table`."""
 
 from __future__ import annotations
 
@@ -29,30 +29,29 @@ Vips = Mapping[str, tuple[str, ...]]
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """A namespace's table, and the VIPs that were last applied to it, or None."""
+    """A namespace's table and the VIPs last applied to it. Either is None if unknown."""
 
     table: VipTable | None
     wanted: Vips | None = None
 
     def changes(self, wanted: Vips) -> dict[str, tuple[str, ...] | None]:
-        """The changes that lead to the wanted table; None removes a VIP."""
+        """Return the changes needed to reach the desired VIPs. A value of None removes a VIP."""
         if self.table is None or self.wanted is None:
             return nft_table.with_gone(self.table, wanted)
         return {vip: wanted.get(vip) for vip in changed(self.wanted, wanted)}
 
 
 def supported() -> str | None:
-    """Why this machine can't translate addresses by nftables; None if it can. Blocks for some
-    100 ms."""
+    """Return why this host cannot use nftables NAT, or None if it can. Blocks for about 100 ms."""
     try:
         run_in_new(partial(_try_all, Nft()))
     except (Rejected, *NAMESPACE_ERRORS) as error:
-        return f"address translation by nftables: {error}"
+        return f"nftables NAT is not available: {error}"
     return None
 
 
 def _try_all(nft: Nft) -> None:
-    """In a new namespace, which ends with the trial."""
+    """Create every kind of table that Skep uses. Must be called in a temporary namespace."""
     port, node = IngressPort("tcp", 1, 1, ("192.0.2.1",)), SourceRoute(1, "192.0.2.1")
     ports, vips = table.body_of("probe", map_type()), nft_table.body_of(map_type())
     nft.run(table.change("probe", ports, None, [port], Egress()).script)
@@ -63,10 +62,10 @@ def _try_all(nft: Nft) -> None:
 
 
 class NftVips:
-    """See `modes.VipMode`. Raises Rejected if libnftables is missing.
+    """The nftables implementation of `modes.VipMode`. Raises Rejected if libnftables is missing.
 
-    It caches what it has applied, and reads what it doesn't know, as `Ingress` does. Each namespace
-    that changes waits 16 ms and more for the kernel, all of them in parallel.
+    Like `Ingress`, it caches the applied state and reads from the kernel on a cache miss. Each
+    changed namespace waits 16 ms or more for the kernel, and namespaces are updated in parallel.
     """
 
     name, cgroup = "nft", ""
@@ -79,53 +78,53 @@ class NftVips:
         self._body = nft_table.body_of(map_type())
         self._paths: tuple[str, ...] = ()
         self._cache: NamespaceCache[_Seen] = NamespaceCache()
-        # VIPs whose old flows may still lead to removed backends, by namespace.
+        # VIPs that may still have conntrack entries for removed backends, by namespace.
         self._unsettled: dict[str, set[str]] = {}
-        # What was wanted last, and by sets of networks what their virtual addresses lead to.
+        # The last desired backends, and the subset of them for each combination of networks.
         self._backends: Backends = {}
         self._parts: dict[frozenset[int], DeltaMap[str, tuple[str, ...]]] = {}
 
     def apply(
         self, backends: Backends, scopes: Mapping[str, TaskScope], *, is_all: bool
     ) -> tuple[str, ...]:
-        """See `VipMode.apply`. If any of it is invalid, nothing is done."""
-        wanted = {scope.path: self._part(scope, backends) for scope in scopes.values()}
-        self._paths = tuple(wanted)
+        """Apply virtual IPs to the namespaces. Nothing is changed if any input is invalid."""
+        desired = {scope.path: self._part(scope, backends) for scope in scopes.values()}
+        self._paths = tuple(desired)
         in_use = {scope.numbers for scope in scopes.values()}
-        self._parts = {numbers: each for numbers, each in self._parts.items() if numbers in in_use}
-        for namespace in {*self._cache.names(), *self._unsettled} - wanted.keys():
+        self._parts = {numbers: part for numbers, part in self._parts.items() if numbers in in_use}
+        for namespace in {*self._cache.names(), *self._unsettled} - desired.keys():
             if not os.path.exists(namespace):
                 self._cache.forget(namespace)
                 self._unsettled.pop(namespace, None)
-        return self._apply_each(wanted)
+        return self._apply_each(desired)
 
     def attach(self, scope: TaskScope, backends: Backends) -> None:
         if problems := self._apply_each({scope.path: self._part(scope, backends)}):
             raise Retryable("; ".join(problems))
 
     def detach(self, scope: TaskScope) -> None:
-        """See `VipMode.detach`: the table goes with the namespace."""
+        """Do nothing, since the table is deleted with the namespace."""
 
     def forget(self) -> None:
         self._cache.forget_all()
 
     def close(self) -> None:
-        """See `VipMode.close`."""
+        """Do nothing, since this mode holds no file descriptors."""
 
     def differences(self, backends: Backends, scopes: Mapping[str, TaskScope]) -> tuple[str, ...]:
-        found: list[str] = []
+        problems: list[str] = []
         for task_id, scope in scopes.items():
-            there = self.observe(scope.path)
-            if there is None:
-                found.append(f"task {task_id}: its namespace has no table of virtual addresses")
+            actual = self.observe(scope.path)
+            if actual is None:
+                problems.append(f"task {task_id}: the nftables table for virtual IPs is missing")
                 continue
-            wanted = {(0, vip): behind for vip, behind in scope.vips(backends).items()}
-            observed = {(0, vip): behind for vip, behind in there.items()}
-            found += differences(wanted, observed, f"task {task_id}: ")
-        return tuple(found)
+            desired = {(0, vip): addresses for vip, addresses in scope.vips(backends).items()}
+            observed = {(0, vip): addresses for vip, addresses in actual.items()}
+            problems += differences(desired, observed, f"task {task_id}: ")
+        return tuple(problems)
 
     def counters(self) -> VipCounters:
-        """See `VipMode.counters`. Namespaces that go meanwhile are left out."""
+        """Return the stray packet count, skipping namespaces that are removed concurrently."""
         jobs = ((path, partial(self._strays_in, path)) for path in self._paths)
         return VipCounters(strays=sum(count for _, count in run_each(jobs)))
 
@@ -136,26 +135,30 @@ class NftVips:
             return 0
 
     def observe(self, namespace: str) -> Vips | None:
-        """The namespace's VIPs; None if it has no table that this release made. Raises
-        NftFailed, OSError."""
+        """Return a namespace's VIPs, or None if it has no table from this release.
+
+        Raises NftFailed or OSError.
+        """
         table = run_inside(namespace, self._read)
         return None if table is None else table.vips()
 
     def has_table(self, namespace: str) -> bool:
-        """Whether any release has made its table there; False if that can't be read."""
+        """Return whether a namespace has a VIP table from any release. Returns False on errors."""
         try:
             return run_inside(namespace, partial(self._nft.has, self._table))
         except NAMESPACE_ERRORS:
             return False
 
     def _part(self, scope: TaskScope, backends: Backends) -> DeltaMap[str, tuple[str, ...]]:
-        """As `TaskScope.vips`, but each time a step after the last one, and one for all
-        namespaces that are on the same networks."""
+        """Return the same result as `TaskScope.vips`, computed incrementally.
+
+        Namespaces on the same networks share one result.
+        """
         if backends is not self._backends:
             keys = changed(self._backends, backends)
             for numbers, part in self._parts.items():
-                mine = {vip: backends.get((n, vip)) for n, vip in keys if n in numbers}
-                self._parts[numbers] = part.after(mine)
+                changes = {vip: backends.get((n, vip)) for n, vip in keys if n in numbers}
+                self._parts[numbers] = part.after(changes)
             self._backends = backends
         if scope.numbers not in self._parts:
             self._parts[scope.numbers] = DeltaMap(scope.vips(backends))
@@ -164,45 +167,45 @@ class NftVips:
     def _apply_each(self, wanted: Mapping[str, Vips]) -> tuple[str, ...]:
         try:
             for namespace, vips in wanted.items():
-                seen = self._seen(namespace) or _Seen(None)
-                nft_table.check_vips(seen.changes(vips), seen.table or nft_table.EMPTY)
+                cached = self._seen(namespace) or _Seen(None)
+                nft_table.check_vips(cached.changes(vips), cached.table or nft_table.EMPTY)
         except Rejected as error:
-            return (f"virtual addresses: {error}",)
+            return (f"virtual IPs: {error}",)
 
         def job(namespace: str, vips: Vips) -> Callable[[], tuple[str, ...]]:
-            where = f"virtual addresses of the task at {namespace}"
-            return lambda: attempt(where, lambda: self._apply(namespace, vips))
+            subject = f"virtual IPs in task namespace {namespace}"
+            return lambda: attempt(subject, lambda: self._apply(namespace, vips))
 
-        done = run_each((namespace, job(namespace, vips)) for namespace, vips in wanted.items())
-        return tuple(problem for _, problems in done for problem in problems)
+        results = run_each((namespace, job(namespace, vips)) for namespace, vips in wanted.items())
+        return tuple(problem for _, problems in results for problem in problems)
 
     def _seen(self, namespace: str) -> _Seen | None:
         try:
             return self._cache.get(namespace)
         except OSError:
-            return None  # the change of the namespace will report it
+            return None  # the update of this namespace will report the error
 
     def _apply(self, namespace: str, wanted: Vips) -> None:
-        seen = self._cache.get(namespace)
-        if seen is not None and not self._unsettled.get(namespace) and not seen.changes(wanted):
-            self._cache.set(namespace, _Seen(seen.table, wanted))
+        cached = self._cache.get(namespace)
+        if cached is not None and not self._unsettled.get(namespace) and not cached.changes(wanted):
+            self._cache.set(namespace, _Seen(cached.table, wanted))
             return
         self._cache.forget(namespace)
         try:
-            after = run_inside(namespace, partial(self._change, namespace, seen, wanted))
+            after = run_inside(namespace, partial(self._change, namespace, cached, wanted))
         except NftFailed:
-            if seen is None:
+            if cached is None:
                 raise
-            # Another program may have changed the table: try again with what is there now.
+            # Another process may have changed the table. Reread it and retry.
             after = run_inside(namespace, partial(self._change, namespace, None, wanted))
         self._cache.set(namespace, _Seen(after, wanted))
 
     def _change(self, namespace: str, seen: _Seen | None, wanted: Vips) -> VipTable:
-        """In the task's namespace."""
+        """Update the VIP table and conntrack entries. Must be called in the task's namespace."""
         unsettled = self._unsettled.setdefault(namespace, set())
         if seen is None:
-            # One backend is reached by several addresses from here: with clocks that differ by
-            # address, what it remembers of an earlier connection would make it ignore a new one.
+            # One backend can be reached through several addresses. With per-address timestamp
+            # offsets, its state from an earlier connection could make it ignore a new one.
             sysctl("ipv4/tcp_timestamps", 2)
             seen = _Seen(self._read())
             unsettled.update(wanted)
@@ -212,7 +215,7 @@ class NftVips:
             self._nft.run(change.script)
         targets = [FlowTarget(v, None, frozenset(wanted.get(v, ()))) for v in sorted(unsettled)]
         for protocol, flows in ((TCP, nft_table.FLOWS), (UDP, nft_table.UDP_FLOWS)):
-            # Asking for flows takes the kernel longer than anything else here.
+            # Dumping flows is the slowest operation here, so skip it when possible.
             if targets and (seen.table is None or counter.packets(self._table, flows)):
                 conntrack.settle(protocol, targets)
         unsettled.clear()

@@ -1,6 +1,6 @@
-"""The program that counts what goes through the VIPs. It stays when the netproxy ends.
+"""Manages the BPF program that counts VIP traffic. It keeps running after netproxy exits.
 
-It reads a map of the VIP programs, which must be attached to the same control group.
+It reads a map of the VIP programs, which must be attached to the same cgroup.
 """
 
 from __future__ import annotations
@@ -18,41 +18,43 @@ from skep.netproxy.kernel.vips.core.programs import ATTACH_TYPES, Kind
 
 @contextlib.contextmanager
 def open_traffic(cgroup_path: Path) -> Iterator[bpf.Map]:
-    """Start to count, or find what an earlier process has started; yields the map of counters.
+    """Attach the program, or adopt it from a previous process, and yield the counter map.
 
-    Raises OSError, and Retryable if the VIP programs aren't there.
+    Raises:
+        Retryable: The VIP programs are not attached.
+        OSError: A system call failed.
     """
     table = None
-    with cgroup.opened(cgroup_path) as folder:
-        origins_id = _origins_id(folder)
-        for program in cgroup.programs_on(folder, (traffic.ATTACH_TYPE,)):
-            # One that reads the maps of VIP programs that are gone counts nothing.
+    with cgroup.opened(cgroup_path) as cgroup_fd:
+        origins_id = _origins_id(cgroup_fd)
+        for program in cgroup.programs_on(cgroup_fd, (traffic.ATTACH_TYPE,)):
+            # A program that reads the maps of detached VIP programs no longer counts anything.
             is_alive = origins_id in program.info.map_ids
             if is_alive and program.info.name == traffic.name() and table is None:
                 table = _keep_counters(cgroup.maps_of(program))
                 os.close(program.fd)
             else:
-                cgroup.detach(folder, program)
-        table = table or _load(folder, origins_id)
+                cgroup.detach(cgroup_fd, program)
+        table = table or _load(cgroup_fd, origins_id)
     with contextlib.closing(table):
         yield table
 
 
 def stop_traffic(cgroup_path: Path) -> None:
-    """Count no more; what was counted is lost. Idempotent. Raises OSError."""
-    with cgroup.opened(cgroup_path) as folder:
-        for program in cgroup.programs_on(folder, (traffic.ATTACH_TYPE,)):
-            cgroup.detach(folder, program)
+    """Detach the program and discard its counters. Idempotent. Raises OSError."""
+    with cgroup.opened(cgroup_path) as cgroup_fd:
+        for program in cgroup.programs_on(cgroup_fd, (traffic.ATTACH_TYPE,)):
+            cgroup.detach(cgroup_fd, program)
 
 
 def _origins_id(folder: int) -> int:
-    """The id of the map in which the VIP programs note who has connected to what."""
-    found = cgroup.programs_on(folder, (ATTACH_TYPES[Kind.GETPEERNAME4],))
-    for program in found:
+    """Return the ID of the map in which the VIP programs record each socket's VIP."""
+    attached = cgroup.programs_on(folder, (ATTACH_TYPES[Kind.GETPEERNAME4],))
+    for program in attached:
         os.close(program.fd)
-    for program in found:
+    for program in attached:
         if program.info.name == programs.name(Kind.GETPEERNAME4):
-            return program.info.map_ids[0]  # it uses no other
+            return program.info.map_ids[0]  # the only map it uses
     raise Retryable("the VIP programs are not attached")
 
 
@@ -69,8 +71,8 @@ def _load(folder: int, origins_id: int) -> bpf.Map:
 
 
 def _keep_counters(tables: dict[str, bpf.Map]) -> bpf.Map:
-    """The map of counters; the others are closed."""
+    """Return the counter map and close all other maps."""
     table = tables.pop(traffic.COUNTERS)
-    for other in tables.values():
-        other.close()
+    for unused in tables.values():
+        unused.close()
     return table

@@ -1,1 +1,1 @@
-"""The entries of BPF maps and nftables' tables for virtual addresses."""
+"""Generates the BPF map entries and nftables tables for virtual IPs."""

@@ -1,10 +1,10 @@
-"""The entries of the VIP programs' maps, and the changes that lead to the wanted ones.
+"""Encodes the map entries of the VIP programs and plans updates to them.
 
-Addresses are the four bytes that they are on the wire, and services and scopes are the keys of
-their map entries. Text is parsed here, once.
+Addresses are four bytes in network byte order, and services and scopes are identified by their map
+keys. Text is parsed once, in this module.
 
-The order of writing is fixed (`Writes`): at every moment a VIP has its old backends or its new
-ones, and the next full `apply` repairs what a netproxy leaves that dies in between.
+Writes happen in a fixed order (see `Writes`), so a VIP always has either its old or its new
+backends. If netproxy crashes partway through, the next full `apply` repairs the maps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from skep.netproxy.kernel.vips.core.programs import NETWORKS_PER_SCOPE
 from skep.netproxy.kernel.vips.core.scopes import Backends, Networks, VipKey
 from skep.netproxy.kernel.vips.core.slots import Slots
 
-# The same addresses come with every change, and parsing took most of its time. 3 MiB at most.
+# Every update contains mostly the same addresses, and parsing them dominated its cost. The cache
+# uses at most 3 MiB.
 _ADDRESSES_CACHED = 16 * 1024
 
 _KEY = struct.Struct("<I4s")
@@ -36,12 +37,12 @@ SLOT_BYTES = _SLOT.size
 _MEMBER_VALUE = struct.pack("<I", 1)
 
 Wanted = Mapping[bytes, tuple[bytes, ...] | None]
-"""Backends by the keys of their services; None for a service to remove."""
+"""Backends by service key. None removes the service."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A service as the maps hold it: its slots, and the backends in them."""
+    """A service as stored in the maps: its slot range and the backends in those slots."""
 
     first: int
     count: int
@@ -50,7 +51,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """The maps' entries, of all services or of those that are to be changed."""
+    """The current map entries, either for all services or only for those being updated."""
 
     services: Mapping[bytes, Entry]
     members: Set[bytes]
@@ -59,31 +60,31 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Writes:
-    """Changes of the maps, to be made in this order.
+    """Map updates, which must be applied in order.
 
-    Members are removed before their service changes: a flow that sees the new generation then
-    surely misses them. New ones are there before they are needed.
+    Members are removed before their service is updated, so a flow that sees the new generation
+    never finds them. New members are added before they are needed.
     """
 
     slots: tuple[tuple[int, bytes], ...] = ()
-    """(first slot, contents)"""
+    """Slots to write, as (first slot, contents)."""
     maps: tuple[tuple[str, tuple[bytes, ...], tuple[tuple[bytes, bytes], ...]], ...] = ()
-    """(map, keys to remove, entries to set); each entry changes in one moment"""
+    """Updates as (map, keys to delete, entries to set). Each entry changes atomically."""
     slots_freed: tuple[tuple[int, int], ...] = ()
-    """(first slot, count)"""
+    """Slots to release, as (first slot, count)."""
 
 
 # ------------------------------------------------------------------------------------ parsing
 
 
 def parse_key(number: int, vip: str) -> bytes:
-    """The key of a service. Raises Rejected."""
+    """Encode the key of a service. Raises Rejected."""
     return _KEY.pack(_number(number), parse_address(vip))
 
 
 @functools.lru_cache(_ADDRESSES_CACHED)
 def parse_address(address: str) -> bytes:
-    """Four bytes. Raises Rejected."""
+    """Encode an IPv4 address as four bytes. Raises Rejected."""
     try:
         return ipaddress.IPv4Address(address).packed
     except ValueError:
@@ -91,27 +92,31 @@ def parse_address(address: str) -> bytes:
 
 
 def parse_services(services: Mapping[VipKey, tuple[str, ...] | None]) -> Wanted:
-    """Backends by the keys of their services, in the order in which they take turns: sorted,
-    each once. Raises Rejected."""
+    """Encode services and their backends. Raises Rejected.
+
+    Backends are deduplicated and sorted, which determines the round-robin order.
+    """
     return {
-        parse_key(*key): None if behind is None else tuple(sorted(set(map(parse_address, behind))))
-        for key, behind in services.items()
+        parse_key(*key): None
+        if backends is None
+        else tuple(sorted(set(map(parse_address, backends))))
+        for key, backends in services.items()
     }
 
 
 def parse_cookie(cookie: int) -> bytes:
-    """The key of a scope. Raises Rejected."""
+    """Encode the key of a scope. Raises Rejected."""
     if not 0 < cookie < 2**64:
-        raise Rejected(f"{cookie} is not the cookie of a network namespace (SO_NETNS_COOKIE)")
+        raise Rejected(f"invalid network namespace cookie {cookie} (SO_NETNS_COOKIE)")
     return _COOKIE.pack(cookie)
 
 
 def parse_scope(cookie: int, networks: Networks) -> bytes:
-    """The value of a scope. Raises Rejected."""
+    """Encode the value of a scope. Raises Rejected."""
     if len(networks) > NETWORKS_PER_SCOPE:
         raise Rejected(
-            f"the networks of a task can have {NETWORKS_PER_SCOPE} subnets, not {len(networks)}; "
-            "attach it to fewer"
+            f"too many subnets ({len(networks)}): a task's networks can have at most "
+            f"{NETWORKS_PER_SCOPE} in total; attach it to fewer networks"
         )
     parsed: list[tuple[ipaddress.IPv4Network, int]] = []
     for number, text in networks:
@@ -120,21 +125,21 @@ def parse_scope(cookie: int, networks: Networks) -> bytes:
         except ValueError as error:
             raise Rejected(f"{text!r} is not an IPv4 network: {error}") from None
         if network.prefixlen == 0:
-            raise Rejected("0.0.0.0/0 as a network would hold every address there is")
-        for other, _ in parsed:
-            if network.overlaps(other):
-                raise Rejected(f"networks {other} and {network} of one namespace overlap")
+            raise Rejected("invalid network 0.0.0.0/0: it would match every address")
+        for earlier, _ in parsed:
+            if network.overlaps(earlier):
+                raise Rejected(f"networks {earlier} and {network} overlap in the same namespace")
         parsed.append((network, _number(number)))
-    listed = b"".join(
+    packed = b"".join(
         _NETWORK.pack(network.network_address.packed, network.netmask.packed, number)
         for network, number in parsed
     )
-    return parse_cookie(cookie) + listed.ljust(_NETWORK.size * NETWORKS_PER_SCOPE, b"\0")
+    return parse_cookie(cookie) + packed.ljust(_NETWORK.size * NETWORKS_PER_SCOPE, b"\0")
 
 
 def _number(number: int) -> int:
     if not 0 < number < 2**32:
-        raise Rejected(f"network number {number} is not between 1 and {2**32 - 1}")
+        raise Rejected(f"invalid network number {number}: must be between 1 and {2**32 - 1}")
     return number
 
 
@@ -142,7 +147,7 @@ def _number(number: int) -> int:
 
 
 def read_key(key: bytes) -> VipKey:
-    """Network number and VIP of a service's key."""
+    """Decode a service key into its network number and VIP."""
     number, vip = _KEY.unpack(key)
     return number, _address(vip)
 
@@ -152,29 +157,31 @@ def _address(address: bytes) -> str:
 
 
 def read_place(value: bytes) -> tuple[tuple[int, int], int]:
-    """(first slot, count) and generation of a service's value."""
+    """Decode a service value into its (first slot, count) and generation."""
     count, first, generation = _SERVICE.unpack(value)
     return (first, count), generation
 
 
 def read_slots(key: bytes, contents: bytes) -> tuple[bytes, ...]:
-    """The service's backends in adjacent slots, without those of other services."""
+    """Decode a range of slots into backends, skipping slots that belong to other services."""
     return tuple(address for address, _, owner in _SLOT.iter_unpack(contents) if owner == key)
 
 
 def read_backends(services: Mapping[bytes, Entry]) -> Backends:
-    """Services as text."""
-    return {read_key(k): tuple(map(_address, each.backends)) for k, each in services.items()}
+    """Convert map entries to VIPs and backend addresses in text form."""
+    return {read_key(key): tuple(map(_address, entry.backends)) for key, entry in services.items()}
 
 
 def read_counts(value: bytes) -> VipStats:
-    """The counters of a service: TCP connections, refusals, and flows, which are UDP sockets
-    that were connected, or that sent to the VIP and were given a backend."""
+    """Decode a service's counters: TCP connections, refused connections and flows.
+
+    A flow is a UDP socket that connected to the VIP, or that sent to it and was assigned a backend.
+    """
     return VipStats(*_COUNTERS.unpack(value))
 
 
 def read_scope(value: bytes) -> tuple[int, Networks]:
-    """Cookie and networks of a scope's value."""
+    """Decode a scope value into its cookie and networks."""
     networks = []
     for address, mask, number in _NETWORK.iter_unpack(value[_COOKIE.size :]):
         if any(mask):
@@ -187,26 +194,33 @@ def read_scope(value: bytes) -> tuple[int, Networks]:
 
 
 def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
-    """The writes from `held` to `wanted`; services that are in neither are left alone.
+    """Plan the writes that turn `current` into `desired`. Services in neither are unaffected.
 
-    `now_ns` rises with every call and becomes the generation of changed services. Takes slots, and
-    gives none back: the caller does that after the writes. Raises Retryable if there is no room.
+    `now_ns` must increase with every call, and becomes the generation of the changed services.
+    Slots are allocated but not released; the caller releases them after the writes.
+
+    Raises:
+        Retryable: There are not enough free slots.
     """
     members_before: dict[bytes, set[bytes]] = defaultdict(set)
     for member in held.members:
         members_before[member[: _KEY.size]].add(member)
     members, services, counters, filled, freed = [], [], [], [], []
-    members_gone, services_gone, counters_gone = list[bytes](), list[bytes](), list[bytes]()
+    removed_members, removed_services, removed_counters = (
+        list[bytes](),
+        list[bytes](),
+        list[bytes](),
+    )
     for key, backends in wanted.items():
         entry, before = held.services.get(key), members_before[key]
         after = {key + backend for backend in backends or ()}
-        members_gone += before - after
+        removed_members += before - after
         members += [(member, _MEMBER_VALUE) for member in after - before]
         if backends is None:
             if entry is not None:
-                services_gone.append(key)
+                removed_services.append(key)
             if key in held.counters:
-                counters_gone.append(key)
+                removed_counters.append(key)
         else:
             if key not in held.counters:
                 counters.append((key, _COUNTERS.pack(0, 0, 0)))
@@ -219,15 +233,15 @@ def plan(held: Held, wanted: Wanted, slots: Slots, now_ns: int) -> Writes:
         if entry is not None and entry.count:
             freed.append((entry.first, entry.count))
     steps = (
-        ("skep_members", tuple(members_gone), tuple(members)),
+        ("skep_members", tuple(removed_members), tuple(members)),
         ("skep_counters", (), tuple(counters)),
-        ("skep_services", tuple(services_gone), tuple(services)),
-        ("skep_counters", tuple(counters_gone), ()),
+        ("skep_services", tuple(removed_services), tuple(services)),
+        ("skep_counters", tuple(removed_counters), ()),
     )
     return Writes(tuple(filled), tuple(s for s in steps if s[1] or s[2]), tuple(freed))
 
 
 def with_gone(wanted: Wanted, held: Held) -> Wanted:
-    """`wanted`, with the removal of all other services that the maps hold."""
-    known = held.services.keys() | held.counters | {m[: _KEY.size] for m in held.members}
-    return {**dict.fromkeys(known - wanted.keys()), **wanted}
+    """Return `desired` with a removal (None) added for every other service in the maps."""
+    existing = held.services.keys() | held.counters | {m[: _KEY.size] for m in held.members}
+    return {**dict.fromkeys(existing - wanted.keys()), **wanted}

@@ -1,12 +1,11 @@
-"""The table of virtual addresses in a task's own namespace, for kernels that can't run the BPF
-programs.
+"""The nftables table for virtual IPs in a task's namespace, for kernels without BPF support.
 
-It sends packets for a VIP, whatever the port, to the service's tasks in turn, and a backend sees
-the task's own address. The VIP needs a route, since the kernel looks for one first: the default
-route, or that of the network.
+It forwards packets for a VIP, on any port, to the service's tasks in round-robin order. Backends
+see the client task's address. The kernel looks up a route before NAT, so the VIP must be covered by
+the default route or the network's route.
 
-As with published ports, a service without tasks refuses at once, and untranslated packets for a VIP
-are dropped before the kernel remembers their connection as untranslated; see `ingress.core.table`.
+As with published ports, connections to a service without tasks are refused immediately, and
+untranslated packets for a VIP are dropped before conntrack records them; see `ingress.core.table`.
 """
 
 from __future__ import annotations
@@ -31,16 +30,18 @@ from skep.netproxy.kernel.nft.core.round_robin import (
 )
 from skep.netproxy.kernel.nft.core.writer import verdict_lines
 
-# They count flows to VIPs, all and those of UDP: while there are none, none need to be moved.
+# Counters for all flows to VIPs and for UDP flows. While they are zero, no conntrack entries need
+# to be deleted.
 FLOWS, UDP_FLOWS = "flows", "udp_flows"
 BASE_RULE_COUNT = 3
 
 
 def body_of(map_type: str) -> str:
-    """The table without VIPs; `map_type` is one of `MAP_TYPES`.
+    """Return the table definition, without any VIPs. `map_type` is one of `MAP_TYPES`.
 
-    The rule about `ct status` has a second purpose: in a namespace without any rule about
-    connections, as when the last VIP has gone, the kernel stops translating the open ones.
+    The `ct status` rule also keeps conntrack enabled. Without any conntrack rule in the namespace,
+    for example after the last VIP is removed, the kernel would stop translating established
+    connections.
     """
     return f"""\
   map vips {{
@@ -66,17 +67,17 @@ def body_of(map_type: str) -> str:
 
 @dataclass(frozen=True)
 class VipTable:
-    """The content of the table, by VIP."""
+    """The contents of a task's VIP table."""
 
     rotations: Rotations[str] = field(default_factory=Rotations)
     refused: frozenset[str] = frozenset()
 
     def __contains__(self, vip: str) -> bool:
-        """Whether this is a VIP."""
+        """Return whether an address is a VIP in the table."""
         return vip in self.rotations.drawn or vip in self.refused
 
     def vips(self) -> dict[str, tuple[str, ...]]:
-        """The backends of each VIP; none for those that refuse."""
+        """Return the backends of each VIP. VIPs that refuse connections have none."""
         vips: dict[str, tuple[str, ...]] = dict.fromkeys(self.refused, ())
         for vip in self.rotations.drawn:
             target = self.rotations.target(vip)
@@ -84,7 +85,7 @@ class VipTable:
         return dict(sorted(vips.items()))
 
     def check_invariants(self) -> None:
-        """A VIP is either served or refused."""
+        """Assert that every VIP is either forwarded or refused, but not both."""
         assert not self.refused & set(self.rotations.drawn)
         self.rotations.check_invariants()
 
@@ -94,8 +95,11 @@ EMPTY = VipTable()
 
 @dataclass(frozen=True)
 class Change:
-    """One transaction: its text ("" for nothing to do), the table after it, and the VIPs whose
-    backends it changes."""
+    """An nftables transaction.
+
+    It holds the script ("" if nothing changes), the resulting table and the VIPs with changed
+    backends.
+    """
 
     script: str
     after: VipTable
@@ -103,12 +107,12 @@ class Change:
 
 
 def table_of(node: str) -> str:
-    """The name of the table in the namespaces of this node's tasks."""
+    """Return the name of the VIP table in the namespaces of a node's tasks."""
     return writer.table_name("skepvip", node)
 
 
 def chain_of(vip: str) -> str:
-    """The chain of one VIP."""
+    """Return the name of a VIP's chain."""
     return "vip_" + vip.replace(".", "_")
 
 
@@ -118,28 +122,33 @@ def change(
     now: VipTable | None,
     changes: Mapping[str, tuple[str, ...] | None],
 ) -> Change:
-    """The transaction from `now` (None: no table, or one to replace) to these VIPs with their
-    backends, and without those of None; others stay. `body` comes from `body_of`. Raises
-    Rejected."""
+    """Return the transaction that applies `changes` to the table. Raises Rejected.
+
+    A value of None removes the VIP, and VIPs that are not listed stay unchanged. If `current` is
+    None, the table is created or replaced from `body`, the result of `body_of`.
+    """
     table = table_of(node)
     lines = writer.new_table(table, body) if now is None else []
     before = now or VipTable()
     check_vips(changes, before)
-    turned = turn(
+    update = turn(
         before.rotations,
         {vip: Target(tuple(sorted(set(b)))) if b else None for vip, b in sorted(changes.items())},
     )
     after = VipTable(
-        # Leftovers go with the next change of backends, not in a transaction of their own.
-        turned.after if turned.touched else before.rotations,
-        before.refused.difference(changes).union(v for v, each in changes.items() if each == ()),
+        # Stale map elements are removed with the next backend change, not in a separate
+        # transaction.
+        update.after if update.touched else before.rotations,
+        before.refused.difference(changes).union(
+            v for v, backends in changes.items() if backends == ()
+        ),
     )
-    if turned.touched:
-        lines += turned.lines(table, chain_of, _rules_of)
+    if update.touched:
+        lines += update.lines(table, chain_of, _rules_of)
     for name, chains_of in (("vips", _chains), ("guard", _guards)):
         lines += verdict_lines(table, name, chains_of(before, changes), chains_of(after, changes))
-    lines += turned.removal_lines(table, chain_of)
-    touched = turned.touched | (before.refused ^ after.refused)
+    lines += update.removal_lines(table, chain_of)
+    touched = update.touched | (before.refused ^ after.refused)
     return Change(
         "\n".join(lines) + "\n" if lines else "",
         after if lines else before,
@@ -150,27 +159,31 @@ def change(
 def with_gone(
     now: VipTable | None, wanted: Mapping[str, tuple[str, ...]]
 ) -> dict[str, tuple[str, ...] | None]:
-    """Adds a removal (None) to `wanted` for each VIP of the table that isn't in it."""
-    there = () if now is None else (*now.rotations.drawn, *now.refused)
-    return {**dict.fromkeys(vip for vip in there if vip not in wanted), **wanted}
+    """Return `desired` with a removal (None) added for every other VIP in the table."""
+    existing = () if now is None else (*now.rotations.drawn, *now.refused)
+    return {**dict.fromkeys(vip for vip in existing if vip not in wanted), **wanted}
 
 
 def check_vips(changes: Mapping[str, tuple[str, ...] | None], now: VipTable = EMPTY) -> None:
-    """Raises Rejected for anything but addresses, and for a VIP that leads to a VIP."""
+    """Raise Rejected if an address is invalid, or a VIP has too many backends or a VIP as
+    backend.
+    """
     for vip, backends in changes.items():
-        check_address(vip, "virtual address")
+        check_address(vip, "virtual IP")
         if backends is None:
             continue
         if len(backends) > BACKEND_LIMIT:
-            raise Rejected(f"{vip}: {len(backends)} backends; at most {BACKEND_LIMIT} fit")
+            raise Rejected(
+                f"{vip}: too many backends ({len(backends)}); the maximum is {BACKEND_LIMIT}"
+            )
         for backend in backends:
             check_address(backend, f"backend of {vip}")
             if changes.get(backend) is not None or (backend in now and backend not in changes):
-                raise Rejected(f"{vip}: its backend {backend} is a virtual address itself")
+                raise Rejected(f"{vip}: backend {backend} is itself a virtual IP")
     added = {vip for vip, backends in changes.items() if backends is not None and vip not in now}
     for vip, backends in now.vips().items() if added else ():
-        if vip not in changes and (both := added.intersection(backends)):
-            raise Rejected(f"{vip}: its backend {min(both)} is a virtual address itself")
+        if vip not in changes and (conflicts := added.intersection(backends)):
+            raise Rejected(f"{vip}: backend {min(conflicts)} is itself a virtual IP")
 
 
 def _rules_of(_: str, drawn: Drawn) -> tuple[str, ...]:
@@ -188,29 +201,29 @@ def _guards(table: VipTable, vips: Iterable[str]) -> dict[str, str]:
 
 
 def read_table(body: str, listing: Listing) -> VipTable | None:
-    """Parses a listed table; None if it was made from another text."""
+    """Parse a table listing. Returns None if the table was not created from `body`."""
     if writer.layout_mark(body) not in listing.rules:
         return None
     if listing.base_rule_count() != BASE_RULE_COUNT:
         return None
     try:
         guards = dict(map(_pair, listing.elements["guard"]))
-        drawn = {
+        ranges = {
             vip: read_rule(listing.rules[chain][-1])
             for vip, chain in map(_pair, listing.elements["vips"])
         }
         table = VipTable(
-            found(drawn, read_backends(listing.elements["backends"])),
+            found(ranges, read_backends(listing.elements["backends"])),
             frozenset(vip for vip, chain in guards.items() if chain == "refuse"),
         )
         table.check_invariants()
     except (Unfamiliar, AssertionError, LookupError, ValueError):
         return None
-    return table if _guards(table, (*drawn, *table.refused)) == guards else None
+    return table if _guards(table, (*ranges, *table.refused)) == guards else None
 
 
 def _pair(element: object) -> tuple[str, str]:
     match element:
         case [str(vip), verdict]:
             return vip, target_of(verdict)
-    raise Unfamiliar(f"an element {element!r}")
+    raise Unfamiliar(f"unexpected element {element!r}")

@@ -1,15 +1,15 @@
-"""The BPF programs that translate a service's VIP to one of its backends, and the maps they share.
+"""The BPF programs that translate a service's VIP to a backend, and their shared maps.
 
-They run in the tasks' system calls, not on packets: connect(2) and sendto(2) get the backend's
-address in place of the VIP, recvfrom(2) and getpeername(2) the VIP in place of the backend's. So an
-open connection costs nothing, needs no connection tracking, and keeps its backend when the service
-changes.
+The programs hook the tasks' system calls rather than packets. connect(2) and sendto(2) replace the
+VIP with the backend's address, and recvfrom(2) and getpeername(2) do the reverse. An established
+connection therefore has no overhead, needs no connection tracking, and keeps its backend when the
+service changes.
 
-The cookie of a task's network namespace, which the kernel never reuses, says which networks the
-task is on. So equal subnets and VIPs of different networks don't conflict.
+A task's networks are looked up by its network namespace cookie, which the kernel never reuses.
+Different networks can therefore use the same subnets and VIPs without conflict.
 
-The kernel may reuse a freed map element while a program reads it. So programs check that an element
-is the one that they looked up, and repeat the search if it isn't.
+The kernel may reuse a freed map element while a program is reading it. The programs verify that an
+element is the one they looked up, and retry if it is not.
 """
 
 from __future__ import annotations
@@ -31,44 +31,45 @@ from skep.netproxy.kernel.bpf.core import (
 
 R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
-# Each subnet of a network counts. Few tasks are on more than a handful. For an address that is on
-# none of them, the program searches the whole list.
+# Each subnet counts separately. Few tasks are on more than a handful. The program scans the whole
+# list for an address that matches none of them.
 NETWORKS_PER_SCOPE = 64
 # Enough for 13,000 services of ten tasks, in 2 MiB of memory.
 SLOT_COUNT = 128 * 1024
 SERVICE_COUNT = 64 * 1024
 SCOPE_COUNT = 16 * 1024  # namespaces, and so tasks, on one node
-# Sockets whose VIP is known. The kernel drops the least recently used ones: then getpeername
-# returns the backend, and a socket that sends to many chooses its backend again.
+# The number of sockets for which the VIP is remembered. When the kernel evicts the least recently
+# used socket, getpeername returns the backend's address, and an unconnected socket selects a new
+# backend.
 SOCKET_COUNT = 64 * 1024
-# Two retries would do, and the verifier checks each one.
+# Two retries would be enough, and each one adds work for the verifier.
 _ATTEMPTS = 4
 
 
 MAPS: Mapping[str, MapSpec] = {
-    # cookie of a network namespace -> the networks it is on
+    # network namespace cookie -> its networks
     "skep_scopes": MapSpec(MapType.HASH, 8, 8 + 12 * NETWORKS_PER_SCOPE, SCOPE_COUNT, NO_PREALLOC),
-    # (network, VIP) -> where its backends are
+    # (network, VIP) -> slot range of its backends
     "skep_services": MapSpec(MapType.HASH, 8, 16, SERVICE_COUNT, NO_PREALLOC),
-    # (network, VIP) -> connects, refusals and flows, which also say whose turn it is. They are
-    # apart from the service, whose entry is replaced as a whole.
+    # (network, VIP) -> counts of connects, refusals and flows, which also drive round robin. They
+    # are stored separately because the service entry is replaced on every update.
     "skep_counters": MapSpec(MapType.HASH, 8, 24, SERVICE_COUNT, NO_PREALLOC),
-    # slot -> backend, and the (network, VIP) it is one of
+    # slot -> backend, and the (network, VIP) that owns it
     "skep_backends": MapSpec(MapType.ARRAY, 4, 16, SLOT_COUNT, MMAPABLE),
-    # (network, VIP, backend) -> present while it is a backend
+    # (network, VIP, backend) -> present while the backend belongs to the service
     "skep_members": MapSpec(MapType.HASH, 12, 4, SLOT_COUNT, NO_PREALLOC),
-    # (socket, VIP, port) -> the backend its datagrams go to
+    # (socket, VIP, port) -> the backend for its datagrams
     "skep_flows": MapSpec(MapType.LRU_HASH, 16, 16, SOCKET_COUNT),
-    # (socket, backend, port) -> the (network, VIP) that its user knows
+    # (socket, backend, port) -> the (network, VIP) that the application addressed
     "skep_origins": MapSpec(MapType.LRU_HASH, 16, 8, SOCKET_COUNT),
 }
 
 
 class Kind(enum.Enum):
-    """A program by the system call that it runs in; the value ends the program's name.
+    """A program, identified by the system call it hooks. The value is the program's name suffix.
 
-    Those for IPv6 sockets translate IPv4 addresses (::ffff:10.0.1.2), as Java uses them. Sending
-    from such a socket needs no program: the kernel uses the IPv4 path.
+    The IPv6 programs translate IPv4-mapped addresses (::ffff:10.0.1.2), which Java uses. Sending to
+    such an address needs no IPv6 program, because the kernel takes the IPv4 path.
     """
 
     CONNECT4 = "c4"
@@ -99,16 +100,16 @@ _IP4, _IP6, _PORT, _TYPE = 4, 8, 24, 32
 _SOCK_DGRAM = 2
 _ECONNREFUSED = 111
 
-# The stack, by offsets from its top. The first two are the key of services and counters, and with
-# the third that of members.
+# Stack offsets, relative to the frame pointer. The first two form the key for services and
+# counters, and all three form the key for members.
 _NETWORK, _VIP, _MEMBER = -16, -12, -8
-_COOKIE = -8  # of the namespace; done with when _MEMBER is written
+_COOKIE = -8  # namespace cookie; no longer needed when _MEMBER is written
 _COUNT, _BASE = -24, -20
 _SLOT = -20
-_SOCKET, _PEER, _PEER_PORT = -40, -32, -28  # the key of flows and origins
+_SOCKET, _PEER, _PEER_PORT = -40, -32, -28  # key for flows and origins
 _FLOW = -48
 _FLOW_BACKEND, _FLOW_ZERO, _FLOW_GENERATION = -64, -60, -56
-# Offsets in values.
+# Offsets in map values.
 _SCOPE_COOKIE, _SCOPE_NETWORKS, _SCOPE_NETWORK_BYTES = 0, 8, 12
 _SERVICE_PLACE, _SERVICE_GENERATION = 0, 8
 _CONNECTS, _REFUSED, _FLOWS = 0, 8, 16
@@ -116,21 +117,21 @@ _SLOT_ADDRESS, _SLOT_OWNER = 0, 8
 
 
 def build(kind: Kind, maps: Mapping[str, int]) -> bytes:
-    """The instructions of one program; `maps` are the file descriptors of `MAPS`."""
+    """Assemble one program. `maps` holds the file descriptors of `MAPS`."""
     return _written(kind).assemble(maps)
 
 
 def name(kind: Kind) -> str:
-    """The program's name in the kernel, as `bpftool prog` shows it."""
+    """Return the program's name in the kernel, as shown by `bpftool prog`."""
     return f"skep{program_format()}_{kind.value}"
 
 
 @functools.cache
 def program_format() -> str:
-    """Seven characters that depend on all programs and maps.
+    """Return a seven-character hash of all programs and maps.
 
-    They are part of every program's name, which shows a netproxy whether it can use what an earlier
-    one has left.
+    The hash is part of every program's name, so netproxy can tell whether the programs of a
+    previous process are compatible.
     """
     return format_of(MAPS, Kind, build)
 
@@ -164,11 +165,11 @@ def _written(kind: Kind) -> Assembler:
 
 
 def _address(a: Assembler, kind: Kind) -> int:
-    """The offset of the IPv4 address in the context; without one, the program leaves."""
+    """Return the context offset of the IPv4 address, emitting code that exits if there is none."""
     if kind not in _IPV6:
         return _IP4
     a.load(R2, R6, _IP6 + 8, 4)
-    a.jump_if(R2, "!=", -0x10000, "leave", bits=32)  # ffff in the order of the network
+    a.jump_if(R2, "!=", -0x10000, "leave", bits=32)  # ffff in network byte order
     for word in (0, 4):
         a.load(R2, R6, _IP6 + word, 4)
         a.jump_if(R2, "!=", 0, "leave")
@@ -176,9 +177,10 @@ def _address(a: Assembler, kind: Kind) -> int:
 
 
 def _find_service(a: Assembler, address_at: int) -> None:
-    """r8 = the service's entry, with count and base on the stack; leaves if there is none.
+    """Set r8 to the service entry and store its count and base on the stack, or exit if not found.
 
-    Every connect of a task runs this, whatever its address, so nothing is done before it is needed.
+    This runs on every connect call in a task, whatever the address, so all work is deferred until
+    it is needed.
     """
     a.compute(R9, "=", _ATTEMPTS)
     a.label("again")
@@ -189,10 +191,10 @@ def _find_service(a: Assembler, address_at: int) -> None:
     a.lookup("skep_scopes", _COOKIE)
     a.jump_if(R0, "==", 0, "leave")
     a.load(R7, R6, address_at, 4)
-    for place in range(NETWORKS_PER_SCOPE):
-        at = _SCOPE_NETWORKS + _SCOPE_NETWORK_BYTES * place
+    for index in range(NETWORKS_PER_SCOPE):
+        at = _SCOPE_NETWORKS + _SCOPE_NETWORK_BYTES * index
         a.load(R2, R0, at + 4, 4)
-        a.jump_if(R2, "==", 0, "leave")  # no mask: the end of the list
+        a.jump_if(R2, "==", 0, "leave")  # an empty mask ends the list
         a.compute(R2, "&=", R7)
         a.load(R3, R0, at, 4)
         a.load(R4, R0, at + 8, 4)
@@ -202,7 +204,7 @@ def _find_service(a: Assembler, address_at: int) -> None:
     a.label("torn")
     a.compute(R9, "+=", -1)
     a.jump_if(R9, "!=", 0, "again")
-    a.jump("deny")  # so often only if the maps are damaged; better an error than a hang
+    a.jump("deny")  # only with corrupt maps; fail rather than hang
 
     a.label("on_network")
     a.load(R2, R0, _SCOPE_COOKIE, 8)
@@ -212,7 +214,7 @@ def _find_service(a: Assembler, address_at: int) -> None:
     a.lookup("skep_services", _NETWORK)
     a.jump_if(R0, "==", 0, "leave")
     a.compute(R8, "=", R0)
-    # One load for both, so that they belong together.
+    # Read the count and base in one load, so that they are consistent.
     a.load(R1, R8, _SERVICE_PLACE, 8)
     a.store(FP, _COUNT, R1, 8)
     a.load(R1, FP, _COUNT, 4)
@@ -220,10 +222,10 @@ def _find_service(a: Assembler, address_at: int) -> None:
 
 
 def _pick(a: Assembler) -> None:
-    """r7 = the backend whose turn it is.
+    """Set r7 to the next backend in round-robin order.
 
-    Datagrams have turns of their own: some resolvers connect a UDP socket before the TCP one, to
-    learn its source address, and would otherwise always skip one of two backends.
+    Datagram sockets use a separate counter. Some resolvers connect a UDP socket before the TCP
+    socket to learn the source address, and would otherwise always skip one of two backends.
     """
     a.label("pick")
     a.lookup("skep_counters", _NETWORK)
@@ -249,7 +251,7 @@ def _pick(a: Assembler) -> None:
 
 
 def _make_socket_key(a: Assembler, peer: Register) -> None:
-    """Puts the key (socket, peer, port) on the stack. `peer` is a register that a call keeps."""
+    """Store the key (socket, peer, port) on the stack. `peer` must be a callee-saved register."""
     a.compute(R1, "=", R6)
     a.call(Helper.GET_SOCKET_COOKIE)
     a.store(FP, _SOCKET, R0, 8)
@@ -259,9 +261,9 @@ def _make_socket_key(a: Assembler, peer: Register) -> None:
 
 
 def _stick(a: Assembler) -> None:
-    """Continues at "stay" with r7 = the backend of earlier datagrams, while it is a backend.
+    """Jump to "stay" with the flow's previous backend in r7, if it still belongs to the service.
 
-    While the service's generation is the one that the flow has seen, no backend was removed.
+    If the service's generation matches the flow's, no backend has been removed.
     """
     _make_socket_key(a, R7)
     a.lookup("skep_flows", _SOCKET)
@@ -281,7 +283,7 @@ def _stick(a: Assembler) -> None:
 
 
 def _remember_flow(a: Assembler) -> None:
-    """Sends the socket's further datagrams to this VIP and port to r7."""
+    """Pin the socket's future datagrams for this VIP and port to the backend in r7."""
     a.store(FP, _FLOW_BACKEND, R7, 4)
     a.store(FP, _FLOW_ZERO, 0, 4)
     a.load(R1, R8, _SERVICE_GENERATION, 8)
@@ -290,15 +292,15 @@ def _remember_flow(a: Assembler) -> None:
 
 
 def _remember_origin(a: Assembler) -> None:
-    """Lets what comes from r7, whose key is on the stack, appear to come from the VIP."""
+    """Make replies from the backend in r7 appear to come from the VIP. Its key is on the stack."""
     a.update("skep_origins", _SOCKET, _NETWORK)
 
 
 def _keep_origin(a: Assembler) -> None:
-    """As `_remember_origin`, for a flow that may be an old one.
+    """Refresh or recreate the origin entry for a flow that may already exist.
 
-    Connections make origins, too, and so many that the kernel may have dropped this one while it
-    still knew the flow. Looking it up is cheap, and keeps it from being dropped.
+    Connections also create origin entries, so the kernel may have evicted this one while keeping
+    the flow. A lookup is cheap and protects the entry from eviction.
     """
     a.store(FP, _PEER, R7, 4)
     a.lookup("skep_origins", _SOCKET)
@@ -312,13 +314,13 @@ def _keep_origin(a: Assembler) -> None:
 
 
 def _rewrite(a: Assembler, address_at: int) -> None:
-    """Puts the backend's address in place of the VIP. The port stays."""
+    """Replace the VIP with the backend's address, leaving the port unchanged."""
     a.store(R6, address_at, R7, 4)
     a.jump("leave")
 
 
 def _refuse(a: Assembler) -> None:
-    """Refuses as a closed port does, rather than with the "not permitted" of a bare 0."""
+    """Fail with ECONNREFUSED like a closed port, instead of the default EPERM."""
     a.label("refuse")
     a.lookup("skep_counters", _NETWORK)
     a.jump_if(R0, "==", 0, "deny")
@@ -332,7 +334,7 @@ def _refuse(a: Assembler) -> None:
 
 
 def _show_origin(a: Assembler, address_at: int) -> None:
-    """Puts the VIP in place of the backend's address, if the socket used a VIP."""
+    """Replace the backend's address with the VIP, if the socket used a VIP."""
     a.load(R7, R6, address_at, 4)
     _make_socket_key(a, R7)
     a.lookup("skep_origins", _SOCKET)

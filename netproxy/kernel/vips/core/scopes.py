@@ -1,4 +1,4 @@
-"""The virtual addresses that a task can use: those of the networks that it is on."""
+"""The virtual IPs that a task can reach, which are those on its networks."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from dataclasses import dataclass, field
 from skep.netproxy.core.stats import TrafficStats, VipStats
 
 VipKey = tuple[int, str]
-"""A network's VXLAN id, and a virtual address on it."""
+"""A network's VNI and a virtual IP on that network."""
 
 Backends = Mapping[VipKey, tuple[str, ...]]
-"""The tasks' addresses behind each virtual address; without any, it refuses."""
+"""The task addresses behind each virtual IP. A VIP without any refuses connections."""
 
 Networks = tuple[tuple[int, str], ...]
-"""Networks as (VXLAN id, "10.0.1.0/24"). No two of one task overlap."""
+"""Networks as (VNI, subnet in CIDR notation). The subnets of one task never overlap."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskScope:
-    """A task's network namespace: its file, its cookie, and its networks."""
+    """A task's network namespace: its path, its cookie and its networks."""
 
     path: str
     cookie: int
@@ -27,19 +27,21 @@ class TaskScope:
 
     @property
     def numbers(self) -> frozenset[int]:
-        """The VXLAN ids of its networks."""
+        """The VNIs of the task's networks."""
         return frozenset(number for number, _ in self.networks)
 
     def vips(self, backends: Backends) -> dict[str, tuple[str, ...]]:
-        """The virtual addresses of its networks, with their backends."""
-        numbers = self.numbers
-        return {vip: behind for (number, vip), behind in backends.items() if number in numbers}
+        """Return the virtual IPs on the task's networks, with their backends."""
+        vnis = self.numbers
+        return {vip: addresses for (vni, vip), addresses in backends.items() if vni in vnis}
 
 
 @dataclass(frozen=True, slots=True)
 class VipCounters:
-    """Counters of virtual addresses, as far as a mode has them. `strays` are packets that guards
-    in tasks' namespaces have dropped."""
+    """The virtual IP counters that a mode supports.
+
+    `strays` is the number of untranslated packets dropped in task namespaces.
+    """
 
     connects: Mapping[VipKey, VipStats] = field(default_factory=dict)
     traffic: Mapping[VipKey, TrafficStats] = field(default_factory=dict)
@@ -47,18 +49,18 @@ class VipCounters:
 
 
 def differences(wanted: Backends, observed: Backends, where: str = "") -> list[str]:
-    """How virtual addresses differ from the wanted ones, for people."""
-    found = [
-        f"{where}virtual address {vip} is in the kernel and should not be"
+    """Describe how the observed virtual IPs differ from the desired ones."""
+    problems = [
+        f"{where}unexpected virtual IP {vip} in the kernel"
         for _, vip in observed.keys() - wanted.keys()
     ]
-    for key, behind in wanted.items():
-        vip, there = key[1], observed.get(key)
-        if there is None:
-            found.append(f"{where}virtual address {vip} is not in the kernel")
-        elif set(there) != set(behind):
-            found.append(
-                f"{where}virtual address {vip} leads to {', '.join(there) or 'nothing'} "
-                f"instead of {', '.join(behind) or 'nothing'}"
+    for key, expected in wanted.items():
+        vip, actual = key[1], observed.get(key)
+        if actual is None:
+            problems.append(f"{where}virtual IP {vip} is missing from the kernel")
+        elif set(actual) != set(expected):
+            problems.append(
+                f"{where}virtual IP {vip} forwards to {', '.join(actual) or 'nothing'} instead of "
+                f"{', '.join(expected) or 'nothing'}"
             )
-    return sorted(found)
+    return sorted(problems)

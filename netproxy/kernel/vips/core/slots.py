@@ -1,7 +1,8 @@
-"""Free places in the table of backends.
+"""A slot allocator for the backend array.
 
-A service's backends are in adjacent slots and never change there: an update takes new slots and
-frees the old ones. A connect under way may still read those, so they rest before they are reused.
+A service's backends occupy contiguous slots and are never modified in place. An update allocates
+new slots and frees the old ones. A connect call in progress may still read the old slots, so they
+are reused only after a grace period.
 """
 
 from __future__ import annotations
@@ -13,21 +14,21 @@ from collections.abc import Iterable
 
 from skep.errors import Retryable
 
-# A connect reads them for a microsecond; one that is interrupted there waits for the scheduler,
-# perhaps for a second on a machine under heavy load.
+# A connect call reads the slots for about a microsecond, but if it is preempted on a heavily loaded
+# host, it may wait a second for the scheduler.
 REST_NS = 5 * 10**9
 
 
 class Slots:
-    """Free ranges of slots. Times are nanoseconds of any clock that never goes back."""
+    """An allocator for slot ranges. Times are in nanoseconds of any monotonic clock."""
 
     def __init__(self, count: int, used: Iterable[tuple[int, int]] = ()) -> None:
-        """`used` are ranges (first, count). All others are free at once."""
-        self._free: list[tuple[int, int]] = []  # sorted, never touching each other
+        """Initialize the allocator with the `used` ranges, as (first, count). The rest is free."""
+        self._free: list[tuple[int, int]] = []  # sorted and coalesced
         self._resting: deque[tuple[int, int, int]] = deque()  # (free at, first, count)
         at = 0
         for first, length in sorted(used):
-            # Ranges that overlap would be a fault in the maps; they are all kept.
+            # Overlapping ranges would indicate a bug in the maps. Treat all of them as used.
             if length and first > at:
                 self._free.append((at, first - at))
             at = max(at, first + length)
@@ -35,46 +36,47 @@ class Slots:
             self._free.append((at, count - at))
 
     def take(self, count: int, now_ns: int) -> int:
-        """The first of `count` adjacent slots. Raises Retryable if there is no room."""
+        """Allocate `count` contiguous slots and return the first. Raises Retryable if none are
+        free.
+        """
         if count == 0:
             return 0
         while self._resting and self._resting[0][0] <= now_ns:
             _, first, length = self._resting.popleft()
             self._put_back(first, length)
-        for place, (first, length) in enumerate(self._free):
+        for index, (first, length) in enumerate(self._free):
             if length >= count:
                 if length == count:
-                    del self._free[place]
+                    del self._free[index]
                 else:
-                    self._free[place] = (first + count, length - count)
+                    self._free[index] = (first + count, length - count)
                 return first
         raise Retryable(
-            f"the table of backends has no {count} free places side by side "
-            f"({self.free_count()} are free, {sum(s[2] for s in self._resting)} will be "
-            f"within {REST_NS // 10**9} s)"
+            f"cannot allocate {count} contiguous slots in the backend table ({self.free_count()} "
+            f"free, {sum(s[2] for s in self._resting)} more within {REST_NS // 10**9} s)"
         )
 
     def give(self, first: int, count: int, now_ns: int) -> None:
-        """Free slots; they rest first."""
+        """Release slots for reuse after the grace period."""
         if count:
             self._resting.append((now_ns + REST_NS, first, count))
 
     def free_count(self) -> int:
-        """Slots that can be taken at once."""
+        """Return the number of slots that are available immediately."""
         return sum(length for _, length in self._free)
 
     def _put_back(self, first: int, count: int) -> None:
-        place = bisect.bisect(self._free, (first, 0))
-        if place < len(self._free) and self._free[place][0] == first + count:
-            count += self._free.pop(place)[1]
-        if place and sum(self._free[place - 1]) == first:
-            place -= 1
-            before = self._free.pop(place)
+        index = bisect.bisect(self._free, (first, 0))
+        if index < len(self._free) and self._free[index][0] == first + count:
+            count += self._free.pop(index)[1]
+        if index and sum(self._free[index - 1]) == first:
+            index -= 1
+            before = self._free.pop(index)
             first, count = before[0], before[1] + count
-        self._free.insert(place, (first, count))
+        self._free.insert(index, (first, count))
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         for (first, length), (following, _) in itertools.pairwise(self._free):
             assert first + length < following, self._free
         assert all(length > 0 for _, length in self._free), self._free

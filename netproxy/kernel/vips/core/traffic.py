@@ -1,7 +1,8 @@
-"""The BPF program that counts bytes and round-trip times of each VIP, as the kernel's TCP has them.
+"""The BPF program that counts bytes and round-trip times per VIP, using the kernel's TCP
+statistics.
 
-It is optional, since it runs at the beginning and the end of every TCP connection of the node's
-tasks. A connection that was not made to a VIP costs one look-up.
+It is optional, because it runs when any TCP connection of the node's tasks opens or closes. A
+connection that is not to a VIP costs one map lookup.
 """
 
 from __future__ import annotations
@@ -19,12 +20,11 @@ R0, R1, R2, R3, R4, R5, R6, R7, R8, R9, FP = Register
 
 ATTACH_TYPE = 3  # BPF_CGROUP_SOCK_OPS
 COUNTERS, ORIGINS = "skep_traffic", "skep_origins"
-# The kernel drops the services that had no connection for the longest time, so that removed ones
-# need no cleaning up.
+# The kernel evicts the least recently used services, so removed services need no cleanup.
 _SERVICE_COUNT = 16 * 1024
 
 MAPS: Mapping[str, MapSpec] = {
-    # socket -> its service, until the socket is gone
+    # socket -> its service, for the lifetime of the socket
     "skep_sockets": MapSpec(MapType.SOCKET_STORAGE, 4, 8, 0, NO_PREALLOC),
     # (network, VIP) -> its counters
     COUNTERS: MapSpec(MapType.LRU_HASH, 8, 40, _SERVICE_COUNT),
@@ -34,34 +34,34 @@ MICRO = 1e-6
 _TRAFFIC = struct.Struct("<5Q")
 _ESTABLISHED, _ROUND_TRIP_US, _CLOSED, _RECEIVED, _SENT = range(0, 40, 8)
 
-# Offsets in struct bpf_sock_ops, and numbers of its operations and states.
+# Offsets in struct bpf_sock_ops, and its operation and state codes.
 _OP, _NEW_STATE, _REMOTE_IP4, _REMOTE_PORT, _SRTT_US, _CB_FLAGS = 0, 8, 24, 64, 80, 84
 _BYTES_RECEIVED, _BYTES_ACKED, _SOCKET = 168, 176, 184
 _ACTIVE_ESTABLISHED, _STATE_CHANGED, _CLOSE = 4, 10, 7
 _CB_FLAG_STATE = 4
 _STORAGE_CREATE, _NO_EXIST = 1, 1
 
-# The stack.
+# Stack offsets.
 _KEY, _PORT, _ADDRESS, _COOKIE, _ZEROS = -8, -12, -16, -24, -64
 
 
 def read(value: bytes) -> TrafficStats:
-    """The counters of a service.
+    """Decode the traffic counters of a service.
 
-    Bytes count when a connection ends: those that the client received, and those that it sent and
-    that were acknowledged (its SYN and FIN are one each).
+    Bytes are counted when a connection closes. They include the bytes that the client received and
+    the acknowledged bytes that it sent, where its SYN and FIN count as one byte each.
     """
     established, round_trip_us, _, received, sent = _TRAFFIC.unpack(value)
     return TrafficStats(established, round_trip_us * MICRO, sent, received)
 
 
 def name() -> str:
-    """The program's name in the kernel."""
+    """Return the program's name in the kernel."""
     return f"skep{_format()}_t4"
 
 
 def build(maps: Mapping[str, int]) -> bytes:
-    """The program; `maps` are the descriptors of `MAPS` and of ORIGINS."""
+    """Assemble the program. `maps` holds the file descriptors of `MAPS` and `ORIGINS`."""
     a = Assembler()
     a.compute(R6, "=", R1)
     a.load(R1, R6, _OP, 4)
@@ -84,7 +84,10 @@ def _format() -> str:
 
 
 def _storage(a: Assembler, flags: int) -> None:
-    """r0 = the socket's service, or 0; _STORAGE_CREATE makes it from the one on the stack."""
+    """Set r0 to the socket's service, or exit if it has none.
+
+    With `_STORAGE_CREATE`, the entry is created from the key on the stack.
+    """
     a.load(R2, R6, _SOCKET, 8)
     a.jump_if(R2, "==", 0, "leave")
     a.load_map(R1, "skep_sockets")
@@ -115,21 +118,21 @@ def _closed(a: Assembler) -> None:
 
 
 def _established(a: Assembler) -> None:
-    """The program of connect4 has just noted the socket's VIP."""
+    """Count a new connection. The connect4 program has just recorded the socket's VIP."""
     a.compute(R1, "=", R6)
     a.call(Helper.GET_SOCKET_COOKIE)
     a.store(FP, _COOKIE, R0, 8)
     a.load(R1, R6, _REMOTE_IP4, 4)
     a.store(FP, _ADDRESS, R1, 4)
     a.load(R1, R6, _REMOTE_PORT, 4)
-    a.compute(R1, ">>=", 16)  # here the port is in the upper half
+    a.compute(R1, ">>=", 16)  # in this context, the port is in the upper 16 bits
     a.store(FP, _PORT, R1, 4)
     a.lookup(ORIGINS, _COOKIE)
     a.jump_if(R0, "==", 0, "leave")
     a.load(R1, R0, 0, 8)
     a.store(FP, _KEY, R1, 8)
     _storage(a, _STORAGE_CREATE)
-    # Keeps what other programs have asked for.
+    # Preserve the flags that other programs have set.
     a.load(R2, R6, _CB_FLAGS, 4)
     a.compute(R2, "|=", _CB_FLAG_STATE)
     a.compute(R1, "=", R6)
@@ -146,5 +149,5 @@ def _established(a: Assembler) -> None:
     a.compute(R1, "=", 1)
     a.fetch_add(R7, _ESTABLISHED, R1)
     a.load(R1, R6, _SRTT_US, 4)
-    a.compute(R1, ">>=", 3)  # the kernel keeps eighths
+    a.compute(R1, ">>=", 3)  # the kernel stores the value multiplied by 8
     a.fetch_add(R7, _ROUND_TRIP_US, R1)

@@ -1,1 +1,1 @@
-"""WireGuard devices of the kernel, or of wireguard-go."""
+"""WireGuard drivers: the kernel module and wireguard-go."""

@@ -1,9 +1,9 @@
-"""The WireGuard device of a node, made by the kernel or, where it can't, by wireguard-go.
+"""A node's WireGuard device, provided by the kernel or, as a fallback, by wireguard-go.
 
-The device is in a namespace of its own, the node's tunnel, and sends its packets from the node's
-own namespace, where it was made. The VXLAN devices of all encrypted networks were made in the
-tunnel and send and receive there. Nothing else leads into or out of it, so their traffic is never
-sent in the clear, whatever becomes of WireGuard.
+The device lives in a dedicated tunnel namespace and sends its packets from the node's namespace,
+where it was created. The VXLAN devices of all encrypted networks send and receive in the tunnel
+namespace. That namespace has no other connectivity, so their traffic is never sent unencrypted,
+even if WireGuard fails.
 """
 
 from __future__ import annotations
@@ -44,64 +44,68 @@ _TUNSETIFF, _IFF_TUN = 0x400454CA, 0x1
 
 
 class Driver(Protocol):
-    """Makes a device in the tunnel, and configures it. All of this blocks, runs on the sandbox's
-    thread, and raises OSError; Unanswered if the device must be made again."""
+    """A driver that creates and configures a WireGuard device in the tunnel namespace.
+
+    All methods block, run on the sandbox thread and may raise OSError. They raise Unresponsive if
+    the device must be recreated.
+    """
 
     means: str
     kind: str
-    """The kernel's name for this kind of device."""
+    """The link kind that the kernel reports for the device."""
 
     def make(self, sandbox: Sandbox, name: str) -> None:
-        """Make the device; it is not up yet."""
+        """Create the device without bringing it up."""
 
     def configure(self, sandbox: Sandbox, name: str, step: Change) -> None:
-        """Change the device."""
+        """Apply a configuration change to the device."""
 
     def read(self, sandbox: Sandbox, name: str) -> Device:
-        """The device's present configuration."""
+        """Return the device's current configuration."""
 
     def end(self, name: str) -> None:
-        """Remove what is left of a device that has been removed."""
+        """Release any resources that remain after the device has been deleted."""
 
 
 @dataclass(frozen=True)
 class Encryption:
-    """How a node encrypts: its driver and private key, or the reason why it can't."""
+    """A node's encryption driver and private key, or the reason why encryption is unavailable."""
 
     driver: Driver | None = None
     private_key: bytes = field(default=b"", repr=False)
-    hindrance: str = "it was not tried"
+    hindrance: str = "support was not checked"
 
     @property
     def public_key(self) -> bytes | None:
-        """The key that the other nodes need."""
+        """The public key that other nodes need, or None if encryption is unavailable."""
         return core.public_key(self.private_key) if self.driver is not None else None
 
     @property
     def note(self) -> str:
-        """A description for people."""
+        """A human-readable description of the node's encryption support."""
         if self.driver is None:
             return f"{NO_ENCRYPTION}: {self.hindrance}"
         return f"wireguard by {self.driver.means}"
 
     def notes(self) -> Pairs:
-        """Notes about encryption for the node's description."""
+        """Return the encryption attributes for the node's description."""
         key = self.public_key
         keys = () if key is None else ((WIREGUARD_KEY_NOTE, core.text_of(key)),)
         return ((ENCRYPTION_NOTE, self.note), *keys)
 
 
 async def prepared(env: Env) -> Encryption:
-    """How this machine can encrypt, found by trying, with the key from the state folder.
+    """Detect a working WireGuard driver and load the private key from the state directory.
 
-    The key is made at the first call. Raises OSError.
+    The key is generated on the first call. Raises OSError.
     """
-    driver, hindrance = await asyncio.get_running_loop().run_in_executor(None, tried)
+    driver, reason = await asyncio.get_running_loop().run_in_executor(None, tried)
     if driver is None:
-        return Encryption(hindrance=hindrance)
+        return Encryption(hindrance=reason)
     private_key = quarantine.load(env.disk, KEY_FILE, _read_key)
     if private_key is None:
-        # From the kernel's random numbers: a generator that is forked from them is no secret.
+        # Use the kernel's random source directly. A generator forked from it is not
+        # cryptographically secure.
         private_key = env.rng.randbytes(core.KEY_BYTES)
         await env.disk.replace(KEY_FILE, core.text_of(private_key).encode())
     return Encryption(driver, core.clamped(private_key))
@@ -110,26 +114,29 @@ async def prepared(env: Env) -> Encryption:
 def _read_key(data: bytes) -> bytes:
     key = core.parse_key(data.decode(errors="replace").strip())
     if key is None:
-        raise msgspec.DecodeError("it has no key")
+        raise msgspec.DecodeError("invalid WireGuard key")
     return key
 
 
 def tried() -> tuple[Driver | None, str]:
-    """The driver that works on this machine, or None and the reason. Blocks for some ms."""
+    """Return the driver that works on this host, or None and the reason.
+
+    Blocks for a few milliseconds.
+    """
     try:
         netns.run_in_new(_try_kernel)
         return KernelDriver(), ""
     except OSError as error:
         if error.errno == errno.EPERM:
-            return None, "that needs root"
-    lacks = "the kernel has no WireGuard, and"
+            return None, "root privileges are required"
+    prefix = "the kernel does not support WireGuard, and"
     if shutil.which(PROGRAM) is None:
-        way = f"apt-get install {PROGRAM}, and start again"
-        return None, f"{lacks} the program {PROGRAM} isn't installed; {way}"
+        advice = f"run apt-get install {PROGRAM} and restart"
+        return None, f"{prefix} {PROGRAM} is not installed; {advice}"
     try:
         netns.run_in_new(_try_tun)
     except OSError as error:
-        return None, f"{lacks} {PROGRAM} can't use {TUN} ({error.strerror})"
+        return None, f"{prefix} {PROGRAM} cannot use {TUN} ({error.strerror})"
     return ProgramDriver(), ""
 
 
@@ -147,20 +154,20 @@ def _try_tun() -> None:
 
 
 class WireGuard:
-    """A node's device. All of this blocks, and belongs to the sandbox's thread."""
+    """A node's WireGuard device. All methods block and must run on the sandbox thread."""
 
     def __init__(self, sandbox: Sandbox, encryption: Encryption) -> None:
-        assert encryption.driver is not None, "the node can't encrypt"
+        assert encryption.driver is not None, "encryption is not available on this node"
         self._sandbox = sandbox
         self._driver = encryption.driver
         self._private_key = encryption.private_key
         self._name = interface_name(WIREGUARD, sandbox.config.node)
-        # What the device was last given; None if that is unknown, or nothing.
+        # The last applied configuration, or None if it is unknown or there is none.
         self._applied: Tunnel | None = None
         self._is_removed = False
 
     def ensure(self, wanted: Tunnel) -> None:
-        """Make or change the device as wanted. Raises OSError."""
+        """Create or update the device to match the desired state. Raises OSError."""
         self._is_removed = False
         if self._is_up() and self._applied == wanted:
             return
@@ -169,7 +176,7 @@ class WireGuard:
         link = messages.link_named(netlink, self._name)
         if link is None or link.kind != self._driver.kind:
             self._make()
-        # Its keys come first, since it works from the moment that it is up.
+        # Configure the keys first, because the device is active as soon as it is up.
         try:
             self._configure(wanted)
         except Unanswered as error:
@@ -178,63 +185,67 @@ class WireGuard:
             self._configure(wanted)
         index = messages.index_named(netlink, self._name)
         alias = tag(self._sandbox.config.node, wireguard=self._driver.means.replace(" ", "-"))
-        # Other addresses go first: with them, the kernel drops later ones of the same subnet.
-        asked = [
+        # Remove other addresses first, because deleting a primary address also deletes later
+        # addresses in the same subnet.
+        requests = [
             messages.drop_address(index, address)
             for address in self._addresses(netlink, index)
             if address != _address(wanted)
         ]
-        asked.append(messages.set_address(index, _address(wanted)))
-        asked.append(messages.set_up(index, mtu=self._sandbox.underlay.tunnel_mtu, alias=alias))
-        netlink.ask(asked)
+        requests.append(messages.set_address(index, _address(wanted)))
+        requests.append(messages.set_up(index, mtu=self._sandbox.underlay.tunnel_mtu, alias=alias))
+        netlink.ask(requests)
         self._applied = wanted
 
     def remove(self) -> None:
-        """Remove the device; idempotent. Raises OSError."""
+        """Remove the device. Idempotent. Raises OSError."""
         if not self._is_removed:
             self._applied = None
             self._drop()
             self._is_removed = True
 
     def differences(self, wanted: Tunnel) -> list[str]:
-        """How the device differs from the wanted one, for people; the next `ensure` repairs it.
+        """Describe how the device differs from the desired state. Raises OSError.
 
-        Raises OSError.
+        The next `ensure` repairs any differences.
         """
         netlink = self._sandbox.tunnel
         index = 0 if netlink is None else messages.index_named(netlink, self._name)
         if netlink is None or not index:
-            texts = ["WireGuard: its device is gone"]
+            problems = ["WireGuard: device is missing"]
         else:
             try:
                 observed = self._driver.read(self._sandbox, self._name)
-                texts = list(core.differences(self._device(wanted), observed))
+                problems = list(core.differences(self._device(wanted), observed))
             except (OSError, ValueError) as error:
-                texts = [f"WireGuard: {self._name} does not answer: {error}"]
+                problems = [f"WireGuard: {self._name} is not responding: {error}"]
             if not self._is_up() or _address(wanted) not in self._addresses(netlink, index):
                 mtu = self._sandbox.underlay.tunnel_mtu
-                texts.append(
+                problems.append(
                     f"WireGuard: {self._name} should be up with MTU {mtu} and address "
                     f"{wanted.address}"
                 )
-        if texts:
+        if problems:
             self._applied = None
-        return texts
+        return problems
 
     def _make(self) -> None:
-        """Make the device in place of an existing one; one that can't be finished is removed."""
+        """Create the device, replacing any existing one, and delete it again if setup fails."""
         self._drop()
         try:
             self._driver.make(self._sandbox, self._name)
         except OSError:
-            with contextlib.suppress(OSError):  # the next attempt, or `remove`, tries it again
+            with contextlib.suppress(OSError):  # retried by the next attempt or by `remove`
                 self._drop()
             raise
         log.info("wireguard=%s state=made by=%s", self._name, self._driver.means)
 
     def _drop(self) -> None:
-        """Remove the device from the tunnel, from the node's own namespace, where it is while it
-        is unfinished, and from the sandbox, where an earlier release made it."""
+        """Delete the device from every namespace that it can be in.
+
+        It is normally in the tunnel namespace, but it is in the node's namespace during setup, and
+        earlier releases created it in the sandbox.
+        """
         sandbox = self._sandbox
         for netlink in (sandbox.tunnel, sandbox.host, sandbox.netlink):
             if netlink is not None and (index := messages.index_named(netlink, self._name)):
@@ -258,7 +269,9 @@ class WireGuard:
 
     @staticmethod
     def _addresses(netlink: Netlink, index: int) -> list[str]:
-        return [address for there, address in messages.addresses(netlink) if there == index]
+        return [
+            address for link_index, address in messages.addresses(netlink) if link_index == index
+        ]
 
 
 def _address(wanted: Tunnel) -> str:

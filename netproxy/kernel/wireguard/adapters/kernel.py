@@ -1,4 +1,4 @@
-"""The kernel's own WireGuard, by pyroute2."""
+"""The driver for in-kernel WireGuard, using pyroute2."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class KernelDriver:
-    """See `device.Driver`."""
+    """The `device.Driver` for in-kernel WireGuard."""
 
     means, kind = "the kernel", "wireguard"
 
@@ -44,11 +44,11 @@ class KernelDriver:
         return _in_tunnel(sandbox, lambda wireguard: device_of(wireguard.info(name)))
 
     def end(self, name: str) -> None:
-        """See `Driver.end`: the kernel leaves nothing."""
+        """Do nothing, since a kernel device leaves nothing behind."""
 
 
 def _in_tunnel(sandbox: Sandbox, work: Callable[[Any], T]) -> T:
-    """Run `work` with pyroute2's WireGuard in the tunnel's namespace. Raises OSError."""
+    """Run `work` with a pyroute2 WireGuard socket in the tunnel namespace. Raises OSError."""
 
     def open_and_work() -> T:
         try:
@@ -61,7 +61,7 @@ def _in_tunnel(sandbox: Sandbox, work: Callable[[Any], T]) -> T:
 
 
 def settings_of(step: Change, port: int) -> Iterator[dict[str, Any]]:
-    """The calls of pyroute2 that make a change. Nodes are reached at `port`."""
+    """Yield the arguments of each pyroute2 call needed for a change. Peers listen on `port`."""
     if step.private_key is not None or step.port is not None:
         key = None if step.private_key is None else text_of(step.private_key)
         yield {"private_key": key, "listen_port": step.port}
@@ -79,21 +79,29 @@ def settings_of(step: Change, port: int) -> Iterator[dict[str, Any]]:
 
 
 def device_of(answers: Iterable[Any]) -> Device:
-    """The device that the kernel describes, in one message or several: a peer may be continued
-    in the next one, with the rest of its addresses."""
+    """Parse the kernel's description of a device.
+
+    The description can span several messages, and a peer's addresses can continue in the next
+    message.
+    """
     private_key, port = bytes(KEY_BYTES), 0
     peers: dict[bytes, TunnelPeer] = {}
-    for answer in answers:
-        private_key = _key(answer.get_attr("WGDEVICE_A_PRIVATE_KEY")) or private_key
-        port = answer.get_attr("WGDEVICE_A_LISTEN_PORT") or port
-        for peer in answer.get_attr("WGDEVICE_A_PEERS") or ():
+    for response in answers:
+        private_key = _key(response.get_attr("WGDEVICE_A_PRIVATE_KEY")) or private_key
+        port = response.get_attr("WGDEVICE_A_LISTEN_PORT") or port
+        for peer in response.get_attr("WGDEVICE_A_PEERS") or ():
             key = _key(peer.get_attr("WGPEER_A_PUBLIC_KEY"))
             if key is None:
                 continue
             before = peers.get(key, TunnelPeer("", ""))
             endpoint = peer.get_attr("WGPEER_A_ENDPOINT")
-            allowed = [each["addr"] for each in peer.get_attr("WGPEER_A_ALLOWEDIPS") or ()]
-            addresses = (before.address, *(each.removesuffix("/32") for each in allowed))
+            allowed = [
+                allowed_ip["addr"] for allowed_ip in peer.get_attr("WGPEER_A_ALLOWEDIPS") or ()
+            ]
+            addresses = (
+                before.address,
+                *(allowed_ip.removesuffix("/32") for allowed_ip in allowed),
+            )
             peers[key] = TunnelPeer(
                 " ".join(filter(None, addresses)), endpoint["addr"] if endpoint else before.endpoint
             )

@@ -1,7 +1,7 @@
-"""wireguard-go: a process that has one WireGuard device, for kernels without their own WireGuard.
+"""The driver for wireguard-go, used on kernels without WireGuard support.
 
-The process and its device end together, whichever goes first. A netproxy finds the process again by
-the device's name. A process that hangs is killed.
+Each process serves one device. The process exits when its device is deleted, and vice versa. After
+a restart, netproxy finds the process by the device name. A hung process is killed.
 """
 
 from __future__ import annotations
@@ -23,36 +23,40 @@ from skep.netproxy.linux import netns
 from skep.runtime.pidfd import open_process
 
 PROGRAM = "wireguard-go"
-# The program puts its sockets there.
+# The directory of wireguard-go's control sockets.
 SOCKETS = Path("/var/run/wireguard")
 PROC = Path("/proc")
-# It starts in 20 ms and answers in one. Nothing else can be done while it is waited for.
+# The process normally starts in 20 ms and responds in 1 ms. All other work is blocked while waiting
+# for it.
 START_S, ANSWER_S = 10.0, 1.0
-# It ends some ms after its device; then it is killed.
+# The process normally exits a few milliseconds after its device is deleted. Otherwise it is killed.
 END_S, KILLED_S, LOOK_PERIOD_S = 0.5, 5.0, 0.01
 ANSWER_BYTES = 1 << 16
 GET = "get=1\n\n"
 
 
 class Unanswered(OSError):
-    """The process hangs, is ending, or isn't there; another one must take its place."""
+    """The wireguard-go process is hung, exiting or not running, and must be replaced."""
 
 
 class ProgramDriver:
-    """Starts one process for each device; see `device.Driver`."""
+    """The `device.Driver` for wireguard-go. It starts one process per device."""
 
     means, kind = PROGRAM, "tun"
 
     def make(self, sandbox: Sandbox, name: str) -> None:
-        """See `Driver.make`. The process starts in the caller's namespace and detaches itself."""
+        """Create the device by starting wireguard-go, which daemonizes in the caller's
+        namespace.
+        """
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 (PROGRAM, name),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 cwd="/",
-                # With LOG_LEVEL it would keep the pipe open, and `run` would wait for its end.
+                # If LOG_LEVEL were set, the daemon would keep the pipe open and `run` would wait
+                # for it to exit.
                 env={"PATH": os.environ.get("PATH", os.defpath)},
                 start_new_session=True,
                 text=True,
@@ -60,12 +64,14 @@ class ProgramDriver:
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise OSError(errno.ETIMEDOUT, f"{PROGRAM} did not start in {START_S:g} s") from None
-        if done.returncode != 0:
-            output = done.stdout.strip().splitlines()
-            raise OSError(errno.EIO, f"{PROGRAM}: {output[-1] if output else done.returncode}")
-        # The process looks for its device in its own namespace: the device may move once the
-        # process has answered.
+            raise OSError(
+                errno.ETIMEDOUT, f"{PROGRAM} did not start within {START_S:g} s"
+            ) from None
+        if process.returncode != 0:
+            output = process.stdout.strip().splitlines()
+            raise OSError(errno.EIO, f"{PROGRAM}: {output[-1] if output else process.returncode}")
+        # The process looks up its device in its own namespace, so move the device only after the
+        # process has responded.
         _ask(name, GET)
         with netns.opened(sandbox.config.tunnel) as fd:
             index = messages.index_named(sandbox.host, name)
@@ -87,16 +93,16 @@ class ProgramDriver:
 
 
 def end(name: str) -> None:
-    """Wait for the process of a removed device to end, kill it if need be, and remove its socket.
+    """Wait for a deleted device's process to exit, killing it if needed, and remove its socket.
 
-    The calling thread must be in the node's own namespace, as the process is. Raises OSError.
+    The calling thread must be in the node's namespace, like the process. Raises OSError.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     while pids := list(_processes(name)):
-        took_s = time.monotonic() - began
-        if took_s > END_S + KILLED_S:
-            raise OSError(errno.ETIMEDOUT, f"{PROGRAM} ({pids[0]}) can't be killed")
-        if took_s > END_S:
+        elapsed_s = time.monotonic() - started_at
+        if elapsed_s > END_S + KILLED_S:
+            raise OSError(errno.ETIMEDOUT, f"failed to kill {PROGRAM} (PID {pids[0]})")
+        if elapsed_s > END_S:
             for pid in pids:
                 _kill(pid, name)
         time.sleep(LOOK_PERIOD_S)
@@ -110,7 +116,7 @@ def _processes(name: str) -> Iterator[int]:
 
 
 def _is_for(pid: int, name: str) -> bool:
-    with contextlib.suppress(OSError):  # it has ended
+    with contextlib.suppress(OSError):  # the process has exited
         command = (PROC / str(pid) / "cmdline").read_bytes().split(b"\0")
         if os.path.basename(command[0]) == PROGRAM.encode() and command[1:] == [name.encode(), b""]:
             return os.path.samefile(PROC / str(pid) / "ns/net", netns.OWN)
@@ -122,7 +128,7 @@ def _kill(pid: int, name: str) -> None:
     if fd is None:
         return
     try:
-        # The pid may belong to another process by now.
+        # The PID may have been reused by another process.
         if _is_for(pid, name):
             with contextlib.suppress(ProcessLookupError):
                 signal.pidfd_send_signal(fd, signal.SIGKILL)
@@ -131,15 +137,20 @@ def _kill(pid: int, name: str) -> None:
 
 
 def _ask(name: str, request: str) -> str:
-    """The program's answer. Raises Unanswered, and OSError if it refuses."""
+    """Send a request to wireguard-go and return the response.
+
+    Raises:
+        Unresponsive: The process did not send a valid response.
+        OSError: The process rejected the request.
+    """
     try:
-        answer, _, code = _answer(name, request).strip().rpartition("errno=")
+        response, _, code = _answer(name, request).strip().rpartition("errno=")
         number = abs(int(code))
     except (OSError, ValueError) as error:
         raise Unanswered(errno.ETIMEDOUT, f"{PROGRAM}: {error}") from error
     if number:
         raise OSError(number, f"{PROGRAM}: {os.strerror(number)}")
-    return answer
+    return response
 
 
 def _answer(name: str, request: str) -> str:
@@ -147,10 +158,10 @@ def _answer(name: str, request: str) -> str:
         connection.settimeout(ANSWER_S)
         connection.connect(str(SOCKETS / f"{name}.sock"))
         connection.sendall(request.encode())
-        answer = ""
-        while not answer.endswith("\n\n"):
+        response = ""
+        while not response.endswith("\n\n"):
             data = connection.recv(ANSWER_BYTES)
             if not data:
-                raise OSError(errno.EPIPE, "it closed the connection")
-            answer += data.decode()
-    return answer
+                raise OSError(errno.EPIPE, "connection closed unexpectedly")
+            response += data.decode()
+    return response
