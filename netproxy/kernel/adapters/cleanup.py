@@ -38,7 +38,7 @@ KINDS = {
     "vxlan": "VXLAN devices",
     "veth": "veth pairs",
     "wireguard": "WireGuard devices",
-    "tun": "wireguard-go devices",
+    "tun": "WireGuard devices (wireguard-go)",
 }
 
 

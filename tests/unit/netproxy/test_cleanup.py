@@ -112,7 +112,7 @@ def test_all_leftovers_of_a_node_are_removed_once_it_is_idle(node: Node) -> None
     # Nor may a second one run with another state folder.
     elsewhere = node.clean("--force", state_dir=f"{node.state}-2")
     assert elsewhere.returncode == 2
-    assert f"another netproxy of node {node.node_id} runs" in elsewhere.stderr
+    assert f"another netproxy for node {node.node_id} is already running" in elsewhere.stderr
     process.terminate()
     process.communicate(timeout=START_S)
 

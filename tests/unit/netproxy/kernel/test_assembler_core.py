@@ -88,11 +88,11 @@ def test_misuse_raises() -> None:
     with pytest.raises(ValueError, match="label here is defined twice"):
         a.label("here")
     a.jump("nowhere")
-    with pytest.raises(ValueError, match="no label nowhere"):
+    with pytest.raises(ValueError, match="undefined label nowhere"):
         a.assemble({})
     b = Assembler()
     b.load_map(R1, "m")
-    with pytest.raises(ValueError, match="no map m"):
+    with pytest.raises(ValueError, match="undefined map m"):
         b.assemble({})
     c = Assembler()
     c.label("far")

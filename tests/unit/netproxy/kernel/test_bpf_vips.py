@@ -187,7 +187,7 @@ def test_a_namespace_on_all_the_networks_that_it_may_have(vips: BpfNode, network
     assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
     assert network.client.do("connect", ELSEWHERE, PORT) == [[ELSEWHERE, ELSEWHERE]]
     (problem,) = vips.set_scope(network.cookie, (*others, (7, SUBNET), (8, "10.51.0.0/24")))
-    assert "64 subnets" in problem
+    assert "at most 64" in problem
 
 
 def test_without_its_scope_a_namespace_has_no_vips(vips: BpfNode, network: Network) -> None:
@@ -450,7 +450,7 @@ def test_slots_are_used_again_after_a_rest_and_none_are_lost(
             now += REST_NS + 1000
         vips.set_service(7, VIP, SERVERS)
         vips.set_service(7, EMPTY, SERVERS[:2])
-        with pytest.raises(AssertionError, match="no 3 free places side by side"):
+        with pytest.raises(AssertionError, match="cannot allocate 3 contiguous slots"):
             vips.set_service(7, EMPTY, SERVERS)
         assert vips.mode.backends()[7, EMPTY] == SERVERS[:2]
         vips.set_service(7, VIP, ())
@@ -482,9 +482,9 @@ def test_missing_support_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert supported() is None
     for number, text in (
         (errno.EPERM, "not permitted"),
-        (errno.ENOSYS, "no bpf"),
-        (errno.EINVAL, "5.18 is needed"),
-        (errno.ENOMEM, "could not be loaded"),
+        (errno.ENOSYS, "does not support bpf"),
+        (errno.EINVAL, "5.18 or later"),
+        (errno.ENOMEM, "failed to load a probe program"),
     ):
 
         def refuse(*_: object, number: int = number) -> int:
@@ -493,8 +493,8 @@ def test_missing_support_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path:
         monkeypatch.setattr(bpf, "load_program", refuse)
         assert text in (supported() or "")
     monkeypatch.setattr(cgroups, "ROOTS", (tmp_path,))
-    assert "no cgroup v2 tree" in (supported() or "")
-    with pytest.raises(Rejected, match="no cgroup v2 tree"):
+    assert "cgroup v2 is not mounted" in (supported() or "")
+    with pytest.raises(Rejected, match="cgroup v2 is not mounted"):
         BpfVips("n1")
 
 
@@ -508,5 +508,5 @@ def test_a_cgroup_that_takes_no_programs_is_reported(
 
 def test_a_nodes_name_must_name_a_folder() -> None:
     for node in ("", "..", "a/b", "x" * 101):
-        with pytest.raises(Rejected, match="can't be a node's name"):
+        with pytest.raises(Rejected, match="invalid node name"):
             BpfVips(node)

@@ -149,4 +149,4 @@ def test_a_node_without_its_address_is_a_difference(tmp_path: Path) -> None:
         plane._opened = cast("Any", SimpleNamespace(**parts))
         return await plane.differences()
 
-    assert asyncio.run(body()) == (f"published ports: the kernel can't be read: {why}",)
+    assert asyncio.run(body()) == (f"published ports: failed to read kernel state: {why}",)

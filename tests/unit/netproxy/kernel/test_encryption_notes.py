@@ -53,17 +53,17 @@ def test_a_kernel_without_it_leaves_the_program(monkeypatch: pytest.MonkeyPatch)
             errno.EOPNOTSUPP,
             0,
             None,
-            "the kernel has no WireGuard, and the program wireguard-go isn't installed; "
-            "apt-get install wireguard-go, and start again",
+            "the kernel does not support WireGuard, and wireguard-go is not installed; run "
+            "apt-get install wireguard-go and restart",
         ),
         (
             errno.EOPNOTSUPP,
             errno.ENOENT,
             "/usr/bin/wireguard-go",
-            "the kernel has no WireGuard, and wireguard-go can't use /dev/net/tun "
-            "(No such file or directory)",
+            "the kernel does not support WireGuard, and wireguard-go cannot use /dev/net/tun (No "
+            "such file or directory)",
         ),
-        (errno.EPERM, 0, None, "that needs root"),
+        (errno.EPERM, 0, None, "root privileges are required"),
     ],
 )
 def test_a_node_without_encryption_reports_the_reason_and_the_remedy(

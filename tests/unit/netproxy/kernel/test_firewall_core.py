@@ -40,7 +40,7 @@ def test_rules_that_treat_a_clients_connections_alike_need_not() -> None:
 )
 def test_others_must_unless_they_are_for_the_machine_itself(statement: object, word: str) -> None:
     found = rule_that_needs_all(listed("forward", FROM, statement))
-    assert found == f"table ip filter, chain C has {word}"
+    assert found == f"table ip filter, chain C uses {word}"
     assert rule_that_needs_all(listed("input", FROM, statement)) == ""
 
 

@@ -464,13 +464,13 @@ def test_bad_input_is_refused_before_anything_is_done(cluster: Cluster) -> None:
     node = SourceRoute(1, "10.255.0.1")
     for wanted, says in (
         (IngressWanted((IngressPort("sctp", 1, 1, ()),)), "tcp or udp"),
-        (IngressWanted((IngressPort("tcp", 0, 1, ()),)), "published is 0"),
-        (IngressWanted((IngressPort("tcp", 1, 70000, ()),)), "target is 70000"),
+        (IngressWanted((IngressPort("tcp", 0, 1, ()),)), "invalid published port 0"),
+        (IngressWanted((IngressPort("tcp", 1, 70000, ()),)), "invalid target port 70000"),
         (IngressWanted((IngressPort("tcp", 1, 1, ("fd00::1",)),)), "fd00::1"),
-        (IngressWanted((IngressPort("tcp", 1, 1, ()),) * 2), "given twice"),
+        (IngressWanted((IngressPort("tcp", 1, 1, ()),) * 2), "more than once"),
         (IngressWanted(egress=Egress(("10.0.0.1/8",))), "subnet"),
         (IngressWanted(nodes=(SourceRoute(0, "10.255.0.1"),)), "node number 0"),
-        (IngressWanted(nodes=(node, SourceRoute(2, "10.255.0.1"))), "share the ingress address"),
+        (IngressWanted(nodes=(node, SourceRoute(2, "10.255.0.1"))), "duplicate ingress address"),
     ):
         with pytest.raises(Rejected, match=says):
             cluster.ingresses["n1"].apply(wanted)

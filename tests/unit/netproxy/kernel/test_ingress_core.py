@@ -159,10 +159,10 @@ def test_ports_are_told_back() -> None:
     ("port", "says"),
     [
         (IngressPort("icmp", 1, 1, ()), "tcp or udp"),
-        (IngressPort("tcp", 65536, 1, ()), "published is 65536"),
-        (IngressPort("tcp", 1, 0, ()), "target is 0"),
+        (IngressPort("tcp", 65536, 1, ()), "invalid published port 65536"),
+        (IngressPort("tcp", 1, 0, ()), "invalid target port 0"),
         (IngressPort("tcp", 1, 1, ("web",)), "web"),
-        (IngressPort("tcp", 1, 1, ("10.0.0.1",) * 4097), "at most 4096"),
+        (IngressPort("tcp", 1, 1, ("10.0.0.1",) * 4097), "the maximum is 4096"),
     ],
 )
 def test_what_cannot_be_published_is_refused(port: IngressPort, says: str) -> None:
@@ -228,7 +228,7 @@ def test_who_drops_forwarded_packets_is_told() -> None:
     assert drops == (DropsForwarded("ip", "filter", "F"),)
     (problem,) = forward_problems(drops, "ing0")
     assert "table ip filter, chain F" in problem
-    assert "let pass there what enters or leaves by ing0 or skep-gw" in problem
+    assert "add rules there that accept traffic to and from ing0 and skep-gw" in problem
 
 
 def test_rules_in_dockers_chain_are_behind_those_of_its_user() -> None:

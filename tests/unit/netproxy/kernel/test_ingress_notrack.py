@@ -222,7 +222,7 @@ def test_a_limit_of_the_rate_sees_every_connection(cluster: Cluster) -> None:
     rule = "ct state new limit rate over 100000/second drop"
     cluster.lab.lab.command(path, "nft", FORWARD.format(rule))
     of_node.look()
-    assert of_node.why_tracked == "table ip filter, chain FORWARD has limit"
+    assert of_node.why_tracked == "table ip filter, chain FORWARD uses limit"
     before = chosen(cluster)
     ask(cluster.client, cluster.address("n1"), PORT, MANY)
     assert chosen(cluster) == before

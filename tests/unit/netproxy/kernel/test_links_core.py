@@ -218,7 +218,7 @@ def test_an_encrypted_network_has_its_ends_in_the_tunnel() -> None:
 
 def test_without_a_tunnel_an_encrypted_network_is_refused_or_left() -> None:
     lacking = replace(UNDERLAY, hindrance="no WireGuard")
-    refusal = ["network s: it is encrypted, which this node can't: no WireGuard"]
+    refusal = ["network s: encryption is not available on this node: no WireGuard"]
     assert wanted_overlays([SEALED], TUNNEL_PEERS, lacking, {}) == ({}, refusal)
     left = wanted_overlays([SEALED], TUNNEL_PEERS, lacking, of(SEALED_HERE))
     assert left == (of(SEALED_HERE), refusal)
@@ -243,7 +243,7 @@ def test_an_encrypted_network_stays_encrypted_whatever_managers_say() -> None:
     clear, peers = network("s", 9), {"s": [Peer("10.0.1.9", THERE)]}
     left, problems = wanted_overlays([clear], peers, TUNNELED, of(SEALED_HERE))
     assert diff(left, of(SEALED_HERE)) == []
-    assert ["it is encrypted here" in text for text in problems] == [True]
+    assert ["reports this encrypted network as unencrypted" in text for text in problems] == [True]
 
 
 def test_ids_that_could_leave_the_folder_or_the_tag_are_refused() -> None:

@@ -102,8 +102,8 @@ def test_damage_is_reported_and_repaired(nodes: list[Node], machine: Lab) -> Non
     machine.command(one.config.sandbox, "ip", "link", "delete", bridge)
     tasks = {"t1": [link("net-a", "10.0.1.11")], "t9": [link("net-a", "10.0.1.19")]}
     texts = do(one.links.differences(one.plan, tasks))
-    assert "network net-a: it has no bridge" in texts
-    assert "task t9: it has no network namespace" in texts
+    assert "network net-a: bridge is missing" in texts
+    assert "task t9: network namespace is missing" in texts
     assert one.apply() == ()
     assert ping(first, "10.0.1.12") is not None
 
@@ -114,7 +114,7 @@ def test_the_way_out_is_repaired(one: Node) -> None:
     host = one.config.namespace
     assert host is not None
     one.lab.command(host, "ip", "link", "delete", "skep-gw")
-    assert one.differences() == ("networks: skep-gw of this node is gone",)
+    assert one.differences() == ("networks: interface skep-gw is missing on this node",)
     do(one.links.repair_egress())
     assert one.differences() == ()
     assert ping(path, one.links.gateway.address) is not None
@@ -172,7 +172,7 @@ def test_a_change_of_the_underlay_or_of_a_network_is_followed(one: Node) -> None
     one.attach("t1", link("net-a", "10.0.1.11"))
     assert one.config.namespace is not None
     one.lab.command(one.config.namespace, "ip", "link", "set", "eth0", "mtu", "1400")
-    assert "network net-a: its bridge should be up with MTU 1350" in one.differences()
+    assert "network net-a: bridge should be up with MTU 1350" in one.differences()
     assert one.apply() == ()
     overlay = do(one.links.observe()).overlays["net-a"]
     assert overlay.bridge == Bridge(1350)
@@ -228,7 +228,7 @@ def test_unseen_damage_is_found_by_a_failure_and_repaired(one: Node) -> None:
         one.lab.attempt(one.config.sandbox, "ip", "link", "delete", name)
     one.peers = {"net-a": [Peer("10.0.1.12", "10.200.0.2")]}
     (text,) = one.apply()
-    assert text.startswith("network net-a: 10.0.1.12 should be reached by 10.200.0.2: ")
+    assert text.startswith("network net-a: 10.0.1.12 should be forwarded to 10.200.0.2: ")
     assert one.apply() == ()
     observed = do(one.links.observe()).overlays["net-a"]
     assert observed.peers == {"10.0.1.12": "10.200.0.2"}
@@ -312,7 +312,7 @@ def test_wrong_settings_are_reported_and_harm_nothing_else(one: Node) -> None:
     for bad in (TaskLink("net-a", "10.0.1.11", 24, "lo"), TaskLink("net-a", "10.0.1", 24, "eth0")):
         with pytest.raises(Rejected):
             one.attach("t2", bad)
-    with pytest.raises(Rejected, match="can't name a task"):
+    with pytest.raises(Rejected, match="invalid task ID"):
         one.attach("../t2", link("net-a", "10.0.1.11"))
 
 
@@ -324,7 +324,7 @@ def test_a_failure_of_the_kernel_is_reported_and_tried_again(one: Node) -> None:
     one.networks = [A, B]
     one.peers = {"net-a": [Peer("10.0.1.12", "10.200.0.2")]}
     (text,) = one.apply()
-    assert text.startswith("network net-a: it has no VXLAN device for VNI 4097")
+    assert text.startswith("network net-a: VXLAN device for VNI 4097")
     assert "exists" in text
     assert do(one.links.observe()).overlays["net-b"].vxlan is not None
     one.lab.command(host, "ip", "link", "delete", "theirs")

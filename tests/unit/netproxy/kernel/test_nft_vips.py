@@ -231,7 +231,7 @@ def test_bad_input_is_refused_before_anything_is_done(tasks: Tasks) -> None:
     for vips, says in (
         ({"vip": ()}, "vip"),
         ({VIP: ("fd00::1",)}, "fd00::1"),
-        ({VIP: (EMPTY,), EMPTY: ()}, "virtual address itself"),
+        ({VIP: (EMPTY,), EMPTY: ()}, "is itself a virtual IP"),
     ):
         (problem,) = tasks.apply({tasks.c: vips})
         assert says in problem

@@ -174,7 +174,7 @@ def test_one_port_number_for_each_protocol() -> None:
     other = replace(WEB, service_id=ServiceId("zeb"), name="zeb", vips=())
     both = plan(WEB, other)
     assert both.ports == plan(WEB).ports
-    assert both.problems == ("zeb: port 8080: web has it",)
+    assert both.problems == ("zeb: port 8080: already in use by web",)
 
 
 def test_missing_things_are_reported() -> None:
@@ -182,7 +182,7 @@ def test_missing_things_are_reported() -> None:
     made = Planner(HERE).plan(
         ClusterSnapshot(1, {WEB.service_id: WEB}, lone, NETWORKS, frozenset((APP,)))
     )
-    assert made.problems == ("web: task t12 can't be reached: its node there has no address",)
+    assert made.problems == ("web: task t12 is unreachable: node there has no address",)
     app = {APP: NETWORKS[APP]}
     early = Planner(HERE).plan(
         ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, app, frozenset((APP,)))
@@ -276,14 +276,16 @@ def test_a_node_that_cannot_be_answered_by_is_left_out() -> None:
     snapshot = ClusterSnapshot(1, {}, {HERE: NODES[HERE], THERE: high}, NETWORKS)
     made = Planner(HERE).plan(snapshot)
     assert made.sources == (SourceRoute(2, "10.255.0.2"),)
-    assert made.problems == ("some nodes' ingress addresses are too high to answer by them",)
+    assert made.problems == (
+        "cannot route replies through some nodes: their ingress addresses are out of range",
+    )
 
 
 def test_a_network_that_overlaps_with_the_node_s_own_is_reported() -> None:
     check_apart(NETWORKS.values(), "172.29.0.0/16", "192.0.2.2")
-    with pytest.raises(Retryable, match=r"network app .* holds .* own address 10\.0\.1\.9"):
+    with pytest.raises(Retryable, match=r"network app .* contains this node's address 10\.0\.1\.9"):
         check_apart(NETWORKS.values(), "172.29.0.0/16", "10.0.1.9")
-    with pytest.raises(Retryable, match=r"network app .* overlaps with 10\.0\.0\.0/8"):
+    with pytest.raises(Retryable, match=r"network app .* overlaps with .* 10\.0\.0\.0/8"):
         check_apart(NETWORKS.values(), "10.0.0.0/8", "192.0.2.2")
 
 
@@ -340,8 +342,8 @@ def test_a_node_without_a_key_is_never_reached_in_the_clear(lacks: str) -> None:
     assert made.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
     assert made.tunnel == Tunnel("10.255.0.2", 16, {})
     assert made.problems == (
-        "vault: its tasks on node n3 can't be reached: network secret is encrypted, and that node "
-        "has no WireGuard key",
+        "vault: tasks on node n3 are unreachable: network secret is encrypted, but that node has "
+        "no WireGuard key",
     )
 
 
@@ -356,17 +358,21 @@ def test_a_node_without_a_key_is_never_reached_in_the_clear(lacks: str) -> None:
 def test_a_node_whose_addresses_are_none_is_left_out_and_named(changes: dict[str, str]) -> None:
     made = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
     assert made.tunnel == Tunnel("10.255.0.2", 16, {})
-    (problem,) = (text for text in made.problems if "no IPv4 address" in text)
-    assert problem.startswith("encrypted networks: node n3 can't be reached: ")
+    (problem,) = (text for text in made.problems if "not an IPv4 address" in text)
+    assert problem.startswith("encrypted networks: node n3 is unreachable: ")
     assert "\n" not in problem
 
 
 @pytest.mark.parametrize(
     ("ours", "theirs", "problem"),
     [
-        (None, THEIR_KEY, "managers don't have this node's WireGuard key"),
-        (THEIR_KEY, None, "managers don't have this node's WireGuard key"),
-        (OWN_KEY, OWN_KEY, "node n3 has the WireGuard key of this node"),
+        (None, THEIR_KEY, "managers do not have this node's WireGuard key"),
+        (THEIR_KEY, None, "managers do not have this node's WireGuard key"),
+        (
+            OWN_KEY,
+            OWN_KEY,
+            "node n3 is unreachable because it has the same WireGuard key as this node",
+        ),
         (OWN_KEY, b"short", "node n3 has an invalid WireGuard key"),
     ],
 )
@@ -382,6 +388,9 @@ def test_keys_that_can_not_be(ours: bytes | None, theirs: bytes | None, problem:
 def test_two_nodes_with_one_key_are_named() -> None:
     twin = replace(KEYED[THERE], node_id=NodeId("twin"), name="n4", ingress_address="10.255.0.4")
     made = secret_plan({**KEYED, twin.node_id: twin})
-    assert any("node n4 has the WireGuard key of n3" in text for text in made.problems)
+    assert any(
+        "node n4 is unreachable because it has the same WireGuard key as n3" in text
+        for text in made.problems
+    )
     assert made.tunnel is not None
     assert set(made.tunnel.peers) == {THEIR_KEY}

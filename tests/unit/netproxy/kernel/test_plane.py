@@ -272,7 +272,7 @@ def test_running_tasks_reach_the_subnets_that_their_networks_get(node: Node, mod
         node.serve(11, 12)
         client = node.client(12, is_in_cgroup=mode == "bpf")
         asked = replace(request(50), attachments=attachments)
-        with pytest.raises(Retryable, match=r"10\.9\.16\.50 is in no subnet of network app"):
+        with pytest.raises(Retryable, match=r"10\.9\.16\.50 is not in any subnet of network app"):
             await plane.attach(asked, node.snapshot)
         with connecting(client, VIP) as one_more:
             node.snapshot = _snapshot(node.machine, replace(WEB, ports=()), far)
@@ -301,9 +301,11 @@ def test_a_task_on_an_encrypted_network_waits_for_a_node_that_can(node: Node) ->
         )
         attachments = (Attachment(network_id=SECRET.network_id, address="10.0.9.11"),)
         asked = replace(request(11), attachments=attachments)
-        with pytest.raises(Retryable, match=r"network secret is encrypted, .*: it was not tried"):
+        with pytest.raises(
+            Retryable, match=r"network secret is encrypted, .*: support was not checked"
+        ):
             await plane.attach(asked, node.snapshot)
-        assert "encryption: none: it was not tried" in plane.facts()
+        assert "encryption: none: support was not checked" in plane.facts()
         await plane.close(0)
 
     node.run(go)
@@ -339,7 +341,7 @@ def test_modes_are_switched_without_a_gap(node: Node) -> None:
         with connecting(first, VIP) as one_more:
             plane = await restarted(plane, "nft", 11, 12)
             await asyncio.to_thread(one_more)
-            assert f"control group {node.cgroup} (0 BPF programs)" in cleanup.look(node.config)
+            assert f"cgroup {node.cgroup} (0 BPF programs)" in cleanup.look(node.config)
             # One that has started meanwhile is in no control group, and never will be.
             await node.attach(plane, 13)
             await node.apply(plane)
@@ -525,7 +527,9 @@ def _told(plane: KernelPlane, closed: int) -> Stats:
 def test_a_node_is_one_process_alone(node: Node) -> None:
     async def go() -> None:
         plane = await node.plane("auto")
-        with pytest.raises(Rejected, match=f"another netproxy of node {node.name} runs"):
+        with pytest.raises(
+            Rejected, match=f"another netproxy for node {node.name} is already running"
+        ):
             await node.plane("auto")
         await plane.close(0)
         await (await node.plane("auto")).close(0)
@@ -580,7 +584,7 @@ def test_a_missing_library_is_reported_before_anything_is_made(
 def test_the_reason_against_bpf_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bpf_vips, "supported", lambda: "this kernel is too old")
     chosen = vipmodes.choose("skt-x", "auto")
-    assert (chosen.name, chosen.hindrance) == ("nft", "not by BPF: this kernel is too old")
+    assert (chosen.name, chosen.hindrance) == ("nft", "BPF unavailable: this kernel is too old")
     assert vipmodes.choose("skt-x", "nft").hindrance is None
-    with pytest.raises(Rejected, match="too old; --vip nft needs no BPF"):
+    with pytest.raises(Rejected, match="too old; use --vip nft instead"):
         vipmodes.choose("skt-x", "bpf")

@@ -76,8 +76,8 @@ def test_only_what_differs_is_changed() -> None:
         ([SourceRoute(0, "10.0.0.1")], "node number 0"),
         ([SourceRoute(20_001, "10.0.0.1")], "node number 20001"),
         ([SourceRoute(1, "n1")], "n1"),
-        ([ONE, SourceRoute(1, "10.255.0.2")], "share the ingress number 1"),
-        ([ONE, SourceRoute(2, "10.255.0.1")], "share the ingress address 10.255.0.1"),
+        ([ONE, SourceRoute(1, "10.255.0.2")], "duplicate ingress number 1"),
+        ([ONE, SourceRoute(2, "10.255.0.1")], "duplicate ingress address 10.255.0.1"),
     ],
 )
 def test_what_cannot_be_is_refused(routes: list[SourceRoute], says: str) -> None:

@@ -67,7 +67,7 @@ def test_a_sandbox_without_its_file_stays_until_the_next_start(
     opened.read()
     assert [each.is_open for each in kernel.opened] == [False, True]
     kernel.has_file = False
-    with pytest.raises(OSError, match="holds no namespace any more"):
+    with pytest.raises(OSError, match="is no longer a network namespace"):
         opened.read()
     assert [each.is_open for each in kernel.opened] == [False, True]
     opened.ensure_read()  # What is known of it still holds.
@@ -84,7 +84,7 @@ def test_an_uncertain_sandbox_is_read_for_a_task_without_networks(
     opened = Sandbox(NodeConfig("n1", "192.0.2.1", folder=tmp_path))
     opened.invalidate()
     kernel.has_file = False
-    with pytest.raises(OSError, match="holds no namespace any more"):
+    with pytest.raises(OSError, match="is no longer a network namespace"):
         Tasks(opened, cast("Egress", None)).attach(
             "t1", [], has_egress=True, takes_any_source=False
         )

@@ -20,7 +20,9 @@ def test_an_address_is_in_one_subnet_and_has_routes_to_the_others() -> None:
     old, new = link_to(GROWN, "10.0.1.7", "eth0"), link_to(GROWN, "10.0.17.7", "eth1")
     assert old == TaskLink("n", "10.0.1.7", 24, "eth0", ("10.0.16.0/20",))
     assert new == TaskLink("n", "10.0.17.7", 20, "eth1", ("10.0.1.0/24",))
-    with pytest.raises(Retryable, match=r"10\.0\.17\.7 is in no subnet of network app known here"):
+    with pytest.raises(
+        Retryable, match=r"10\.0\.17\.7 is not in any subnet of network app known to this node"
+    ):
         link_to(SMALL, "10.0.17.7", "eth0")
 
 

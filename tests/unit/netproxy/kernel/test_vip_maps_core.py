@@ -29,7 +29,9 @@ def test_slots_rest_before_they_are_taken_again() -> None:
     assert slots.take(2, 0) == 0
     assert slots.take(2, 0) == 2
     slots.give(0, 2, 100)
-    with pytest.raises(Retryable, match=r"no 1 free places side by side \(0 are free, 2 will be"):
+    with pytest.raises(
+        Retryable, match=r"cannot allocate 1 contiguous slots in the backend table \(0 free, 2 more"
+    ):
         slots.take(1, 99 + REST_NS)
     assert slots.take(2, 100 + REST_NS) == 0
 
@@ -75,11 +77,14 @@ def test_a_scope_is_read_as_it_was_written() -> None:
 @pytest.mark.parametrize(
     ("networks", "why"),
     [
-        (tuple((n, f"10.0.{n}.0/24") for n in range(1, 66)), "can have 64 subnets, not 65"),
+        (
+            tuple((n, f"10.0.{n}.0/24") for n in range(1, 66)),
+            "too many subnets \\(65\\).*at most 64",
+        ),
         (((7, "10.0.1.5/24"),), "'10.0.1.5/24' is not an IPv4 network: .*host bits"),
-        (((7, "0.0.0.0/0"),), "would hold every address"),
+        (((7, "0.0.0.0/0"),), "would match every address"),
         (((0, "10.0.1.0/24"),), "network number 0"),
-        (((7, "10.0.0.0/16"), (8, "10.0.1.0/24")), "10.0.0.0/16 and 10.0.1.0/24 .* overlap"),
+        (((7, "10.0.0.0/16"), (8, "10.0.1.0/24")), "10.0.0.0/16 and 10.0.1.0/24 overlap"),
     ],
 )
 def test_a_wrong_scope_is_refused(networks: Networks, why: str) -> None:
@@ -92,7 +97,7 @@ def test_wrong_addresses_and_numbers_are_refused() -> None:
         maps.parse_key(7, "web")
     with pytest.raises(Rejected, match="network number 4294967296"):
         maps.parse_key(2**32, "10.0.1.2")
-    with pytest.raises(Rejected, match="0 is not the cookie"):
+    with pytest.raises(Rejected, match="invalid network namespace cookie 0"):
         maps.parse_cookie(0)
 
 
@@ -218,5 +223,5 @@ def test_names_fit_and_are_known_again() -> None:
 @pytest.mark.parametrize("missing", programs.MAPS)
 def test_one_program_uses_all_maps(missing: str) -> None:
     """By it, the next process finds them."""
-    with pytest.raises(ValueError, match=f"no map {missing}"):
+    with pytest.raises(ValueError, match=f"undefined map {missing}"):
         programs.build(Kind.SENDMSG4, dict.fromkeys(programs.MAPS.keys() - {missing}, 1))

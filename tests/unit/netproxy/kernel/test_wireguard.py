@@ -330,7 +330,7 @@ def test_an_encrypted_device_that_sends_from_elsewhere_is_replaced(two: Two, whe
     two.wire.forget()
     assert not two.can_talk()
     assert two.wire.udp(4789) == []
-    assert "network secret: its VXLAN device is in the way" in node.differences()
+    assert "network secret: conflicting VXLAN device" in node.differences()
     assert node.apply() == ()
     assert node.differences() == ()
     eventually(two.can_talk)
@@ -340,7 +340,7 @@ def test_a_missing_tunnel_is_made_again(two: Two) -> None:
     eventually(two.can_talk)
     node = two.nodes[0]
     run_in(node.lab.path("n1"), netns.remove, node.config.tunnel)
-    eventually(lambda: "WireGuard: its device is gone" in node.differences())
+    eventually(lambda: "WireGuard: device is missing" in node.differences())
     # The kernel removes an unused namespace only after a while.
     eventually(lambda: not two.can_talk())
     assert two.wire.udp(4789) == []
@@ -353,7 +353,7 @@ def test_a_missing_tunnel_is_made_again(two: Two) -> None:
 def test_a_dead_program_is_noticed_and_restarted(two: Two) -> None:
     eventually(two.can_talk)
     os.kill(two.pid(0), signal.SIGKILL)
-    eventually(lambda: two.nodes[0].differences() == ("WireGuard: its device is gone",))
+    eventually(lambda: two.nodes[0].differences() == ("WireGuard: device is missing",))
     two.wire.forget()
     assert not two.can_talk()
     assert two.wire.udp(4789) == []
@@ -363,7 +363,7 @@ def test_a_dead_program_is_noticed_and_restarted(two: Two) -> None:
 
 
 def is_unanswered(text: str) -> bool:
-    return "does not answer" in text
+    return "is not responding" in text
 
 
 @needs_program
@@ -440,7 +440,7 @@ def test_a_device_that_can_not_be_finished_is_dropped(
     eventually(two.can_talk)
     node = two.nodes[0]
     in_tunnel(two, "ip", "link", "delete", two.device(0))
-    assert "WireGuard: its device is gone" in node.differences()
+    assert "WireGuard: device is missing" in node.differences()
 
     def fail(sandbox: Sandbox, name: str) -> None:
         if isinstance(DRIVER, ProgramDriver):
@@ -493,9 +493,9 @@ def test_changes_by_other_programs_are_noticed_and_undone(two: Two) -> None:
     step = Change(port=1, removed=(key,), peers={stranger: TunnelPeer("10.255.0.9", "10.200.0.9")})
     driver.configure(sandbox, two.device(0), step)
     found = node.differences()
-    assert f"WireGuard: {text_of(stranger)} is no node's key" in found
-    assert "WireGuard: its port is 1, not 51820" in found
-    assert any("the node at 10.200.0.2 is missing" in text for text in found)
+    assert f"WireGuard: peer {text_of(stranger)} does not belong to any node" in found
+    assert "WireGuard: listening on port 1 instead of 51820" in found
+    assert any("peer 10.200.0.2 is missing" in text for text in found)
     in_tunnel(two, "ip", "link", "set", two.device(0), "mtu", "1300")
     assert any("should be up with MTU 1425" in text for text in node.differences())
     in_tunnel(two, "ip", "addr", "flush", "dev", two.device(0))
@@ -552,7 +552,7 @@ def test_a_node_that_can_not_encrypt_has_no_part_in_it(two: Two) -> None:
         *node.networks,
         network("other", 5003, "10.0.3.0/24", internal=False, secret=True),
     ]
-    why = "it is encrypted, which this node can't: it has no means"
+    why = "encryption is not available on this node: it has no means"
     assert node.apply() == (f"network secret: {why}", f"network other: {why}")
     # The one that is there is left: its tasks go on, by what there is.
     assert two.can_talk()

@@ -90,11 +90,11 @@ def test_differences_are_explained() -> None:
     assert list(differences(WANTED, moved)) == []
     found = Device(ONE, 7, {OWN: FIRST, ONE: TunnelPeer("10.255.0.9", "192.0.2.3")})
     assert list(differences(WANTED, found)) == [
-        "WireGuard: its private key is not this node's",
-        "WireGuard: its port is 7, not 51820",
-        f"WireGuard: {text_of(OWN)} is no node's key",
-        "WireGuard: the node at 192.0.2.3 is missing, or has another address",
-        "WireGuard: the node at 192.0.2.4 is missing, or has another address",
+        "WireGuard: the private key does not match this node's key",
+        "WireGuard: listening on port 7 instead of 51820",
+        f"WireGuard: peer {text_of(OWN)} does not belong to any node",
+        "WireGuard: peer 192.0.2.3 is missing or has the wrong address",
+        "WireGuard: peer 192.0.2.4 is missing or has the wrong address",
     ]
 
 
