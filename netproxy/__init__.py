@@ -1,1 +1,1 @@
-"""The netproxy: names, virtual addresses and published ports on every node."""
+"""The netproxy, which provides DNS, virtual IPs and published ports on every node."""

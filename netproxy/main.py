@@ -1,8 +1,8 @@
 """The netproxy process: `python -m skep.netproxy.main`.
 
-SIGTERM stops the relaying of connections, after a moment in which short ones may end. Tasks, their
-names and everything in the kernel continue. `--clean` removes all that a node's netproxy has left
-on its machine; it refuses while the netproxy or tasks of the node run.
+On SIGTERM it stops relaying after a short drain period. Tasks, DNS and all kernel state are
+unaffected. `--clean` removes everything the netproxy created on this machine, and fails if the
+netproxy or any task is running on the node.
 """
 
 from __future__ import annotations
@@ -66,14 +66,14 @@ from skep.runtime.supervisor import Child, Supervisor
 
 log = logging.getLogger("skep.netproxy")
 
-# Requests through this node end meanwhile, even on a busy machine. If connections stay open,
-# published ports are closed for as long.
+# Long enough for in-flight requests to finish, even on a busy machine. If connections stay open,
+# published ports are unavailable for this long.
 DRAIN_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
 class _Plane:
-    """The data plane, and what differs between the two; see `NodeNetwork` for `dns_address`."""
+    """A data plane and its plane-specific settings. See `NodeNetwork` for `dns_address`."""
 
     dataplane: Dataplane
     notes: Pairs
@@ -82,7 +82,7 @@ class _Plane:
 
 
 async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
-    """Raises Rejected, OSError."""
+    """Initialize the configured data plane. Raises Rejected or OSError on failure."""
     if options.plane == "kernel":
         # Imported here because it takes 0.1 s and 13 MB to load.
         from skep.netproxy.kernel.adapters.plane import KernelPlane
@@ -100,14 +100,14 @@ async def _open_plane(env: Env, options: Options, relay: Relay) -> _Plane:
 
 
 async def serve(options: Options) -> int:
-    """Run until a signal stops it; returns the exit status."""
+    """Run the netproxy until it receives a signal, and return the exit status."""
     stop = asyncio.Event()
     failures: list[BaseException] = []
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, stop.set)
 
-    def escalated(error: BaseException) -> None:
+    def on_failure(error: BaseException) -> None:
         failures.append(error)
         stop.set()
 
@@ -117,19 +117,19 @@ async def serve(options: Options) -> int:
     relay = Relay(env, _relay_config(options))
     plane = await _open_plane(env, options, relay)
     names = DnsClient(env, Path(options.state_dir) / "dns.sock")
-    own = (ClusterId(options.cluster_id), NodeId(options.node_id))
-    network = NodeNetwork(env, own, plane.dataplane, names, plane.dns_address)
-    identity = Identity(*own, options.managers, env.ids.new_id(), options.address)
+    ids = (ClusterId(options.cluster_id), NodeId(options.node_id))
+    network = NodeNetwork(env, ids, plane.dataplane, names, plane.dns_address)
+    identity = Identity(*ids, options.managers, env.ids.new_id(), options.address)
     progress, mailbox = Progress(), make_mailbox()
 
     def post(message: Message) -> None:
         env.spawn("post", mailbox.put(message))
 
     env.spawn("identity", credentials.follow(env, partial(post, RootDropped())))
-    follower = Child(
+    watcher = Child(
         "follow", mailbox, lambda: FollowActor(env, mailbox, identity, network, progress)
     )
-    supervisor = Supervisor(env, "netproxy", (follower,), escalated)
+    supervisor = Supervisor(env, "netproxy", (watcher,), on_failure)
     metrics = Metrics(progress, relay, supervisor, plane.stats)
     REGISTRY.register(metrics)
     _serve_metrics(options, credentials)
@@ -138,14 +138,14 @@ async def serve(options: Options) -> int:
     router = await _serve_router(options, network, plane.dataplane.addressing, metrics)
 
     network.checks.on_new = partial(post, RetryReached())
-    keepers = (env.spawn("audit", network.audit()), env.spawn("losses", network.losses.run()))
-    answering = _answering(
-        env, options, worker_calls(network, own[1], plane.dataplane), plane, network
+    background = (env.spawn("audit", network.audit()), env.spawn("losses", network.losses.run()))
+    handlers = _answering(
+        env, options, worker_calls(network, ids[1], plane.dataplane), plane, network
     )
-    answering = workercalls.answering_traffic(
-        answering, partial(_traffic, plane.stats, relay), partial(_requests, router)
+    handlers = workercalls.answering_traffic(
+        handlers, partial(_traffic, plane.stats, relay), partial(_requests, router)
     )
-    calls = await _listen(env, options.attach, answering)
+    calls = await _listen(env, options.attach, handlers)
     log.info(
         "netproxy=%s state=started address=%s plane=%s",
         *(env.node, options.address, options.plane),
@@ -155,8 +155,8 @@ async def serve(options: Options) -> int:
 
     await stop.wait()
     log.info("netproxy=%s state=stopping connections=%d", env.node, relay.totals.connections)
-    for each in (watch, *keepers):
-        each.cancel()
+    for task in (watch, *background):
+        task.cancel()
     if calls is not None:
         await calls.close()
     if router is not None:
@@ -172,7 +172,7 @@ async def serve(options: Options) -> int:
 def _answering(
     env: Env, options: Options, calls: Service, plane: _Plane, network: NodeNetwork
 ) -> Service:
-    """Add to the worker's calls those for notes and for the ingress router's ports."""
+    """Return `calls` with the handlers for node attributes and ingress router ports."""
     calls = workercalls.answering_facts(calls, plane.notes, Path(options.state_dir))
     router_host = "" if options.plane == "kernel" else parse_host(options.address)
     ports = workercalls.RouterPorts(env, router_host, lambda: network.service_ports)
@@ -181,8 +181,8 @@ def _answering(
 
 def _traffic(stats: Callable[[], Stats], relay: Relay) -> Iterator[TrafficCount]:
     relayed = {
-        key: (each.connections, sum(each.errors.values()), sum(each.received))
-        for key, each in tuple(relay.totals.services.items())
+        key: (totals.connections, sum(totals.errors.values()), sum(totals.received))
+        for key, totals in tuple(relay.totals.services.items())
     }
     return itertools.chain(traffic.in_kernel(stats()), traffic.in_relay(relayed))
 
@@ -211,18 +211,18 @@ def _relay_config(options: Options) -> RelayConfig:
 async def _serve_router(
     options: Options, network: NodeNetwork, addressing: Addressing, metrics: Metrics
 ) -> RouterServer | None:
-    """Answer the node's ingress router, if it gets one."""
-    folder = router_folder(options.attach)
-    if not folder:
+    """Start the server for the node's ingress router, if one is configured."""
+    directory = router_folder(options.attach)
+    if not directory:
         return None
     host = parse_host(options.address)
-    router = RouterServer(Path(folder), addressing, host)
+    router = RouterServer(Path(directory), addressing, host)
     try:
         await router.start()
     except OSError as error:
-        # All files there are made again, and must not keep other services from their traffic.
-        quarantine.set_aside(Path(folder).parent, Path(folder), error)
-        router = RouterServer(Path(folder), addressing, host)
+        # Everything in the directory is regenerated, so it must not block other services' traffic.
+        quarantine.set_aside(Path(directory).parent, Path(directory), error)
+        router = RouterServer(Path(directory), addressing, host)
         await router.start()
     metrics.requests = lambda: router.counted
     network.on_applied = router.update
@@ -236,25 +236,27 @@ def _may_bind_low_ports() -> bool:
 
 
 async def _listen(env: Env, address: str, service: Service) -> Listener | None:
-    """Take the calls of this node's worker. No other user may connect, since they are executed as
-    root."""
+    """Listen for calls from this node's worker.
+
+    The socket is accessible only to its owner, because the calls run as root.
+    """
     if not address:
         return None
     path = Path(address.removeprefix("unix:"))
     if len(str(path).encode()) > SOCKET_PATH_LIMIT_BYTES:
         raise Rejected(
-            f"--attach {address}: a socket's path has at most {SOCKET_PATH_LIMIT_BYTES}"
-            " bytes; choose a shorter folder"
+            f"invalid --attach {address}: socket path must be at most {SOCKET_PATH_LIMIT_BYTES} "
+            "bytes; use a shorter directory"
         )
     quarantine.make_way(path)
-    # Until the mode is set, the folder's mode keeps other users out.
+    # The directory's permissions keep other users out until the mode is set.
     listener = await env.transport.listen(address, service)
     os.chmod(path, 0o600)
     return listener
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse, check, run."""
+    """Parse the options, run the netproxy, and return the exit status."""
     write_log()
     try:
         options = parse_options(sys.argv[1:] if arguments is None else arguments)

@@ -1,1 +1,1 @@
-"""Code that touches sockets, and the metrics for Prometheus."""
+"""Socket I/O and Prometheus metrics for the netproxy."""

@@ -1,7 +1,7 @@
-"""Removes everything that a node's netproxy has left on its machine: `--clean`.
+"""Implements `--clean`, which removes everything the netproxy created on this machine.
 
-It refuses while the netproxy runs, which holds the lock of the state folder, and while tasks run,
-which would lose their networks.
+Cleanup is rejected while the netproxy is running (it holds the state directory lock), and while
+tasks are running, because they would lose their networks.
 """
 
 from __future__ import annotations
@@ -25,27 +25,36 @@ from skep.runtime.env import Env, real_env
 if TYPE_CHECKING:
     from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 
-# Tasks that a message names.
+# Maximum number of tasks listed in an error message.
 SHOWN_LIMIT = 5
 PROC = Path("/proc")
-# Engines set it for every task.
+# Engines set this environment variable for every task.
 _TASK_VARIABLE = b"SKEP_TASK_ID="
 
 
 def opened_disk(state_dir: str) -> RealDisk:
-    """Lock and open the state folder. Raises Rejected if another netproxy has it."""
+    """Lock and open the state directory.
+
+    Raises:
+        Rejected: Another netproxy holds the lock.
+    """
     try:
         return RealDisk(Path(state_dir))
     except Rejected:
         raise Rejected(
-            f"a netproxy of this node runs already, with the state folder {state_dir}; stop that "
-            "one first"
+            f"another netproxy is already running with state directory {state_dir}; stop it first"
         ) from None
 
 
 async def clean(options: Options) -> int:
-    """Remove everything, or list it with `--dry-run`; returns the exit status. Raises Rejected,
-    before it removes anything, if a netproxy or a task of the node runs."""
+    """Remove all netproxy resources, or only list them with `--dry-run`.
+
+    Returns:
+        The exit status.
+
+    Raises:
+        Rejected: A netproxy or a task is running on this node. Nothing has been removed.
+    """
     disk = opened_disk(options.state_dir)
     lock = None
     try:
@@ -57,14 +66,14 @@ async def clean(options: Options) -> int:
         existing = _leftovers(config)
         socket = Path(options.state_dir) / "dns.sock"
         if options.dry_run:
-            names = ("the socket of the process that answers names",) if socket.exists() else ()
-            _print_all("there is", (*existing, *names))
+            names = ("DNS process socket",) if socket.exists() else ()
+            _print_all("would remove", (*existing, *names))
             return 0
         env: Env = real_env(options.name or options.node_id, GrpcTransport(), disk)
         problems = await _remove(env, socket, config)
         remaining = _leftovers(config)
-        _print_all("removed", (each for each in existing if each not in remaining))
-        problems += tuple(f"still there: {each}" for each in remaining)
+        _print_all("removed", (resource for resource in existing if resource not in remaining))
+        problems += tuple(f"failed to remove {resource}" for resource in remaining)
     finally:
         if lock is not None:
             os.close(lock)
@@ -78,9 +87,9 @@ async def _remove(env: Env, socket: Path, config: NodeConfig | None) -> tuple[st
     problems: tuple[str, ...] = ()
     try:
         if await DnsClient(env, socket).end():
-            _print_all("removed", ("the process that answers names",))
+            _print_all("removed", ("DNS process",))
     except Retryable as error:
-        problems += (f"names: {error}",)
+        problems += (f"DNS: {error}",)
     if config is not None:
         from skep.netproxy.kernel.adapters.cleanup import clean as clean_kernel
 
@@ -103,28 +112,31 @@ def _check_idle(disk: RealDisk, node_id: NodeId, config: NodeConfig | None) -> N
         from skep.netproxy.kernel.adapters import cleanup
 
         namespaces = cleanup.namespaces(config)
-    attached = [each.request.task_id for each in load_attachments(disk, node_id)[0]]
+    attached = [attachment.request.task_id for attachment in load_attachments(disk, node_id)[0]]
     running = _running(attached, namespaces)
     if running:
         listed = [f"{task_id} (pid {pid})" for task_id, pid in sorted(running.items())]
         more = f" and {len(listed) - SHOWN_LIMIT} more" if len(listed) > SHOWN_LIMIT else ""
         raise Rejected(
-            f"tasks of this node run: {', '.join(listed[:SHOWN_LIMIT])}{more}; drain the node "
-            "first, or end them"
+            f"tasks are still running on this node: {', '.join(listed[:SHOWN_LIMIT])}{more}; "
+            "drain the node or stop them first"
         )
 
 
 def _running(task_ids: Iterable[str], namespaces: Mapping[str, Path]) -> dict[str, int]:
-    """The tasks that run, each with one of its processes: those with its id in their environment,
-    or in its network namespace."""
-    variables = {_TASK_VARIABLE + each.encode(): each for each in {*task_ids, *namespaces}}
+    """Return one process ID for each running task.
+
+    A process belongs to a task if it has the task's ID in its environment or runs in the task's
+    network namespace.
+    """
+    variables = {_TASK_VARIABLE + item.encode(): item for item in {*task_ids, *namespaces}}
     inodes = {}
     for task_id, path in namespaces.items():
         with contextlib.suppress(OSError):
             inodes[path.stat().st_ino] = task_id
     running: dict[str, int] = {}
-    for process in sorted((each for each in PROC.iterdir() if each.name.isdigit()), reverse=True):
-        # It may have ended meanwhile, or belong to another user.
+    for process in sorted((item for item in PROC.iterdir() if item.name.isdigit()), reverse=True):
+        # The process may have exited, or may belong to another user.
         with contextlib.suppress(OSError):
             owner = inodes.get((process / "ns/net").stat().st_ino) if inodes else None
             environment = (process / "environ").read_bytes().split(b"\0") if owner is None else []
@@ -135,5 +147,5 @@ def _running(task_ids: Iterable[str], namespaces: Mapping[str, Path]) -> dict[st
 
 
 def _print_all(what: str, things: Iterable[str]) -> None:
-    for thing in things:
-        print(f"{what}: {thing}")
+    for item in things:
+        print(f"{what}: {item}")

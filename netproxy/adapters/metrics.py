@@ -1,7 +1,8 @@
-"""netproxy's metrics, read when Prometheus asks for them.
+"""Prometheus metrics for the netproxy, collected on each scrape.
 
-A thread of their own reads what the loop replaces, so a value may be slightly old, but never
-inconsistent. The same thread reads the kernel's counters, which blocks nothing else.
+A dedicated thread reads objects that the event loop replaces atomically, so values may be slightly
+stale but are never inconsistent. The same thread reads the kernel counters, so reading them does
+not block the event loop.
 """
 
 from __future__ import annotations
@@ -27,13 +28,16 @@ from skep.netproxy.relay.core.counts import LATENCY_BOUNDS_S
 from skep.netproxy.relay.core.pipe import CLIENT, SIDE_NAMES, TASK
 from skep.runtime.supervisor import Supervisor
 
-# Ways in, as labels.
+# Values of the "way" label: how a connection reached the service.
 INGRESS, VIP = "ingress", "vip"
 
 
 class Metrics(Collector):
-    """The metrics of one netproxy. `stats` reads the kernel's counters, and `requests` returns the
-    last known ones of the ingress router."""
+    """Prometheus collector for one netproxy.
+
+    `stats` reads the kernel counters. `requests` returns the ingress router's last known request
+    counts.
+    """
 
     requests: Callable[[], Iterable[TrafficCount]] = tuple
 
@@ -50,7 +54,7 @@ class Metrics(Collector):
         self._stats = stats
 
     def collect(self) -> Iterator[Metric]:
-        """All metrics; called by Prometheus."""
+        """Yield all metrics. Called by the Prometheus client on each scrape."""
         yield from self._traffic()
         yield from self._state()
         yield from self._process()
@@ -63,15 +67,15 @@ class Metrics(Collector):
         active = GaugeMetricFamily(
             "skep_netproxy_connections_active", "Open connections.", labels=labels
         )
-        moved = CounterMetricFamily(
-            "skep_netproxy_bytes", "Bytes, by the side that sent them.", labels=(*labels, "side")
+        transferred = CounterMetricFamily(
+            "skep_netproxy_bytes", "Bytes transferred, by sending side.", labels=(*labels, "side")
         )
         errors = CounterMetricFamily(
             "skep_netproxy_errors", "Failed connections.", labels=(*labels, "kind")
         )
         ejections = CounterMetricFamily(
             "skep_netproxy_ejections",
-            "Times that a task was skipped for a while after a failure.",
+            "Number of times a task was temporarily ejected from load balancing after a failure.",
             labels=labels,
         )
         connects = HistogramMetricFamily(
@@ -83,58 +87,76 @@ class Metrics(Collector):
         for key, total in services.items():
             active.add_metric(key, total.active)
             for side, name in enumerate(SIDE_NAMES):
-                moved.add_metric((*key, name), total.received[side])
+                transferred.add_metric((*key, name), total.received[side])
             for kind, count in total.errors.items():
                 errors.add_metric((*key, kind), count)
             ejections.add_metric(key, total.ejections)
             connects.add_metric(key, list(_buckets(total.latencies)), total.connect_s)
-        taken = Counter({key: total.connections for key, total in services.items()})
+        accepted = Counter({key: total.connections for key, total in services.items()})
         stats = self._stats()
         # The relay may serve the same port for loopback and IPv6 clients.
         for port in stats.ports:
-            taken[port.service_name, INGRESS] += port.connections
+            accepted[port.service_name, INGRESS] += port.connections
         for service, vip in stats.vips.items():
-            taken[service, VIP] += vip.connections
+            accepted[service, VIP] += vip.connections
             errors.add_metric((service, VIP, "no_endpoints"), vip.refused)
         for service, traffic in stats.traffic.items():
-            moved.add_metric((service, VIP, SIDE_NAMES[CLIENT]), traffic.from_client_bytes)
-            moved.add_metric((service, VIP, SIDE_NAMES[TASK]), traffic.from_task_bytes)
-        for key, connection_count in taken.items():
+            transferred.add_metric((service, VIP, SIDE_NAMES[CLIENT]), traffic.from_client_bytes)
+            transferred.add_metric((service, VIP, SIDE_NAMES[TASK]), traffic.from_task_bytes)
+        for key, connection_count in accepted.items():
             connections.add_metric(key, connection_count)
-        yield from (connections, active, moved, errors, ejections, connects)
+        yield from (connections, active, transferred, errors, ejections, connects)
         yield from _in_kernel(stats)
         yield from self._requests()
 
     def _requests(self) -> Iterator[Metric]:
         labels = ("service", "host")
-        answered = CounterMetricFamily(
-            "skep_netproxy_requests", "Requests that the ingress router answered.", labels=labels
+        served = CounterMetricFamily(
+            "skep_netproxy_requests", "HTTP requests served by the ingress router.", labels=labels
         )
         failed = CounterMetricFamily(
-            "skep_netproxy_request_errors", "Those with a status of 5xx.", labels=labels
+            "skep_netproxy_request_errors", "HTTP responses with a 5xx status.", labels=labels
         )
         for count in self.requests():
             key = (count.service, count.name)
-            answered.add_metric(key, count.values[0])
+            served.add_metric(key, count.values[0])
             failed.add_metric(key, count.values[1])
-        yield from (answered, failed)
+        yield from (served, failed)
 
     def _state(self) -> Iterator[Metric]:
         progress, relay = self._progress, self._relay
-        yield _gauge("held_version", "Version received.", progress.held_version)
-        yield _gauge("applied_version", "Version applied.", progress.applied_version)
-        yield _gauge("apply_errors", "Parts that could not be applied.", len(progress.errors))
-        yield _gauge("manager_connected", "Whether a manager is connected.", progress.is_connected)
+        yield _gauge(
+            "held_version",
+            "Latest endpoints version received from a manager.",
+            progress.held_version,
+        )
+        yield _gauge(
+            "applied_version",
+            "Latest endpoints version applied to the data plane.",
+            progress.applied_version,
+        )
+        yield _gauge(
+            "apply_errors",
+            "Number of errors in the last attempt to apply the endpoints.",
+            len(progress.errors),
+        )
+        yield _gauge(
+            "manager_connected",
+            "Whether the netproxy is connected to a manager.",
+            progress.is_connected,
+        )
         yield _counter("manager_streams", "Streams opened to managers.", progress.streams)
-        yield _gauge("listeners", "Ports listened on.", len(relay.listeners))
+        yield _gauge("listeners", "Number of listening ports.", len(relay.listeners))
         yield _gauge(
             "buffered_bytes", "Bytes buffered for slow readers.", relay.totals.buffered_bytes
         )
-        yield _counter("relay_restarts", "Restarts of relay workers.", relay.restarts)
+        yield _counter("relay_restarts", "Relay worker restarts.", relay.restarts)
 
     def _process(self) -> Iterator[Metric]:
         supervisor = self._supervisor
-        depth = GaugeMetricFamily("skep_actor_queue_depth", "Waiting messages.", labels=("actor",))
+        depth = GaugeMetricFamily(
+            "skep_actor_queue_depth", "Messages waiting in the actor's mailbox.", labels=("actor",)
+        )
         for mailbox in supervisor.mailboxes:
             depth.add_metric((mailbox.name,), len(mailbox))
         restarts = CounterMetricFamily("skep_actor_restarts", "Restarts.", labels=("actor",))
@@ -144,37 +166,43 @@ class Metrics(Collector):
 
 
 def _in_kernel(stats: Stats) -> Iterator[Metric]:
-    """The metrics of the kernel plane alone."""
+    """Yield the metrics that only the kernel data plane provides."""
     labels = ("service", "port")
     packets = CounterMetricFamily(
-        "skep_netproxy_port_packets", "Packets of a published port, both ways.", labels=labels
+        "skep_netproxy_port_packets",
+        "Packets through a published port, in both directions.",
+        labels=labels,
     )
-    moved = CounterMetricFamily(
-        "skep_netproxy_port_bytes", "The same in bytes, with all headers.", labels=labels
+    transferred = CounterMetricFamily(
+        "skep_netproxy_port_bytes",
+        "Bytes through a published port, in both directions, including headers.",
+        labels=labels,
     )
     for port in stats.ports:
         packets.add_metric((port.service_name, port.port), port.packets)
-        moved.add_metric((port.service_name, port.port), port.bytes)
+        transferred.add_metric((port.service_name, port.port), port.bytes)
     flows = CounterMetricFamily(
-        "skep_netproxy_vip_flows", "UDP sockets that were connected to a task.", labels=("service",)
+        "skep_netproxy_vip_flows",
+        "UDP sockets connected to a task through a virtual IP.",
+        labels=("service",),
     )
     for service, vip in stats.vips.items():
         flows.add_metric((service,), vip.flows)
     trips = SummaryMetricFamily(
         "skep_netproxy_vip_round_trip_seconds",
-        "Round trips to tasks, as measured by each connect.",
+        "Round-trip time to tasks, measured when each connection is established.",
         labels=("service",),
     )
     for service, traffic in stats.traffic.items():
         trips.add_metric((service,), traffic.established, traffic.round_trip_s)
     strays = _counter(
-        "strays", "Packets that were dropped because they were not translated.", stats.strays
+        "strays", "Packets dropped because their address was not translated.", stats.strays
     )
-    yield from (packets, moved, flows, trips, strays)
+    yield from (packets, transferred, flows, trips, strays)
 
 
 def _buckets(latencies: list[int]) -> Iterator[tuple[str, float]]:
-    """Prometheus' buckets are cumulative."""
+    """Convert per-bucket counts to cumulative Prometheus buckets."""
     seen = 0
     for bound, count in zip((*LATENCY_BOUNDS_S, "+Inf"), latencies, strict=True):
         seen += count

@@ -1,4 +1,4 @@
-"""netproxy's options."""
+"""Command-line and configuration file options of the netproxy."""
 
 from __future__ import annotations
 
@@ -20,13 +20,16 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PLANES = ("relay", "kernel")
-# Files for other purposes: listeners, disk, gRPC, metrics.
+# File descriptors reserved for listeners, disk, gRPC and metrics.
 OTHER_FILES = 1024
 CONNECTION_LIMIT = 20_000
 
 
 class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_fields=True):
-    """The contents of `--config` (JSON, with the names of the flags). Flags take precedence."""
+    """Netproxy options, as stored in the `--config` JSON file.
+
+    Keys have the same names as the flags. Flags take precedence.
+    """
 
     name: str = ""
     node_id: str = ""
@@ -49,51 +52,57 @@ class Options(msgspec.Struct, kw_only=True, rename="kebab", forbid_unknown_field
     clean: bool = False
     dry_run: bool = False
     force: bool = False
-    mesh: str = ""  # Without effect. Older files have it.
+    mesh: str = ""  # Ignored; accepted for compatibility with older config files.
 
     @property
     def loopback(self) -> tuple[int, int]:
-        """B and k of the loopback plan (relay plane): virtual addresses are in
-        127.(B+k).0.0/16."""
+        """Block B and node number k of the relay plane's loopback addressing.
+
+        This node's virtual IPs are in 127.(B+k).0.0/16.
+        """
         _, block, _, number = parse_host(self.address).split(".")
         return int(block), int(number)
 
 
 def parse_options(arguments: list[str]) -> Options:
-    """The options of a command line and its `--config`. Raises Rejected."""
-    given = vars(_parser().parse_args(arguments))
+    """Parse the command line and merge it with the `--config` file.
+
+    Raises:
+        Rejected: An option is missing or invalid, or the config file cannot be read.
+    """
+    flags = vars(_parser().parse_args(arguments))
     values: dict[str, object] = {}
-    if (config := given.pop("config", None)) is not None:
+    if (config := flags.pop("config", None)) is not None:
         try:
             values = msgspec.to_builtins(
                 msgspec.json.decode(Path(config).read_bytes(), type=Options)
             )
         except (OSError, msgspec.MsgspecError) as error:
             raise Rejected(f"--config {config}: {error}") from None
-    values.update((name.replace("_", "-"), value) for name, value in given.items())
+    values.update((name.replace("_", "-"), value) for name, value in flags.items())
     options = msgspec.convert(values, Options)
     for name in ("node_id", "cluster_id", "address", "managers", "state_dir"):
         if not getattr(options, name):
-            raise Rejected(f"--{name.replace('_', '-')} is missing")
+            raise Rejected(f"--{name.replace('_', '-')} is required")
     if options.metrics:
         parse_address(options.metrics)
     if not options.identity and not options.clean:
-        raise Rejected("--identity is missing: the folder of the node's identity")
+        raise Rejected("--identity is required: specify the node's identity directory")
     if options.relay_workers < 0:
-        raise Rejected(f"--relay-workers {options.relay_workers}: it takes at least one")
+        raise Rejected(f"invalid --relay-workers {options.relay_workers}: must not be negative")
     if ":" in parse_host(options.address):
-        raise Rejected(f"--address {options.address} must be IPv4")
+        raise Rejected(f"invalid --address {options.address}: must be an IPv4 address")
     if options.plane == "relay" and not is_loopback(parse_host(options.address)):
         raise Rejected(
-            "--plane relay serves nodes that share a machine, at addresses like 127.32.0.1, and "
-            f"--address is {options.address}; use --plane kernel"
+            "--plane relay requires a loopback address such as 127.32.0.1 (for nodes that share a "
+            f"machine), but --address is {options.address}; use --plane kernel"
         )
     if (options.dry_run or options.force) and not options.clean:
-        raise Rejected("--dry-run and --force are for --clean; add it, or leave them out")
+        raise Rejected("--dry-run and --force can only be used with --clean")
     if options.plane == "kernel" and os.geteuid() != 0:
         raise Rejected(
-            "--plane kernel needs root: it makes network namespaces, bridges and rules; run "
-            "netproxy as root, or with --plane relay, which needs no privileges"
+            "--plane kernel requires root to create network namespaces, bridges and firewall "
+            "rules; run netproxy as root, or use --plane relay, which is unprivileged"
         )
     return options
 
@@ -101,46 +110,52 @@ def parse_options(arguments: list[str]) -> Options:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="skep-netproxy", argument_default=argparse.SUPPRESS)
     add = parser.add_argument
-    add("--config", help="a JSON file with these options, by name")
-    add("--name", help="this node's name, for logs")
+    add("--config", help="JSON file with these options, keyed by flag name")
+    add("--name", help="node name to use in logs")
     add("--node-id")
     add("--cluster-id")
-    add("--address", help="IPv4 address of this node, on which published ports are opened")
-    add("--attach", help="unix:PATH of the socket for this node's worker")
-    add("--managers", type=_comma_separated, help="IP:PORT,... to follow")
-    add("--state-dir", help="folder for this netproxy alone")
-    add("--metrics", help="IP:PORT for Prometheus")
-    add("--plane", choices=PLANES, help="data plane: in user space, or in the kernel (root)")
-    add("--vip", choices=("auto", "bpf", "nft"), help="kernel plane: means for virtual addresses")
+    add("--address", help="IPv4 address of this node, where published ports listen")
+    add("--attach", help="socket that this node's worker connects to (unix:PATH)")
+    add("--managers", type=_comma_separated, help="manager addresses (IP:PORT,...)")
+    add("--state-dir", help="state directory (must not be shared)")
+    add("--metrics", help="address to serve Prometheus metrics on (IP:PORT)")
+    add("--plane", choices=PLANES, help="data plane: relay (user space) or kernel (requires root)")
+    add("--vip", choices=("auto", "bpf", "nft"), help="kernel plane: implementation of virtual IPs")
     add(
         "--ports",
         choices=("auto", "bpf", "nft"),
-        help="kernel plane: means for published ports",
+        help="kernel plane: implementation of published ports",
     )
-    add("--vxlan-port", type=int, help="kernel plane: UDP port between nodes (default 4789)")
-    add("--wireguard-port", type=int, help="kernel plane: UDP port for encrypted networks (51820)")
+    add(
+        "--vxlan-port",
+        type=int,
+        help="kernel plane: UDP port for VXLAN traffic between nodes (default 4789)",
+    )
+    add(
+        "--wireguard-port",
+        type=int,
+        help="kernel plane: UDP port for encrypted networks (default 51820)",
+    )
     add(
         "--egress-subnet",
-        help="kernel plane: addresses of tasks for connections out of the cluster",
+        help="kernel plane: subnet that tasks use for connections leaving the cluster",
     )
-    add("--identity", help="folder of the node's identity")
+    add("--identity", help="directory containing the node's identity")
     add("--loop", choices=("uvloop", "asyncio"))
     add(
         "--relay-workers",
         type=int,
         metavar="N",
-        help="processes that move bytes; by default one for every two cores",
+        help="number of relay worker processes (default: one per two CPU cores)",
     )
     add(
         "--vip-traffic",
         action="store_true",
-        help="kernel plane with BPF: count bytes and round-trip times of virtual addresses",
+        help="kernel plane with BPF: measure bytes and round-trip times for virtual IPs",
     )
-    add(
-        "--clean", action="store_true", help="remove everything that netproxy has left on this node"
-    )
-    add("--dry-run", action="store_true", help="with --clean: only list it")
-    add("--force", action="store_true", help="with --clean: also while tasks run")
+    add("--clean", action="store_true", help="remove everything that netproxy created on this node")
+    add("--dry-run", action="store_true", help="with --clean: only list what would be removed")
+    add("--force", action="store_true", help="with --clean: remove even if tasks are running")
     return parser
 
 
@@ -149,7 +164,7 @@ def _comma_separated(text: str) -> list[str]:
 
 
 def node_config(options: Options) -> NodeConfig:
-    """The kernel plane's part of the options."""
+    """Return the kernel data plane's configuration."""
     # Imported here because it takes 0.1 s and 13 MB to load.
     from skep.netproxy.kernel.links.adapters.node_config import NodeConfig
 
@@ -163,15 +178,17 @@ def node_config(options: Options) -> NodeConfig:
 
 
 def connection_limit() -> int:
-    """The connections of a relay worker, which inherits this process's limit of open files. Each
-    takes two."""
+    """Set the open file limit and return the maximum connections per relay worker.
+
+    Relay workers inherit the limit from this process. Each connection uses two file descriptors.
+    """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = 2 * CONNECTION_LIMIT + OTHER_FILES
-    files = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    required = 2 * CONNECTION_LIMIT + OTHER_FILES
+    files = required if hard == resource.RLIM_INFINITY else min(required, hard)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, hard))
     return max(1, (files - OTHER_FILES) // 2)
 
 
 def default_workers() -> int:
-    """One for every two cores, since tasks need the rest."""
+    """Return the default relay worker count: one per two cores, leaving the rest for tasks."""
     return max(1, len(os.sched_getaffinity(0)) // 2)

@@ -1,8 +1,9 @@
-"""Calls of the node's worker: for the notes on its network, and for the ingress router's ports.
+"""Handlers for the worker's calls about network attributes, traffic and ingress router ports.
 
-The router opens its ports itself, so the worker asks before it starts one. Ports of other programs
-are left to them. The router's are remembered apart from those of services: to these, the router is
-another program."""
+The router binds its own ports, so the worker checks with the netproxy before starting it. Ports
+used by other processes are never taken over. The router's port reservations are stored separately
+from those of services, which treat the router like any other process.
+"""
 
 from __future__ import annotations
 
@@ -39,31 +40,33 @@ _SUBNETS = (SUBNETS_NOTE, str(SUBNETS_LIMIT))
 
 
 def relay_notes() -> Pairs:
-    """The notes of the relay plane."""
-    way = "start with --plane kernel"
+    """Return the node attributes that describe the relay data plane."""
+    remedy = "start with --plane kernel"
     if os.geteuid() != 0:
-        way = "run netproxy as root, with --plane kernel"
-    lacks = "in user space, which doesn't isolate networks; to isolate them"
+        remedy = "run netproxy as root, with --plane kernel"
+    limitation = "in user space, which doesn't isolate networks; to isolate them"
     return (
-        (ENCRYPTION_NOTE, f"{NO_ENCRYPTION}: it is in user space; {way}"),
-        (PLANE_NOTE, f"{lacks}, {way}"),
+        (ENCRYPTION_NOTE, f"{NO_ENCRYPTION}: the data plane runs in user space; {remedy}"),
+        (PLANE_NOTE, f"{limitation}, {remedy}"),
         _SUBNETS,
     )
 
 
 def kernel_notes(means: Iterable[str], encryption: Pairs) -> Pairs:
-    """The notes of the kernel plane. `means` says how it does what it does."""
+    """Return the node attributes that describe the kernel data plane and its `modes`."""
     return (*encryption, (PLANE_NOTE, ", ".join(means)), _SUBNETS)
 
 
 def answering_facts(calls: Service, notes: Pairs, state_dir: Path | None = None) -> Service:
-    """Add the call for these notes to the worker's calls. Unreadable records in `state_dir` are
-    mentioned as well."""
+    """Return `calls` with a Facts handler that reports the given node attributes.
+
+    The response also reports any unreadable records in `state_dir`.
+    """
 
     async def facts(data: bytes) -> bytes:
         codec.decode(FactsRequest, data)
-        aside = quarantine.notes(RECORDS_NOTE, () if state_dir is None else (state_dir,))
-        return codec.encode(FactsResponse(notes=(*notes, *aside)))
+        quarantined = quarantine.notes(RECORDS_NOTE, () if state_dir is None else (state_dir,))
+        return codec.encode(FactsResponse(notes=(*notes, *quarantined)))
 
     return Service({**calls.calls, f"{SERVICE}/Facts": facts}, calls.streams)
 
@@ -73,23 +76,28 @@ def answering_traffic(
     counts: Callable[[], Iterable[TrafficCount]],
     requests: Callable[[], Awaitable[Iterable[TrafficCount]]],
 ) -> Service:
-    """Add the call for the counts of traffic. Those of connections are read in a thread, as the
-    kernel's take a while."""
+    """Return `calls` with a Traffic handler that reports traffic counters.
 
-    async def answer(data: bytes) -> bytes:
+    Connection counters are read in a thread because reading them from the kernel is slow.
+    """
+
+    async def handle(data: bytes) -> bytes:
         codec.decode(TrafficRequest, data)
         found = await asyncio.to_thread(lambda: tuple(counts()))
         return codec.encode(TrafficResponse(counts=(*found, *await requests())))
 
-    return Service({**calls.calls, f"{SERVICE}/Traffic": answer}, calls.streams)
+    return Service({**calls.calls, f"{SERVICE}/Traffic": handle}, calls.streams)
 
 
 ROUTER_PORTS_FILE = "held-router-ports"
 
 
 class RouterPorts:
-    """The router listens at `host`, or with "" at all addresses. `given` returns the ports that the
-    node's operator has given to services."""
+    """Checks whether the ingress router's ports are available.
+
+    The router listens on `host`, or on all addresses if it is empty. `granted` returns the ports
+    that the node's operator has granted to services.
+    """
 
     def __init__(self, env: Env, host: str, given: Callable[[], Iterable[int]]) -> None:
         self._host = host
@@ -97,31 +105,34 @@ class RouterPorts:
         self._keeper = PortKeeper(env, OWNER_UID, ROUTER_PORTS_FILE)
 
     async def problem(self, ports: Iterable[int]) -> str:
-        """Why the router must not start, for a person; "" if it may."""
+        """Return why the router cannot use `ports`, or "" if it can start."""
         if self._is_running():
-            return ""  # The worker repeats a call whose answer it has missed.
-        wanted = tuple(ports)
-        self._keeper.keep(wanted, self._given())
-        found = [f"port {port}: {why}" for port in wanted if (why := self._look(port))]
+            return ""  # The worker is retrying a call after missing the response.
+        requested = tuple(ports)
+        self._keeper.keep(requested, self._given())
+        conflicts = [f"port {port}: {reason}" for port in requested if (reason := self._look(port))]
         await self._keeper.save()
-        return "; ".join(found)
+        return "; ".join(conflicts)
 
     def _look(self, port: int) -> str:
-        """Why a port is left to another program, or ""."""
+        """Return why `port` is reserved for another process, or "" if it is free."""
         if self._host:
             return self._keeper.look(Key(self._host, port))
         return self._keeper.look(Key(ANY_HOST, port)) or self._keeper.look(Key(ANY_HOST_6, port))
 
     def _is_running(self) -> bool:
-        """Whether a router has ports already. No other program may have the one for its health."""
-        return any(self._host in ("", each.host) for each in port_holders(PING_PORT, "tcp"))
+        """Return whether a router is already listening.
+
+        Only the router may use the health check port.
+        """
+        return any(self._host in ("", holder.host) for holder in port_holders(PING_PORT, "tcp"))
 
 
 def answering_ports(calls: Service, ports: RouterPorts) -> Service:
-    """Add the call about these ports to the worker's calls."""
+    """Return `calls` with a RouterPorts handler that checks port availability."""
 
-    async def answer(data: bytes) -> bytes:
+    async def handle(data: bytes) -> bytes:
         asked = codec.decode(RouterPortsRequest, data)
         return codec.encode(RouterPortsResponse(problem=await ports.problem(asked.ports)))
 
-    return Service({**calls.calls, f"{SERVICE}/RouterPorts": answer}, calls.streams)
+    return Service({**calls.calls, f"{SERVICE}/RouterPorts": handle}, calls.streams)

@@ -1,1 +1,1 @@
-"""The rules of the netproxy: no I/O, no clock, no event loop."""
+"""Pure netproxy logic, with no I/O, clock or event loop."""

@@ -1,4 +1,4 @@
-"""The addresses of services and tasks in the two data planes."""
+"""Addressing of services and tasks in the two data planes."""
 
 from __future__ import annotations
 
@@ -9,41 +9,47 @@ from skep.domain.rows.objects import Vip
 
 
 class RelayAddressing:
-    """Loopback addresses: tasks have their own, a virtual address is one of this node's block."""
+    """Loopback addressing: each task has its own address, and virtual IPs use a per-node block."""
 
     def __init__(self, block: int, node_number: int) -> None:
         self._block = block
         self._node_number = node_number
 
     def vip(self, vip: Vip) -> str:
-        """The address by which this node reaches a virtual address."""
+        """Return the address at which this node reaches a virtual IP."""
         return relay_vip(self._block, self._node_number, vip.index)
 
     def task(self, endpoint: Endpoint, network_id: NetworkId) -> str:
-        """The address by which this node reaches a task; "" if it isn't on the network."""
-        is_attached = any(each.network_id == network_id for each in endpoint.attachments)
+        """Return the address at which this node reaches a task, or "" if it is not on the
+        network.
+        """
+        is_attached = any(
+            attachment.network_id == network_id for attachment in endpoint.attachments
+        )
         return endpoint.address if is_attached else ""
 
     def subnets(self, network: NetworkEntry) -> tuple[str, ...]:
-        """The subnets of a network's addresses. All networks share the loopback addresses."""
+        """Return the subnets of a network. All networks share the same loopback ranges."""
         tasks = f"127.{self._block}.0.0/16"
         return (tasks, f"127.{self._block + self._node_number}.0.0/16")
 
 
 class KernelAddressing:
-    """Addresses in the networks' subnets, the same on every node."""
+    """Addressing from each network's subnets, identical on every node."""
 
     def vip(self, vip: Vip) -> str:
-        """The address by which this node reaches a virtual address."""
+        """Return the address at which this node reaches a virtual IP."""
         return vip.address
 
     def task(self, endpoint: Endpoint, network_id: NetworkId) -> str:
-        """The address by which this node reaches a task; "" if it isn't on the network."""
-        found = (each.address for each in endpoint.attachments if each.network_id == network_id)
-        return next(found, "")
+        """Return the address at which this node reaches a task, or "" if it is not on the
+        network.
+        """
+        addresses = (a.address for a in endpoint.attachments if a.network_id == network_id)
+        return next(addresses, "")
 
     def subnets(self, network: NetworkEntry) -> tuple[str, ...]:
-        """The subnets of a network's addresses."""
+        """Return the subnets of a network."""
         return network.subnets
 
 

@@ -1,4 +1,4 @@
-"""The interface of a data plane: the relay (user space) or the kernel."""
+"""The data plane interface, implemented by the user-space relay and by the kernel plane."""
 
 from __future__ import annotations
 
@@ -16,106 +16,142 @@ from skep.netproxy.core.snapshot import ClusterSnapshot, LostNode
 
 @dataclass(frozen=True, slots=True)
 class AttachResult:
-    """How a task's processes join its networks: see
-    `skep.domain.messages.attach.AttachResponse`."""
+    """The namespace and cgroup that a task's processes join to use its networks.
+
+    See `skep.domain.messages.attach.AttachResponse`.
+    """
 
     namespace: str = ""
     cgroup: str = ""
 
 
 class Network(Protocol):
-    """This node's network as a whole, as the follower sees it."""
+    """The interface through which the endpoint watcher configures this node's networking."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
-        """See `Dataplane.apply`."""
+        """Apply a snapshot and return any errors, with the guarantees of `Dataplane.apply`."""
 
     async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
-        """Examine the network for a person."""
+        """Run network diagnostics and return a human-readable result."""
 
     def route(self, files: RouterFiles) -> None:
-        """Give the node's ingress router these certificates."""
+        """Pass TLS certificates to the node's ingress router."""
 
     def lose(self, node_ids: Collection[NodeId] | None) -> None:
-        """Managers consider these nodes lost; None while no manager answers."""
+        """Record the nodes that the managers consider lost, or None if no manager is reachable."""
 
 
 def of_all_ports(problems: Iterable[str], *beginnings: str) -> tuple[str, ...]:
-    """Mark problems that concern all published ports of the node (see
-    `skep.domain.messages.endpoints.NetproxyApplied`): those with one of these beginnings, or all of
-    them if none is given."""
-    marked = f"{ALL_PORTS}: "
+    """Mark errors that affect every published port on the node.
+
+    Only errors that start with one of `prefixes` are marked; without prefixes, all are. See
+    `skep.domain.messages.endpoints.NetproxyApplied`.
+    """
+    marker = f"{ALL_PORTS}: "
     return tuple(
-        marked + problem
-        if problem.startswith(beginnings or "") and not problem.startswith(marked)
+        marker + problem
+        if problem.startswith(beginnings or "") and not problem.startswith(marker)
         else problem
         for problem in problems
     )
 
 
 class Connections(Protocol):
-    """The open connections between this node and the tasks of others."""
+    """Open connections between this node and tasks on other nodes."""
 
     async def answers(self, node: LostNode, deadline_s: float) -> bool:
-        """Whether anything on that node's machine answers, even if no program of Skep runs there.
-        True in case of doubt."""
+        """Return whether the node's machine responds, even if Skep is not running on it.
+
+        Returns True if the result is inconclusive.
+        """
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
-        """Reset the connections to and from the node's tasks, except those on which something has
-        arrived within `silent_s`. Raises OSError."""
+        """Reset connections to and from the node's tasks.
+
+        Connections that received data within the last `silent_s` seconds are left open.
+
+        Raises:
+            OSError: The connections could not be reset.
+        """
 
     async def finish(self, node_id: NodeId) -> None:
-        """The node can be reached again: end what is left there of the connections that were
-        reset."""
+        """Close the remote ends of previously reset connections once the node is reachable
+        again.
+        """
 
 
 class Dataplane(Protocol):
-    """Moves the packets of this node's tasks."""
+    """Forwards traffic for this node's tasks."""
 
     @property
     def connections(self) -> Connections:
-        """Those with tasks of other nodes."""
+        """Open connections to tasks on other nodes."""
 
     @property
     def name(self) -> str:
-        """Its name in a node's description: "relay" or "kernel"."""
+        """The name shown in the node's description: "relay" or "kernel"."""
 
     @property
     def addressing(self) -> Addressing:
-        """The addresses that names resolve to on this node."""
+        """The addressing scheme that DNS names resolve to on this node."""
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
-        """Serve the services of this snapshot; returns, for a person, what could not be done.
+        """Configure the data plane to serve the services in a snapshot.
 
-        When this returns, no new connection reaches a task that the snapshot doesn't name, whatever
-        the errors. Raises Retryable if that can't be guaranteed. Open connections continue.
-        Applying the same snapshot again retries what has failed.
+        After this returns, no new connection reaches a task that is missing from the snapshot, even
+        if there were errors. Existing connections are unaffected. Applying the same snapshot again
+        retries whatever failed.
+
+        Returns:
+            A human-readable message for each part that could not be applied.
+
+        Raises:
+            Retryable: New connections might still reach a removed task.
         """
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
-        """Connect a task to its networks, all of which are in the snapshot. If it is attached
-        already, only what is missing is added. Raises Retryable."""
+        """Attach a task to its networks, all of which must be in the snapshot.
+
+        If the task is already attached, only the missing resources are created.
+
+        Raises:
+            Retryable: The task could not be attached.
+        """
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
-        """Remove everything that belongs to these tasks. Idempotent. Raises Retryable."""
+        """Remove all network resources of the given tasks. Idempotent.
+
+        Raises:
+            Retryable: The resources could not be removed.
+        """
 
     async def attached(self) -> frozenset[TaskId]:
-        """The tasks of which something really exists, whatever this process remembers."""
+        """Return the tasks that actually have network resources, regardless of in-memory state."""
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """Whether a TCP connection to a task of this node has work on it, as far as is known; see
-        `skep.domain.messages.attach.BusyRequest`."""
+        """Return whether a local task is known to have a TCP connection with work in progress.
+
+        See `skep.domain.messages.attach.BusyRequest`.
+        """
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float
     ) -> int:
-        """Connect to an endpoint as this task would, or (None) the node for a published port;
-        returns how many ns that took. Raises OSError, TimeoutError."""
+        """Connect to an endpoint and return the connection time in nanoseconds.
+
+        Connects as the given task would, or as the node would for a published port if `task_id` is
+        None.
+
+        Raises:
+            OSError: The connection failed.
+            TimeoutError: The connection was not established within `deadline_s`.
+        """
 
     async def differences(self) -> tuple[str, ...]:
-        """Differences from the state that was applied, in words."""
+        """Describe how the actual state differs from the applied state."""
 
     def facts(self) -> tuple[str, ...]:
-        """Details of this plane for a person who looks for a fault."""
+        """Return human-readable details about the data plane for troubleshooting."""
 
     async def close(self, drain_s: float) -> None:
-        """Accept no more connections, and reset those that are still open after `drain_s`."""
+        """Stop accepting connections, and reset any that are still open after `drain_s`."""

@@ -1,7 +1,7 @@
-"""Immutable mappings that know in what they differ from their predecessor.
+"""Immutable mappings that track which keys changed since the previous version.
 
-A cluster has thousands of services, of which one changes at a time. What is built from such a
-mapping is rebuilt only for the keys that changed, without a comparison of all others.
+A cluster can have thousands of services, but usually only one changes at a time. Derived state is
+rebuilt only for the changed keys, without comparing all the others.
 """
 
 from __future__ import annotations
@@ -14,36 +14,41 @@ V = TypeVar("V")
 
 
 class DeltaMap(dict[K, V]):
-    """A dict that is never changed; `after` makes its successor."""
+    """A dict that is treated as immutable; `with_changes` creates the next version."""
 
     __slots__ = ("mark", "since", "touched")
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = ()) -> None:
         super().__init__(items)
-        # `touched` are the keys in which it differs from the mapping whose mark is `since`. A
-        # reference to that mapping itself would keep all predecessors in memory.
+        # `touched` holds the keys that differ from the mapping marked `since`. Referencing that
+        # mapping directly would keep every earlier version in memory.
         self.mark = object()
         self.since: object = None
         self.touched: frozenset[K] = frozenset()
 
     def after(self, changes: Mapping[K, V | None]) -> DeltaMap[K, V]:
-        """A copy with these changes, of which None removes; `self` if nothing differs."""
-        real = {key: value for key, value in changes.items() if self.get(key) != value}
-        if not real:
+        """Return a copy with `changes` applied, or `self` if nothing changes.
+
+        A value of None removes the key.
+        """
+        effective = {key: value for key, value in changes.items() if self.get(key) != value}
+        if not effective:
             return self
-        following = DeltaMap(self)
-        for key, value in real.items():
+        updated = DeltaMap(self)
+        for key, value in effective.items():
             if value is None:
-                del following[key]
+                del updated[key]
             else:
-                following[key] = value
-        following.since, following.touched = self.mark, frozenset(real)
-        return following
+                updated[key] = value
+        updated.since, updated.touched = self.mark, frozenset(effective)
+        return updated
 
 
 def changed(before: Mapping[K, V], after: Mapping[K, V]) -> Collection[K]:
-    """The keys that don't have the same object in both mappings. All keys are compared only if
-    `after` isn't the direct successor of `before`."""
+    """Return the keys that do not map to the same object in both mappings.
+
+    A full comparison is needed only if `after` is not the direct successor of `before`.
+    """
     if after is before:
         return ()
     if isinstance(before, DeltaMap) and isinstance(after, DeltaMap) and after.since is before.mark:

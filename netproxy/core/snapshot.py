@@ -1,4 +1,4 @@
-"""The state of the cluster that a manager has sent, at one version."""
+"""A versioned snapshot of the cluster state received from a manager."""
 
 from __future__ import annotations
 
@@ -13,52 +13,64 @@ from skep.errors import Retryable
 
 @dataclass(frozen=True, slots=True)
 class ClusterSnapshot:
-    """All services, nodes and networks, and the attached `tasks` of this node with the networks
-    that they are on (`here`). The mappings are never changed: a newer snapshot has its own, with
-    the same objects for all that is unchanged, so that `deltamap.changed` finds what differs."""
+    """The services, nodes and networks of the cluster at one version.
+
+    The mappings are never mutated. A newer snapshot has new mappings that share all unchanged
+    objects, so `deltamap.changed_keys` can find the differences.
+    """
 
     version: int = 0
     services: Mapping[ServiceId, ServiceEndpoints] = field(default_factory=dict)
     nodes: Mapping[NodeId, NodeEntry] = field(default_factory=dict)
     networks: Mapping[NetworkId, NetworkEntry] = field(default_factory=dict)
     here: frozenset[NetworkId] = frozenset()
+    """Networks that this node's attached tasks are connected to."""
     tasks: frozenset[TaskId] = frozenset()
+    """Tasks attached on this node."""
 
 
 def check_encryption(networks: Iterable[NetworkEntry], reason: str) -> None:
-    """Refuse encrypted networks on a node that can't encrypt, and say why it can't.
+    """Reject encrypted networks on a node that does not support encryption.
 
-    Raises Retryable, since the node may become able to.
+    Raises:
+        Retryable: One of the networks is encrypted; the message includes `reason`. The error is
+            retryable because the node may gain support later.
     """
     for network in networks:
         if network.is_encrypted:
-            raise Retryable(f"network {network.name} is encrypted, which this node can't: {reason}")
+            raise Retryable(
+                f"network {network.name} is encrypted, but this node does not support encryption: "
+                f"{reason}"
+            )
 
 
 def reaches_world(networks: Iterable[NetworkEntry]) -> bool:
-    """Whether a task on these networks, without the ingress network, may reach the outside of the
-    cluster: unless all of them are internal."""
-    found = [network.is_internal for network in networks]
-    return not found or not all(found)
+    """Return whether a task on these networks may connect outside the cluster.
+
+    It may unless all the networks are internal. `networks` must not include the ingress network.
+    """
+    internal = [network.is_internal for network in networks]
+    return not internal or not all(internal)
 
 
 @dataclass(frozen=True, slots=True)
 class LostNode:
-    """`tasks` are the addresses of its tasks by network."""
+    """A node that the managers consider lost."""
 
     node: NodeEntry
     tasks: Mapping[NetworkId, frozenset[str]] = field(default_factory=dict)
+    """Addresses of the node's tasks, by network."""
 
 
 def lost_nodes(snapshot: ClusterSnapshot, node_ids: Collection[NodeId]) -> dict[NodeId, LostNode]:
-    """Those of these nodes that have a netproxy."""
+    """Return a `LostNode` for each of the given nodes that runs a netproxy."""
     nodes = {node_id: snapshot.nodes[node_id] for node_id in node_ids if node_id in snapshot.nodes}
     tasks = {node_id: defaultdict[NetworkId, set[str]](set) for node_id in nodes}
     for service in snapshot.services.values() if tasks else ():
         for endpoint in (*service.endpoints, *service.others):
-            if (found := tasks.get(endpoint.node_id)) is not None:
+            if (addresses := tasks.get(endpoint.node_id)) is not None:
                 for attachment in endpoint.attachments:
-                    found[attachment.network_id].add(attachment.address)
+                    addresses[attachment.network_id].add(attachment.address)
     return {
         node_id: LostNode(node, {i: frozenset(a) for i, a in tasks[node_id].items()})
         for node_id, node in nodes.items()

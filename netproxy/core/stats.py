@@ -1,4 +1,4 @@
-"""The kernel's counters for the services of a node."""
+"""Kernel counters for the services on a node."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class VipStats:
-    """Connections and UDP flows of this node's tasks to a service's virtual addresses."""
+    """Connections and UDP flows from this node's tasks to a service's virtual IPs."""
 
     connections: int = 0
     refused: int = 0
@@ -17,8 +17,11 @@ class VipStats:
 
 @dataclass(frozen=True, slots=True)
 class TrafficStats:
-    """TCP connections to a service's virtual addresses: the round trips of all `established` ones
-    together, and the bytes of those that have ended, by sender."""
+    """Statistics for TCP connections to a service's virtual IPs.
+
+    `round_trip_s` is the sum over all `established` connections. The byte counts cover closed
+    connections only.
+    """
 
     established: int = 0
     round_trip_s: float = 0.0
@@ -28,8 +31,10 @@ class TrafficStats:
 
 @dataclass(frozen=True, slots=True)
 class PortStats:
-    """One published port of this node: its connections (for UDP, flows), and its packets and bytes
-    both ways."""
+    """Counters for one published port on this node.
+
+    For UDP, `connections` counts flows. Packets and bytes are counted in both directions.
+    """
 
     service_name: str
     port: str  # "8080/tcp"
@@ -40,10 +45,10 @@ class PortStats:
 
 @dataclass(frozen=True)
 class Stats:
-    """All counts of a node, by service name. `strays` are packets that were dropped because they
-    were not translated."""
+    """All kernel counters of a node, keyed by service name."""
 
     vips: Mapping[str, VipStats] = field(default_factory=dict)
     traffic: Mapping[str, TrafficStats] = field(default_factory=dict)
     ports: tuple[PortStats, ...] = ()
     strays: int = 0
+    """Packets dropped because their address was not translated."""

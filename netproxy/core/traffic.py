@@ -1,4 +1,4 @@
-"""Counts of connections to services, for the history."""
+"""Per-service connection counters for the time-series store."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ _WAYS = {"ingress": "published", "ingress_udp": "published UDP", "vip": VIRTUAL_
 
 
 def in_kernel(stats: Stats) -> Iterator[TrafficCount]:
-    """The counts of published ports and virtual addresses, in the order of `MEASURES`."""
+    """Yield the counters for published ports and virtual IPs, with values in `MEASURES` order."""
     for port in stats.ports:
         yield _count(port.service_name, port.port, port.connections, 0, port.bytes)
     for service, vip in stats.vips.items():
         traffic = stats.traffic.get(service, TrafficStats())
-        moved = traffic.from_client_bytes + traffic.from_task_bytes
-        yield _count(service, VIRTUAL_IP_SERIES, vip.connections, vip.refused, moved)
+        total_bytes = traffic.from_client_bytes + traffic.from_task_bytes
+        yield _count(service, VIRTUAL_IP_SERIES, vip.connections, vip.refused, total_bytes)
 
 
 def in_relay(counts: Mapping[tuple[str, str], tuple[int, int, int]]) -> Iterator[TrafficCount]:
-    """The same of relay workers: connections, failures and bytes by service and way."""
-    for (service, way), values in counts.items():
-        yield _count(service, _WAYS.get(way, way), *values)
+    """Yield the relay workers' connections, failures and bytes, by service and entry point."""
+    for (service, entry_point), values in counts.items():
+        yield _count(service, _WAYS.get(entry_point, entry_point), *values)
 
 
 def _count(service: str, name: str, *values: int) -> TrafficCount:

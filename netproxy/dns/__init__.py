@@ -1,1 +1,1 @@
-"""Names of services within their networks, answered on every node."""
+"""DNS-based service discovery, served on every node and scoped by network."""

@@ -1,7 +1,7 @@
 """The DNS process: `python -m skep.netproxy.dns.main`.
 
-It has a session of its own, so that names are answered while netproxy restarts or is replaced. It
-imports little, since it runs on every node.
+It runs in a separate session, so names keep resolving while the netproxy restarts or is upgraded.
+Imports are kept to a minimum because it runs on every node.
 """
 
 from __future__ import annotations
@@ -31,29 +31,33 @@ log = logging.getLogger("skep.netproxy.dns")
 
 LOG_LIMIT_BYTES = 1 << 20
 READY = b"ready"
-IN_USE = 3  # the exit status if another process holds the folder
+IN_USE = 3  # Exit status when another process holds the state directory.
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     """Parse the options."""
-    parser = argparse.ArgumentParser(prog="skep-dns", description="names of services, on one node")
+    parser = argparse.ArgumentParser(
+        prog="skep-dns", description="DNS server for service discovery on one node"
+    )
     parser.add_argument("--control", type=Path, required=True, help="control socket")
-    parser.add_argument("--state-dir", type=Path, required=True, help="folder for lock and log")
+    parser.add_argument(
+        "--state-dir", type=Path, required=True, help="directory for the lock and log files"
+    )
     parser.add_argument("--resolv-conf", type=Path, default=Path("/etc/resolv.conf"))
     parser.add_argument(
         "--detach",
         action="store_true",
-        help="continue in a session of its own, and return once the control socket exists",
+        help="run in the background, and return once the control socket is ready",
     )
     return parser.parse_args(arguments)
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse, lock, detach, run; returns the exit status."""
+    """Run the DNS process and return its exit status."""
     options = parse(sys.argv[1:] if arguments is None else arguments)
     try:
-        for folder in (options.state_dir, options.control.parent):
-            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        for directory in (options.state_dir, options.control.parent):
+            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         options.control = options.control.absolute()
         options.state_dir = options.state_dir.absolute()
         ready = _detach() if options.detach else None
@@ -75,29 +79,33 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _detach() -> Callable[[], None] | int:
-    """Continue in a child with a session of its own, which calls the result when it is ready. The
-    parent waits for that, and gets its exit status."""
-    reading, writing = os.pipe()
+    """Fork a child in a new session.
+
+    Returns:
+        In the child, a callback that signals readiness. In the parent, the exit status to use, once
+            the child is ready or has exited.
+    """
+    read_fd, write_fd = os.pipe()
 
     def report_ready() -> None:
         null = os.open(os.devnull, os.O_RDWR)
         for fd in (0, 1, 2):
             os.dup2(null, fd)
         os.close(null)
-        os.write(writing, READY)
-        os.close(writing)
+        os.write(write_fd, READY)
+        os.close(write_fd)
 
     pid = os.fork()
     if pid == 0:
-        os.close(reading)
+        os.close(read_fd)
         os.setsid()
         os.chdir("/")
-        # Inherited files (uvloop has some) would stay open, such as ports that netproxy listens on.
-        os.closerange(3, writing)
-        os.closerange(writing + 1, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+        # Close inherited descriptors (uvloop leaks some), such as the netproxy's listening sockets.
+        os.closerange(3, write_fd)
+        os.closerange(write_fd + 1, resource.getrlimit(resource.RLIMIT_NOFILE)[1])
         return report_ready
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
+    os.close(write_fd)
+    with os.fdopen(read_fd, "rb") as pipe:
         if pipe.read() == READY:
             return 0
     _, status = os.waitpid(pid, 0)
@@ -113,13 +121,13 @@ def _log_to(path: Path) -> None:
 
 
 def _allow_files() -> None:
-    """Each scope takes two files, and there may be a thousand scopes."""
+    """Raise the open file limit: each scope uses two descriptors, and there may be 1,000 scopes."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None = None) -> None:
-    """Run until a request or a signal ends it. Raises OSError."""
+    """Serve DNS until an `End` request or a signal arrives. Raises OSError if startup fails."""
     loop = Loop(logs_errors=True)
     names = Names()
     upstream = Upstream(loop, ResolvConf(options.resolv_conf))
@@ -135,11 +143,11 @@ def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None =
         report_ready()
 
     loop.run()
-    # The socket's name goes first. Without it, netproxy starts another process.
+    # Unlink the socket first, so that the netproxy starts a new process.
     options.control.unlink(missing_ok=True)
     server.close()
     upstream.close()
-    # Closed control connections mean that everything else is closed.
+    # Close control connections last: clients take that as the end of the shutdown.
     commands.close()
     listener.close()
     signal.set_wakeup_fd(-1)
@@ -150,20 +158,20 @@ def serve(options: argparse.Namespace, report_ready: Callable[[], None] | None =
 
 
 def _stop_on_signals(loop: Loop) -> tuple[socket.socket, socket.socket]:
-    """Wake the loop by a file, since signals don't. The caller keeps both ends."""
-    reading, writing = socket.socketpair()
-    for end in (reading, writing):
+    """Stop the loop on SIGTERM or SIGINT, using a wakeup socket pair that the caller must keep."""
+    reader, writer = socket.socketpair()
+    for end in (reader, writer):
         end.setblocking(False)
-    signal.set_wakeup_fd(writing.fileno(), warn_on_full_buffer=False)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: None)
+    signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, lambda *_: None)
 
-    def signalled(_: int) -> None:
-        reading.recv(64)
+    def on_signal(_: int) -> None:
+        reader.recv(64)
         loop.stop()
 
-    loop.watch(reading.fileno(), signalled)
-    return reading, writing
+    loop.watch(reader.fileno(), on_signal)
+    return reader, writer
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""Follows a manager's endpoint stream, and has the node's network apply what it says."""
+"""Watches a manager's endpoint stream and applies the updates to the node's network."""

@@ -1,7 +1,7 @@
-"""Follows a manager's endpoint stream, and has the node's network apply what it receives.
+"""The actor that watches a manager's endpoint stream and applies it to the node's network.
 
-The endpoints are kept on disk and applied at the start, before any manager has answered. So a node
-that restarts while no manager can be reached still serves.
+Endpoints are persisted to disk and applied at startup, before any manager responds, so a node that
+restarts while the managers are unreachable keeps serving traffic.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ from skep.runtime.env import Env, Stream
 log = logging.getLogger(__name__)
 
 FOLLOW_METHOD = "skep.v1.Endpoints/Follow"
-# Connecting takes milliseconds; another manager is tried well before this one counts as silent.
+# Connecting normally takes milliseconds. Try another manager well before the silence timeout.
 DIAL_DEADLINE_S = 2.0
-# A rolling update changes the endpoints many times a second, and each save costs an fsync. An older
-# state on disk does no harm: the first manager that answers corrects it.
+# A rolling update changes the endpoints many times per second, and each save costs an fsync. Stale
+# state on disk is harmless because the first manager to respond corrects it.
 SAVE_PERIOD_S = 1.0
-# Frames are handled at once; a manager that sends faster than that waits.
+# Frames are handled immediately. A manager that sends faster is subject to backpressure.
 INBOX_LIMIT = 64
 
 
@@ -54,7 +54,7 @@ class StreamOpened:
 
 @dataclass(frozen=True, slots=True)
 class FrameReceived:
-    """One frame of stream `number`."""
+    """A frame arrived on stream `number`."""
 
     number: int
     frame: bytes
@@ -62,7 +62,7 @@ class FrameReceived:
 
 @dataclass(frozen=True, slots=True)
 class StreamEnded:
-    """Stream `number` could not be opened, or has ended."""
+    """Stream `number` failed to open or was closed."""
 
     number: int
     why: str
@@ -70,38 +70,41 @@ class StreamEnded:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The deadline of the manager selector."""
+    """The manager selector's deadline has passed."""
 
 
 @dataclass(frozen=True, slots=True)
 class RootDropped:
-    """A root certificate is no longer trusted. The manager at the other end may be an impostor that
-    it was used to sign for; a new connection shows that."""
+    """A root certificate is no longer trusted.
+
+    The connected manager could be an impostor with a certificate signed by that root, so the
+    watcher reconnects to verify it again.
+    """
 
 
 Message = StreamOpened | FrameReceived | StreamEnded | DeadlineReached | RetryReached | RootDropped
 
 
 def make_mailbox() -> Mailbox[Message]:
-    """The actor's inbox. All senders may wait."""
+    """Create the actor's mailbox. Senders block while it is full."""
     return Mailbox("netproxy", INBOX_LIMIT, Overflow.WAIT)
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """This netproxy, and the managers that it was configured with. `instance_id` is new with each
-    start."""
+    """The identity of this netproxy and its configured manager addresses."""
 
     cluster_id: ClusterId
     node_id: NodeId
     managers: tuple[str, ...]
     instance_id: str = ""
+    """Random ID that changes on every start."""
     address: str = ""
 
 
 @dataclass(slots=True)
 class Progress:
-    """Figures for metrics; they outlive the actor."""
+    """Watcher state exported as metrics. It survives actor restarts."""
 
     held_version: int = 0
     applied_version: int = 0
@@ -111,7 +114,7 @@ class Progress:
 
 
 class FollowActor(Actor[Message]):
-    """Keeps this node's data plane as the managers want it."""
+    """Keeps this node's data plane in sync with the endpoints that the managers publish."""
 
     def __init__(
         self,
@@ -151,13 +154,13 @@ class FollowActor(Actor[Message]):
                     )
                 )
             except Exception as error:
-                # A damaged file may still be readable. The next actor starts without it.
+                # A corrupt file may still decode. Quarantine it so that the restart skips it.
                 self.env.disk.set_aside(STATE_FILE, repr(error))
                 raise
         await self._step_selector(selector.DeadlineReached(self.env.now()))
 
     async def stopped(self) -> None:
-        """End all tasks of this incarnation; the data plane stays as it is."""
+        """Cancel this actor's background tasks, leaving the data plane unchanged."""
         self._progress.is_connected = False
         tasks = (self._receiver, self._sender, self._deadline, self._retry, self._saver)
         for task in (*tasks, self._diagnosis):
@@ -167,7 +170,7 @@ class FollowActor(Actor[Message]):
             await self._save()
 
     async def handle(self, message: Message) -> None:
-        """One message."""
+        """Handle one mailbox message."""
         now = self.env.now()
         match message:
             case StreamOpened(number, stream):
@@ -177,18 +180,18 @@ class FollowActor(Actor[Message]):
             case FrameReceived(number, frame):
                 if self._is_current(number):
                     await self._received(now, number, frame)
-            case StreamEnded(number, why):
-                await self._step_selector(selector.StreamFailed(now, number, why))
+            case StreamEnded(number, reason):
+                await self._step_selector(selector.StreamFailed(now, number, reason))
             case DeadlineReached():
                 await self._step_selector(selector.DeadlineReached(now))
             case RetryReached():
                 await self._step_table(message)
             case RootDropped():
-                why = "the root certificate was replaced"
+                reason = "the root certificate was replaced"
                 number = self._selector.number
-                await self._step_selector(selector.StreamFailed(now, number, why))
+                await self._step_selector(selector.StreamFailed(now, number, reason))
 
-    # ------------------------------------------------------------------------------ the cores
+    # ------------------------------------------------------------------------- state machines
 
     async def _step_selector(self, event: selector.Event) -> None:
         for effect in self._selector.step(event):
@@ -198,8 +201,8 @@ class FollowActor(Actor[Message]):
                     self._receiver = self.env.spawn(
                         f"netproxy-stream-{number}", self._receive(number, address)
                     )
-                case selector.Leave(number, why):
-                    log.warning("stream=%d state=closed why=%r", number, why)
+                case selector.Leave(number, reason):
+                    log.warning("stream=%d state=closed why=%r", number, reason)
                     await self._hang_up()
                 case selector.SetDeadline(at):
                     self._deadline = self._later(self._deadline, at, DeadlineReached())
@@ -219,9 +222,9 @@ class FollowActor(Actor[Message]):
                     self._save_wanted.set()
                 case endpoints.SetRetry(at):
                     self._retry = self._later(self._retry, at, RetryReached())
-                case endpoints.Cut(why):
+                case endpoints.Cut(reason):
                     await self._step_selector(
-                        selector.StreamFailed(self.env.now(), self._selector.number, why)
+                        selector.StreamFailed(self.env.now(), self._selector.number, reason)
                     )
         self._show_progress()
 
@@ -230,7 +233,7 @@ class FollowActor(Actor[Message]):
         try:
             errors = await self._network.apply(snapshot)
         except Retryable as error:
-            # Any port may still lead to stopped tasks.
+            # Any port might still route to stopped tasks.
             errors, is_applied = of_all_ports((str(error),)), False
         return endpoints.PlaneApplied(self.env.now(), snapshot.version, errors, is_applied)
 
@@ -255,14 +258,14 @@ class FollowActor(Actor[Message]):
 
         return self.env.spawn("netproxy-timer", send())
 
-    # ----------------------------------------------------------------------------- the stream
+    # --------------------------------------------------------------------------------- stream
 
     def _is_current(self, number: int) -> bool:
         return self._receiver is not None and number == self._selector.number
 
     async def _receive(self, number: int, address: str) -> None:
         channel = self.env.transport.channel(address)
-        why = "the manager closed it"
+        reason = "stream closed by the manager"
         try:
             stream = await channel.open(FOLLOW_METHOD, deadline_s=DIAL_DEADLINE_S)
             try:
@@ -272,13 +275,13 @@ class FollowActor(Actor[Message]):
             finally:
                 await stream.close()
         except (CallError, StreamBroken) as error:
-            why = str(error)
+            reason = str(error)
         finally:
             await channel.close()
-        await self.mailbox.put(StreamEnded(number, f"{address}: {why}"))
+        await self.mailbox.put(StreamEnded(number, f"{address}: {reason}"))
 
     async def _opened(self, stream: Stream) -> None:
-        # Room for one request, the newest acknowledgement and the newest diagnosis.
+        # Holds one request, the latest acknowledgment and the latest diagnosis.
         self._outbox = Mailbox(
             "netproxy-outbox",
             3,
@@ -301,7 +304,7 @@ class FollowActor(Actor[Message]):
             applied_version=applied_version,
             instance_id=self._identity.instance_id,
             address=self._identity.address,
-            has_labels=any(each.router_labels for each in self._table.held.services.values()),
+            has_labels=any(service.router_labels for service in self._table.held.services.values()),
         )
 
     async def _received(self, now: float, number: int, frame: bytes) -> None:
@@ -311,7 +314,7 @@ class FollowActor(Actor[Message]):
             await self._step_selector(selector.StreamFailed(now, number, str(error)))
             return
         if update.question is not None:
-            # A diagnosis may take seconds, and updates don't wait for it.
+            # A diagnosis can take seconds, so run it without blocking updates.
             self._diagnosis = self.env.spawn("netproxy-diagnosis", self._diagnose(update.question))
         elif update.managers:
             self._save_wanted.set()
@@ -346,7 +349,7 @@ class FollowActor(Actor[Message]):
         self._network.lose(None)
         await self._step_table(endpoints.StreamLost())
 
-    # ------------------------------------------------------------------------------- the disk
+    # ---------------------------------------------------------------------------- persistence
 
     async def _save_when_wanted(self) -> None:
         while True:
@@ -356,27 +359,27 @@ class FollowActor(Actor[Message]):
 
     async def _save(self) -> None:
         self._save_wanted.clear()
-        held = self._table.held
+        snapshot = self._table.held
         state = SavedState(
             format=STATE_FORMAT,
             cluster_id=self._identity.cluster_id,
             node_id=self._identity.node_id,
-            version=held.version,
-            services=tuple(held.services.values()),
-            nodes=tuple(held.nodes.values()),
-            networks=tuple(held.networks.values()),
+            version=snapshot.version,
+            services=tuple(snapshot.services.values()),
+            nodes=tuple(snapshot.nodes.values()),
+            networks=tuple(snapshot.networks.values()),
             managers=self._managers.reported,
         )
         try:
             await self.env.disk.replace(STATE_FILE, encode(state))
         except OSError as error:
-            why = str(error)
-            if why != self._unsaved_why:  # A full disk has an attempt every second.
-                log.error("state=unsaved version=%d why=%r", state.version, why)
+            reason = str(error)
+            if reason != self._unsaved_why:  # Log once: a full disk is retried every second.
+                log.error("state=unsaved version=%d why=%r", state.version, reason)
             self._save_wanted.set()
         else:
-            why = ""
-        self._unsaved_why = why
+            reason = ""
+        self._unsaved_why = reason
 
 
 async def _send_all(stream: Stream, outbox: Mailbox[NetproxyMessage]) -> None:
@@ -384,4 +387,4 @@ async def _send_all(stream: Stream, outbox: Mailbox[NetproxyMessage]) -> None:
         while True:
             await stream.send(codec.encode(await outbox.take()))
     except (StreamBroken, CallError):
-        return  # The receiving side reports why.
+        return  # The receiver task reports the error.

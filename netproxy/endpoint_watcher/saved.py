@@ -1,4 +1,4 @@
-"""The endpoints on disk, which a netproxy applies at its start before any manager has answered."""
+"""Persisted endpoints, which the netproxy applies at startup before any manager responds."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ STATE_FORMAT = 1
 
 
 class SavedState(Struct, frozen=True, kw_only=True):
-    """The endpoints, and the managers' last known addresses. Ignored if they are of another cluster
-    or node."""
+    """The saved endpoints and last known manager addresses.
+
+    The state is ignored if it belongs to a different cluster or node.
+    """
 
     format: int
     cluster_id: ClusterId
@@ -33,12 +35,15 @@ _decode = decoder(SavedState)
 
 
 def load(disk: Disk, cluster_id: ClusterId, node_id: NodeId) -> SavedState | None:
-    """The saved state; None if there is none for this node."""
+    """Return the saved state, or None if there is none for this node."""
     saved = quarantine.load(disk, STATE_FILE, _decode)
     if saved is None:
         return None
     if (saved.format, saved.cluster_id, saved.node_id) != (STATE_FORMAT, cluster_id, node_id):
-        log.error("state=unusable why='format %d of another cluster or node'", saved.format)
+        log.error(
+            "state=unusable why='saved state (format %d) has a different format, cluster or node'",
+            saved.format,
+        )
         return None
     log.info("state=loaded version=%d services=%d", saved.version, len(saved.services))
     return saved

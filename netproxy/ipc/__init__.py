@@ -1,1 +1,1 @@
-"""Code that relay workers and the DNS process share: control connections and an event loop."""
+"""Control connections and event loop shared by the relay workers and the DNS process."""

@@ -1,1 +1,1 @@
-"""Access to Linux for both data planes: network namespaces, and netlink sockets."""
+"""Linux interfaces shared by both data planes: network namespaces and netlink sockets."""

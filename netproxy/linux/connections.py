@@ -1,8 +1,8 @@
-"""Which TCP connections of a task have work on them, by sock_diag(7), which needs no privileges;
-and how long a new one takes.
+"""Detects a task's busy TCP connections using sock_diag(7), and measures connection times.
 
-A connection has work on it while its client waits for an answer (the client spoke last), while
-bytes move, and until an answer is delivered. One that is kept alive between two requests has none.
+A connection is busy while the client is waiting for a response (the client sent data last), while
+data is being transferred, and until a response has been delivered. A keep-alive connection between
+requests is idle. sock_diag requires no privileges.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from skep.netproxy.linux.netns import run_inside
 
 log = logging.getLogger(__name__)
 
-# By the older of two requests the kernel lists IPv4 and IPv6 sockets together. Each request walks
-# over the connections of all namespaces.
+# The legacy request lists IPv4 and IPv6 sockets together. Each request scans the connections of all
+# namespaces.
 NETLINK_SOCK_DIAG, TCPDIAG_GETSOCK = 4, 18
 INET_DIAG_REQ_BYTECODE, INET_DIAG_INFO = 1, 2
 TABLES: dict[int, str] = {
@@ -39,18 +39,18 @@ TABLES: dict[int, str] = {
 }
 # struct inet_diag_req: extensions and states.
 _REQUEST = struct.Struct("=3xB48xI4x")
-# A filter with one condition, the local address: the jumps if it holds and if not (beyond the end),
+# A filter that matches the local address: jump offsets for a match and a mismatch (past the end),
 # then family, prefix length, port (any) and address.
 _FILTER = struct.Struct("=BBHBBxxi4s")
 _LOCAL_ADDRESS = 7
 
-# Bytes that moved within this time belong to a transfer that continues, such as a download.
+# Data sent or received within this time indicates an ongoing transfer, such as a download.
 RECENT_MS = 1000
 
-# Families and states of sockets, as the kernel numbers them.
+# The kernel's address family and TCP state numbers.
 IPV4 = 2
 ESTABLISHED, FIN_WAIT_1, CLOSE_WAIT, LAST_ACK, LISTENING, CLOSING = 1, 4, 8, 9, 10, 11
-# The program has closed its end.
+# States in which the application has closed its end.
 _CLOSED = (FIN_WAIT_1, LAST_ACK, CLOSING)
 OPEN = (ESTABLISHED, CLOSE_WAIT, *_CLOSED)
 
@@ -62,23 +62,30 @@ _SOURCE, _DESTINATION = slice(8, 24), slice(24, 40)
 _QUEUES, _QUEUES_AT = struct.Struct("=II4xI"), 56
 # struct tcp_info: ms since data was sent, received and acknowledged, and the bytes received.
 _TCP_INFO = struct.Struct("=44xI4xII68xQ")
-# The machine is off, or there is no way to it.
+# The host is down or there is no route to it.
 _NO_ANSWER = frozenset((errno.EHOSTUNREACH, errno.ENETUNREACH))
 _MAPPED = b"\0" * 10 + b"\xff\xff"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """One socket of a task. The program has not read `unread_bytes`, and its client has not
-    acknowledged `undelivered_bytes`. Times are ms ago, exact to some milliseconds."""
+    """The state of one of a task's TCP sockets.
+
+    The `_ms` fields are milliseconds since the event, accurate to a few milliseconds.
+    """
 
     family: int
     state: int
     port: int
     is_internal: bool
+    """Whether both ends are in the same network namespace, provided it has non-loopback
+    addresses.
+    """
     inode: int
     unread_bytes: int
+    """Bytes that the application has not read yet."""
     undelivered_bytes: int
+    """Bytes that the client has not acknowledged yet."""
     received_bytes: int
     sent_ms: int
     received_ms: int
@@ -86,8 +93,7 @@ class Connection:
 
 
 def read(message: bytes, tcp_info: bytes) -> Connection:
-    """The socket in an answer of sock_diag(7) and its INET_DIAG_INFO. `is_internal`: both ends are
-    in the same network namespace, if that has more than loopback addresses."""
+    """Parse a sock_diag(7) response and its INET_DIAG_INFO attribute."""
     family, state, port = _HEAD.unpack_from(message)
     source, destination = message[_SOURCE], message[_DESTINATION]
     unread, undelivered, inode = _QUEUES.unpack_from(message, _QUEUES_AT)
@@ -109,26 +115,28 @@ def read(message: bytes, tcp_info: bytes) -> Connection:
 
 
 def has_work(of: Connection) -> bool | None:
-    """Whether a connection has work on it; None if its times don't show who spoke last."""
+    """Return whether a connection is busy, or None if it is unclear which side sent data last."""
     if of.state in _CLOSED:
-        return of.undelivered_bytes > 1  # The end itself counts as one.
+        return of.undelivered_bytes > 1  # The FIN counts as one byte.
     if of.unread_bytes or of.undelivered_bytes or min(of.sent_ms, of.received_ms) < RECENT_MS:
         return True
     if not of.received_bytes:
-        return False  # It was opened in advance.
+        return False  # The client opened the connection but has not used it yet.
     if of.sent_ms != of.received_ms:
         return of.received_ms < of.sent_ms
-    # Either the request or the answer came last. Only an answer is followed by an acknowledgement
-    # without data.
+    # Either the request or the response came last. Only a response is followed by a pure ACK.
     return False if of.acknowledged_ms < of.sent_ms else None
 
 
 def unanswered(line: str) -> int | None:
-    """The inode of the socket in a line of /proc/net/tcp if it has acknowledged data before it
-    answered: it then leaves the mode in which answers carry the acknowledgements. A request of
-    several packets may be acknowledged in that mode, and counts as answered."""
+    """Return the inode in a /proc/net/tcp line if the socket has not responded to a request.
+
+    A socket that acknowledges data before responding leaves ping-pong mode, in which ACKs are
+    piggybacked on responses. A request that spans several packets may be acknowledged without
+    leaving that mode, and then counts as responded to.
+    """
     fields = line.split()
-    # The first line and those of closed connections are shorter.
+    # The header line and the lines of closed connections are shorter.
     return int(fields[9]) if len(fields) > 14 and not int(fields[14]) & 1 else None
 
 
@@ -141,40 +149,43 @@ def _is_loopback(family: int, address: bytes) -> bool:
 
 
 async def is_busy(namespace: str | None, address: str = "") -> bool:
-    """Whether a client's connection to a task has work on it. The task is all that is in the
-    network `namespace` with that file, or at its `address` in this process's. False if the kernel
-    doesn't answer, since the end of the work couldn't be detected."""
-    look = functools.partial(run_inside, namespace, functools.partial(_is_busy, address))
+    """Return whether any client connection to a task is busy.
+
+    The task is identified by its network `namespace` file, or by its `address` in this process's
+    namespace. Returns False if the kernel query fails, because the end of the work could not be
+    detected either.
+    """
+    inspect = functools.partial(run_inside, namespace, functools.partial(_is_busy, address))
     try:
-        return await asyncio.get_running_loop().run_in_executor(None, look)
+        return await asyncio.get_running_loop().run_in_executor(None, inspect)
     except FileNotFoundError:
-        return False  # The task has ended, or has no namespace of Skep's.
+        return False  # The task has exited, or its namespace is not managed by Skep.
     except OSError as error:
         log.warning("connections=unknown at=%s why=%r", namespace or address, str(error))
         return False
 
 
 def _is_busy(address: str) -> bool:
-    # This takes some milliseconds, by the size of the kernel's table of connections.
+    # Takes a few milliseconds, depending on the size of the kernel's connection table.
     with contextlib.closing(Netlink(NETLINK_SOCK_DIAG)) as netlink:
-        ports = {each.port for each in _sockets(netlink, (LISTENING,), "")}
-        unclear: dict[int, set[int]] = {}
-        for each in _sockets(netlink, OPEN, address):
-            if each.port not in ports or (each.is_internal and not address):
+        ports = {sock.port for sock in _sockets(netlink, (LISTENING,), "")}
+        ambiguous: dict[int, set[int]] = {}
+        for sock in _sockets(netlink, OPEN, address):
+            if sock.port not in ports or (sock.is_internal and not address):
                 continue
-            is_working = has_work(each)
+            is_working = has_work(sock)
             if is_working:
                 return True
             if is_working is None:
-                unclear.setdefault(each.family, set()).add(each.inode)
-    return any(_is_any_unanswered(family, inodes) for family, inodes in unclear.items())
+                ambiguous.setdefault(sock.family, set()).add(sock.inode)
+    return any(_is_any_unanswered(family, inodes) for family, inodes in ambiguous.items())
 
 
 def _sockets(netlink: Netlink, states: Iterable[int], address: str) -> Iterator[Connection]:
     request = _REQUEST.pack(1 << (INET_DIAG_INFO - 1), sum(1 << state for state in states))
-    only = attribute(INET_DIAG_REQ_BYTECODE, _filter(address)) if address else b""
-    for answer in netlink.dump(message(TCPDIAG_GETSOCK, 0, request, only)):
-        body = answer[HEADER_BYTES:]
+    bytecode = attribute(INET_DIAG_REQ_BYTECODE, _filter(address)) if address else b""
+    for response in netlink.dump(message(TCPDIAG_GETSOCK, 0, request, bytecode)):
+        body = response[HEADER_BYTES:]
         yield read(body, dict(attributes(body[HEAD_BYTES:]))[INET_DIAG_INFO])
 
 
@@ -190,18 +201,25 @@ def _is_any_unanswered(family: int, inodes: set[int]) -> bool:
 
 
 async def time_connection(address: str, port: int, deadline_s: float) -> int:
-    """Connect to an address from this namespace; returns how many ns that took. Raises OSError,
-    TimeoutError."""
-    began_ns = time.monotonic_ns()
+    """Connect to an address from the current namespace, and return the elapsed nanoseconds.
+
+    Raises:
+        OSError: The connection failed.
+        TimeoutError: The connection was not established within `deadline_s`.
+    """
+    started_at_ns = time.monotonic_ns()
     async with asyncio.timeout(deadline_s):
         _, writer = await asyncio.open_connection(address, port)
-    took_ns = time.monotonic_ns() - began_ns
+    elapsed_ns = time.monotonic_ns() - started_at_ns
     writer.close()
-    return took_ns
+    return elapsed_ns
 
 
 async def is_alive(address: str, port: int, deadline_s: float) -> bool:
-    """Whether a machine answers at this port, be it by a refusal. True if that can't be tried."""
+    """Return whether a host responds on `port`, even if only by refusing the connection.
+
+    Returns True if the probe cannot be sent.
+    """
     try:
         await time_connection(address, port, deadline_s)
     except TimeoutError:

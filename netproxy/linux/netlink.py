@@ -1,9 +1,8 @@
-"""A netlink socket in one network namespace, with many requests in one system call.
+"""A netlink socket that batches many requests into one system call.
 
-pyroute2's socket has an event loop of its own and sends one request at a time, and making a request
-took it 0.3 ms. The kernel carries out all requests of one call before the call returns, even if
-this process dies meanwhile. So an interface that is made and tagged by one call is never found
-without its tag.
+pyroute2's socket runs its own event loop, sends one request at a time, and takes 0.3 ms to build
+each request. The kernel executes a whole batch before the system call returns, even if this process
+is killed, so an interface that is created and tagged in one batch never exists without its tag.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ import struct
 import sys
 from collections.abc import Iterator, Sequence
 
-# Acknowledgements of one batch must fit into the receive buffer.
+# The acknowledgments for one batch must fit in the receive buffer.
 BATCH = 64
 RECEIVE_BUFFER_BYTES = 1 << 20
 RECEIVE_BYTES = 1 << 17
-# The kernel answers before the request returns, so this is never reached in normal operation.
+# The kernel responds before the send call returns, so this timeout is not normally reached.
 ANSWER_TIMEOUT_S = 10.0
 DUMP_ATTEMPTS = 5
 
@@ -39,24 +38,24 @@ _ATTRIBUTE = struct.Struct("=HH")
 _NUMBER_MASK = 0x3FFF  # the other bits are flags
 
 Message = bytearray
-"""One request, complete but for its sequence number."""
+"""An encoded request, with the sequence number still to be filled in."""
 
 
 def message(number: int, flags: int, fields: bytes, attributes: bytes = b"") -> Message:
-    """A request of this type, with the fields that all requests of the type have."""
+    """Build a request of the given type from its fixed header fields and attributes."""
     length = _HEADER.size + len(fields) + len(attributes)
     header = _HEADER.pack(length, number, flags | NLM_F_REQUEST | NLM_F_ACK, 0, 0)
     return bytearray(b"".join((header, fields, attributes)))
 
 
 def attribute(number: int, value: bytes) -> bytes:
-    """One attribute of a request."""
+    """Encode one netlink attribute."""
     padding = b"\0" * (-len(value) % 4)
     return _ATTRIBUTE.pack(_ATTRIBUTE.size + len(value), number) + value + padding
 
 
 def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The attributes of an answer, by number."""
+    """Yield the type and value of each attribute in `data`."""
     at = 0
     while at + _ATTRIBUTE.size <= len(data):
         length, number = _ATTRIBUTE.unpack_from(data, at)
@@ -67,10 +66,10 @@ def attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 class Netlink:
-    """A socket of the namespace that the calling thread is in when it is made.
+    """A netlink socket in the network namespace of the thread that created it.
 
-    It keeps that namespace alive until it is closed. Not for several threads at once. `family` is
-    the part of the kernel that it speaks to.
+    The socket keeps that namespace alive until it is closed. It is not thread-safe. `family`
+    selects the kernel subsystem.
     """
 
     def __init__(self, family: int = socket.NETLINK_ROUTE) -> None:
@@ -95,18 +94,19 @@ class Netlink:
         self.close()
 
     def close(self) -> None:
-        """Let go of the namespace; idempotent."""
+        """Close the socket and release its namespace. Idempotent."""
         self._socket.close()
 
     def cookie(self) -> int:
-        """The number by which the kernel knows this namespace, and which it never reuses."""
+        """Return the namespace's cookie, a unique ID that the kernel never reuses."""
         raw = self._socket.getsockopt(socket.SOL_SOCKET, SO_NETNS_COOKIE, 8)
         return int.from_bytes(raw, sys.byteorder)
 
     def attempt(self, requests: Sequence[Message]) -> list[OSError | None]:
-        """Carry out all requests in order, whatever becomes of the others; returns their errors.
+        """Execute all requests in order, continuing past failures, and return each one's error.
 
-        Raises OSError if the socket itself fails.
+        Raises:
+            OSError: The socket itself failed.
         """
         results: list[OSError | None] = []
         for start in range(0, len(requests), BATCH):
@@ -114,7 +114,7 @@ class Netlink:
         return results
 
     def ask(self, requests: Sequence[Message], *, but_for: Sequence[int] = ()) -> None:
-        """Carry out all requests; raises the first error whose number isn't among `but_for`."""
+        """Execute all requests, then raise the first error with an errno not in `ignore`."""
         for result in self.attempt(requests):
             if result is not None and result.errno not in but_for:
                 raise result
@@ -127,51 +127,59 @@ class Netlink:
         self._socket.send(b"".join(requests))
         results: dict[int, OSError | None] = {}
         while len(results) < len(requests):
-            for number, _, sequence, answer in self._receive():
+            for number, _, sequence, response in self._receive():
                 if number == NLMSG_ERROR and sequence >= first:
-                    results[sequence] = _error(answer)
+                    results[sequence] = _error(response)
         return [results[sequence] for sequence in sorted(results)]
 
     def dump(self, request: Message) -> list[bytes]:
-        """All answers to a request, whole messages, consistent with each other. Raises OSError."""
+        """Return a consistent dump of all messages for a request.
+
+        Raises:
+            OSError: The request failed, or concurrent changes interrupted every attempt.
+        """
         for _ in range(DUMP_ATTEMPTS):
-            answers = self._ask(request, NLM_F_DUMP)
-            if answers is not None:
-                return answers
-        raise OSError(errno.EINTR, "the namespace changes too quickly to be listed")
+            responses = self._ask(request, NLM_F_DUMP)
+            if responses is not None:
+                return responses
+        raise OSError(errno.EINTR, "netlink dump was repeatedly interrupted by concurrent changes")
 
     def get(self, request: Message) -> bytes | None:
-        """The one answer to a request; None if there is no such thing. Raises OSError."""
+        """Return the response to a request, or None if the object does not exist.
+
+        Raises:
+            OSError: The request failed for another reason.
+        """
         try:
-            answers = self._ask(request, NLM_F_ACK)
+            responses = self._ask(request, NLM_F_ACK)
         except OSError as error:
             if error.errno in (errno.ENODEV, errno.ENOENT):
                 return None
             raise
-        return answers[0] if answers else None
+        return responses[0] if responses else None
 
     def _ask(self, request: Message, flags: int) -> list[bytes] | None:
-        """The answers to one request; None if they changed while the kernel listed them."""
+        """Return the responses to one request, or None if a change interrupted the dump."""
         self._sequence += 1
         struct.pack_into("=HI", request, 6, NLM_F_REQUEST | flags, self._sequence)
         self._socket.send(request)
-        answers: list[bytes] = []
+        responses: list[bytes] = []
         is_consistent = True
         while True:
-            for number, got, sequence, answer in self._receive():
+            for number, response_flags, sequence, response in self._receive():
                 if sequence != self._sequence:
                     continue
-                is_consistent = is_consistent and not got & NLM_F_DUMP_INTR
+                is_consistent = is_consistent and not response_flags & NLM_F_DUMP_INTR
                 if number == NLMSG_ERROR:
-                    if error := _error(answer):
+                    if error := _error(response):
                         raise error
-                    return answers
+                    return responses
                 if number == NLMSG_DONE:
-                    return answers if is_consistent else None
-                answers.append(answer)
+                    return responses if is_consistent else None
+                responses.append(response)
 
     def _receive(self) -> Iterator[tuple[int, int, int, bytes]]:
-        """Type, flags, sequence number and the whole of each message that has come."""
+        """Yield the type, flags, sequence number and raw bytes of each received message."""
         data = self._socket.recv(RECEIVE_BYTES)
         at = 0
         while at + _HEADER.size <= len(data):
@@ -181,11 +189,11 @@ class Netlink:
 
 
 def _error(answer: bytes) -> OSError | None:
-    """The error in an acknowledgement, with the kernel's own explanation if it gives one."""
+    """Return the error in an acknowledgment, including the kernel's extended message if any."""
     code = -_ERROR.unpack_from(answer, _HEADER.size)[0]
     if code == 0:
         return None
-    # After the number comes the header of the request, and then attributes.
+    # The error code is followed by the request's header and then the attributes.
     details = dict(attributes(answer[2 * _HEADER.size + _ERROR.size :]))
     text = details.get(NLMSGERR_ATTR_MSG, b"").rstrip(b"\0").decode(errors="replace")
     return OSError(code, f"{os.strerror(code)}: {text}" if text else os.strerror(code))

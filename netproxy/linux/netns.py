@@ -1,7 +1,7 @@
-"""Network namespaces that a file holds, and work that is done inside them.
+"""Helpers for creating bind-mounted network namespaces and running code inside them.
 
-A thread that has entered a namespace is used for nothing else and ends with its work. No socket is
-kept open: it would keep a task's namespace alive, and the links in it, after the task has gone.
+A thread that enters a namespace is never reused and exits when its work is done. No socket is kept
+open, because it would keep a task's namespace and links alive after the task has exited.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ MS_BIND, MNT_DETACH = 0x1000, 2
 NS_GET_NSTYPE = 0xB703
 OWN = Path("/proc/thread-self/ns/net")
 SYSCTL = Path("/proc/sys/net")
-# A change of rules mostly waits for the kernel, some 16 ms; this many keep a node's cores busy.
+# A rule update spends most of its time waiting for the kernel (about 16 ms), so it takes this many
+# threads to keep a node's cores busy.
 PARALLEL_LIMIT = 16
 
-# Loaded once: the first call through a library is the slow one.
+# Loaded once, because the first call into a library is slow.
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -38,15 +39,16 @@ def _check(result: int, what: str) -> None:
 
 
 def in_thread(work: Callable[[], T]) -> T:
-    """Run `work` in a thread of its own, and return or raise what it does."""
+    """Run `work` in a new thread, and return its result or propagate its exception."""
     with ThreadPoolExecutor(1, "netns") as pool:
         return pool.submit(work).result()
 
 
 def run_inside(namespace: Path | str | None, work: Callable[[], T]) -> T:
-    """Run `work` in the namespace that the file holds; None is the one that the caller is in.
+    """Run `work` in the given namespace, or in the caller's namespace if it is None.
 
-    Raises OSError if the namespace can't be entered.
+    Raises:
+        OSError: The namespace cannot be entered.
     """
     if namespace is None:
         return work()
@@ -59,26 +61,28 @@ def run_inside(namespace: Path | str | None, work: Callable[[], T]) -> T:
 
 
 def run_in_new(work: Callable[[], T], path: Path | None = None) -> T:
-    """Run `work` in a new namespace, which ends with the call unless the file at `path` holds it.
+    """Run `work` in a new namespace, which persists only if it is mounted at `path`.
 
-    The file may exist already, left by a process that died before it mounted the namespace there.
-    Raises OSError.
+    The file may already exist if a previous process died before mounting the namespace on it.
+
+    Raises:
+        OSError: The namespace cannot be created or mounted.
     """
     if path is not None:
         os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o444))
 
-    def make_and_work() -> T:
-        _check(_libc.unshare(CLONE_NEWNET), "make a network namespace")
+    def create_and_run() -> T:
+        _check(_libc.unshare(CLONE_NEWNET), "create network namespace")
         if path is not None:
             source, target = os.fsencode(OWN), os.fsencode(path)
             _check(_libc.mount(source, target, b"none", MS_BIND, None), f"mount on {path}")
         return work()
 
-    return in_thread(make_and_work)
+    return in_thread(create_and_run)
 
 
 def run_each(jobs: Iterable[tuple[K, Callable[[], T]]]) -> list[tuple[K, T]]:
-    """The jobs' results, in order. Jobs run in parallel and must not raise."""
+    """Run jobs in parallel and return their results in order. Jobs must not raise."""
     listed = list(jobs)
     if len(listed) < 2:
         return [(key, job()) for key, job in listed]
@@ -87,14 +91,14 @@ def run_each(jobs: Iterable[tuple[K, Callable[[], T]]]) -> list[tuple[K, T]]:
 
 
 def enter(path: Path | str) -> None:
-    """Move the calling thread into a namespace, for good. Raises OSError."""
+    """Permanently move the calling thread into a namespace. Raises OSError on failure."""
     with opened(path) as fd:
         _check(_libc.setns(fd, CLONE_NEWNET), f"enter {path}")
 
 
 @contextlib.contextmanager
 def opened(path: Path | str) -> Iterator[int]:
-    """The file descriptor by which the kernel identifies a namespace. Raises OSError."""
+    """Open a namespace file and yield its descriptor. Raises OSError on failure."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         yield fd
@@ -103,21 +107,24 @@ def opened(path: Path | str) -> Iterator[int]:
 
 
 def is_namespace(path: Path) -> bool:
-    """Whether the file holds a network namespace."""
+    """Return whether a network namespace is mounted at `path`."""
     try:
         with opened(path) as fd:
             return fcntl.ioctl(fd, NS_GET_NSTYPE) == CLONE_NEWNET
     except OSError:
-        return False  # there is no such file, or it is an ordinary one
+        return False  # The file does not exist or is a regular file.
 
 
 def remove(path: Path) -> None:
-    """Unmount the namespace and remove the file, as far as they exist. Raises OSError.
+    """Unmount a namespace and delete its file, if they exist.
 
-    The namespace itself ends when no process and no socket is left in it.
+    The namespace itself is destroyed once no process or socket uses it.
+
+    Raises:
+        OSError: The namespace could not be unmounted or the file could not be deleted.
     """
     while _libc.umount2(os.fsencode(path), MNT_DETACH) == 0:
-        pass  # as often as it was mounted
+        pass  # It may have been mounted more than once.
     code = ctypes.get_errno()
     if code not in (errno.EINVAL, errno.ENOENT):
         raise OSError(code, f"unmount {path}: {os.strerror(code)}")
@@ -125,20 +132,25 @@ def remove(path: Path) -> None:
 
 
 def sysctl(name: str, value: int) -> None:
-    """Set a switch of the calling thread's namespace, such as "ipv4/ip_forward". Raises OSError.
+    """Set a sysctl, such as "ipv4/ip_forward", in the calling thread's namespace.
 
-    Switches that this kernel lacks belong to parts that it lacks, too, and are skipped.
+    A sysctl that does not exist is skipped, because the kernel then lacks the feature it controls.
+
+    Raises:
+        OSError: The value could not be written.
     """
     with contextlib.suppress(FileNotFoundError):
         (SYSCTL / name).write_text(str(value))
 
 
 def reuse_ports() -> None:
-    """Have the calling thread's namespace use the local port of a connection that it has closed
-    first again after a second, and not after a minute. Otherwise a client that makes a new
-    connection for each request has no port left after 28,000 requests to one task. Raises OSError.
+    """Allow TIME_WAIT ports in the calling thread's namespace to be reused after one second.
 
-    Both ends recognize old packets by their timestamps. By default, this is only so for loopback
-    addresses.
+    With the default of one minute, a client that opens a connection per request runs out of ports
+    after 28,000 requests to one task. Both ends use TCP timestamps to detect old packets. By
+    default, Linux allows this only for loopback addresses.
+
+    Raises:
+        OSError: The sysctl could not be written.
     """
     sysctl("ipv4/tcp_tw_reuse", 1)

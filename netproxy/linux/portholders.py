@@ -1,4 +1,4 @@
-"""Which sockets take connections or datagrams at a port of this network namespace."""
+"""Finds the sockets that are listening on a port in the current network namespace."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 # The kernel lists listening sockets before connections, of which there may be a million.
 _TABLES = {"tcp": ("tcp", "tcp6"), "udp": ("udp", "udp6")}
-# TCP_LISTEN; and TCP_CLOSE, which is the state of a UDP socket without a peer. Others belong to
-# clients, whose ports the kernel has chosen for a moment.
+# TCP_LISTEN, and TCP_CLOSE, which is the state of an unconnected UDP socket. Sockets in other
+# states are clients on ephemeral ports.
 _STATES = {"tcp": "0A", "udp": "07"}
 
 
@@ -25,16 +25,20 @@ class PortHolder:
 def port_holders(
     port: int, protocol: str, folder: str = "/proc/thread-self/net"
 ) -> list[PortHolder]:
-    """The sockets at a port, of any address. Raises OSError."""
-    found: list[PortHolder] = []
+    """Return the sockets listening on `port` at any address.
+
+    Raises:
+        OSError: The socket tables cannot be read.
+    """
+    holders: list[PortHolder] = []
     for table in _TABLES[protocol]:
         try:
             with open(f"{folder}/{table}") as lines:
                 next(lines)
-                found += _read(lines, port, protocol)
+                holders += _read(lines, port, protocol)
         except FileNotFoundError:
-            continue  # The kernel has no IPv6.
-    return found
+            continue  # IPv6 is not enabled in this kernel.
+    return holders
 
 
 def _read(lines: Iterator[str], port: int, protocol: str) -> Iterator[PortHolder]:
@@ -48,8 +52,8 @@ def _read(lines: Iterator[str], port: int, protocol: str) -> Iterator[PortHolder
 
 
 def _host(text: str) -> str:
-    """The address, which the kernel writes as numbers of 32 bits in its own byte order."""
-    numbers = (text[place : place + 8] for place in range(0, len(text), 8))
+    """Decode an address that the kernel prints as 32-bit words in host byte order."""
+    numbers = (text[offset : offset + 8] for offset in range(0, len(text), 8))
     packed = b"".join(int(number, 16).to_bytes(4, sys.byteorder) for number in numbers)
     address = ipaddress.ip_address(packed)
     return str(getattr(address, "ipv4_mapped", None) or address)

@@ -1,12 +1,13 @@
-"""Ends TCP connections of the calling thread's namespace whose other end can't be reached any more.
+"""Resets TCP connections in the calling thread's namespace when their peer is unreachable.
 
-The kernel would go on for a quarter of an hour, or for ever where nothing is left to send. A
-program whose socket is destroyed gets an error at once (sock_diag(7), SOCK_DESTROY).
+The kernel would otherwise retransmit for about 15 minutes, or wait forever if there is nothing to
+send. Destroying a socket (SOCK_DESTROY in sock_diag(7)) gives the application an immediate error.
 
-The other end doesn't learn of it as long as nothing gets there, and keeps its half of the
-connection. `challenge` is for later: it sends a packet that doesn't fit the connection. The other
-end answers with what it expects next (RFC 5961, section 4), the kernel here knows of no such
-connection, and its reset fits exactly. Clients of a published port are reached in the same way.
+An unreachable peer does not notice and keeps its half of the connection. Once it is reachable
+again, `challenge` sends it a packet that does not match the connection. The peer responds with a
+challenge ACK (RFC 5961, section 4), and the local kernel, which no longer knows the connection,
+replies with an RST that has the exact sequence number. This also works for clients of a published
+port.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ from skep.netproxy.linux.netlink import HEADER_BYTES, Netlink, attributes, messa
 
 SOCK_DESTROY, INET_DIAG_MARK = 21, 15
 SYN_SENT, FIN_WAIT_2 = 2, 5
-# Programs wait for something in these states.
+# States in which an application may be blocked on the peer.
 _STATES = sum(1 << s for s in (ESTABLISHED, SYN_SENT, FIN_WAIT_1, FIN_WAIT_2, CLOSE_WAIT))
-# struct inet_diag_req and the beginning of inet_diag_req_v2, which ends with the socket's id as the
-# answer has it.
+# struct inet_diag_req, and the start of inet_diag_req_v2, which is followed by the socket ID copied
+# from the response.
 _LIST, _DESTROY = struct.Struct("=3xB48xI4x"), struct.Struct("=BBxxI")
 _ID, _PORTS = slice(4, 52), struct.Struct("!4xHH")
 _SOURCE, _DESTINATION = slice(8, 24), slice(24, 40)
@@ -49,8 +50,7 @@ _SYN_ACK = 0x12
 
 
 class Ends(NamedTuple):
-    """A connection over IPv4 as one of its ends sees it: its own address and port, the other's, and
-    the mark of its packets."""
+    """The local and remote address and port of an IPv4 connection, and its packet mark."""
 
     host: str
     port: int
@@ -60,31 +60,35 @@ class Ends(NamedTuple):
 
 
 def destroy(is_lost: Callable[[Ends], bool], silent_ms: int) -> list[Ends]:
-    """End all of the namespace's connections that `is_lost` chooses, except for those on which
-    something has arrived within `silent_ms`; returns them. Raises OSError, with EOPNOTSUPP if the
-    kernel can't do it."""
-    found: list[Ends] = []
+    """Destroy the connections in this namespace that match `is_lost`, and return them.
+
+    Connections that received anything within the last `silent_ms` are skipped.
+
+    Raises:
+        OSError: The request failed; EOPNOTSUPP means the kernel cannot destroy sockets.
+    """
+    destroyed: list[Ends] = []
     requests = []
     with Netlink(NETLINK_SOCK_DIAG) as netlink:
         request = _LIST.pack(1 << (INET_DIAG_INFO - 1), _STATES)
-        for answer in netlink.dump(message(TCPDIAG_GETSOCK, 0, request)):
-            body = answer[HEADER_BYTES:]
-            more = dict(attributes(body[HEAD_BYTES:]))
-            ends = _ends(body, more.get(INET_DIAG_MARK, b""))
+        for response in netlink.dump(message(TCPDIAG_GETSOCK, 0, request)):
+            body = response[HEADER_BYTES:]
+            attrs = dict(attributes(body[HEAD_BYTES:]))
+            ends = _ends(body, attrs.get(INET_DIAG_MARK, b""))
             if ends is None or not is_lost(ends):
                 continue
-            times = read(body, more[INET_DIAG_INFO])
+            times = read(body, attrs[INET_DIAG_INFO])
             if min(times.received_ms, times.acknowledged_ms) >= silent_ms:
-                found.append(ends)
-                which = _DESTROY.pack(body[0], socket.IPPROTO_TCP, _STATES) + body[_ID]
-                requests.append(message(SOCK_DESTROY, 0, which))
-        # Some may have ended meanwhile.
+                destroyed.append(ends)
+                fields = _DESTROY.pack(body[0], socket.IPPROTO_TCP, _STATES) + body[_ID]
+                requests.append(message(SOCK_DESTROY, 0, fields))
+        # Some connections may have closed in the meantime.
         netlink.ask(requests, but_for=(errno.ENOENT,))
-    return found
+    return destroyed
 
 
 def _ends(body: bytes, mark: bytes) -> Ends | None:
-    """The ends in an answer of sock_diag(7); None for IPv6."""
+    """Parse the connection tuple in a sock_diag(7) response, or return None for IPv6."""
     hosts = []
     for address in (body[_SOURCE], body[_DESTINATION]):
         if body[0] != IPV4 and not address.startswith(_MAPPED):
@@ -96,24 +100,31 @@ def _ends(body: bytes, mark: bytes) -> Ends | None:
 
 
 def challenge(connections: Iterable[Ends]) -> None:
-    """Have the other ends of these connections answer to this namespace, if they still exist; see
-    the module. Raises OSError if the namespace allows no such packets."""
+    """Provoke a challenge ACK from each peer that still has its connection open.
+
+    The local kernel replies with an RST, which closes the peer's half of the connection.
+
+    Raises:
+        OSError: Raw sockets are not permitted in this namespace.
+    """
     raw = socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.IPPROTO_RAW)
     with raw:
         for ends in connections:
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, ends.mark)
-            with contextlib.suppress(OSError):  # There may be no way to it.
+            with contextlib.suppress(OSError):  # There may be no route to the peer.
                 raw.sendto(packet(ends), (ends.peer_host, 0))
 
 
 def packet(ends: Ends) -> bytes:
-    """The answer to a connection request, which fits no open connection. Stateful firewalls let it
-    pass, but not other packets that are out of place."""
+    """Build a SYN-ACK packet that does not match the open connection.
+
+    Stateful firewalls let a SYN-ACK through, unlike other unexpected packets.
+    """
     source, target = socket.inet_aton(ends.host), socket.inet_aton(ends.peer_host)
     fields = (ends.port, ends.peer_port, 0, 0, _TCP.size // 4 << 4, _SYN_ACK, 0)
     pseudo = _PSEUDO.pack(source, target, 0, socket.IPPROTO_TCP, _TCP.size)
     segment = _TCP.pack(*fields, _checksum(pseudo + _TCP.pack(*fields, 0, 0)), 0)
-    # The kernel adds the length, the id and the checksum.
+    # The kernel fills in the length, ID and checksum.
     return _IP.pack(0x45, 0, 0, 0, 0, 64, socket.IPPROTO_TCP, 0, source, target) + segment
 
 

@@ -1,1 +1,1 @@
-"""One node's network: its attached tasks, their names, and regular checks of the data plane."""
+"""Node-level networking: attached tasks, their DNS records, and periodic data plane checks."""

@@ -1,4 +1,4 @@
-"""The calls of a node's worker, `skep.v1.Attach`."""
+"""The `skep.v1.Attach` service, which the node's worker calls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SERVICE = "skep.v1.Attach"
 
 
 def worker_calls(network: NodeNetwork, node_id: NodeId, plane: Dataplane) -> Service:
-    """Answers the calls for this node."""
+    """Return the handlers of the `skep.v1.Attach` service for this node."""
 
     async def attach(data: bytes) -> bytes:
         return codec.encode(await network.attach(codec.decode(AttachRequest, data)))

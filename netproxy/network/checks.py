@@ -1,7 +1,8 @@
-"""Regular checks of the data plane, and what the last one has found.
+"""Periodic drift detection and repair for the data plane.
 
-Other programs change the kernel's state too: a firewall that restarts, or a person. What can't be
-repaired is reported to the managers, since a service that doesn't answer hasn't converged.
+Kernel state can also be changed from outside, for example by a firewall restart or an
+administrator. Drift that cannot be repaired is reported to the managers, because an unreachable
+service has not converged.
 """
 
 from __future__ import annotations
@@ -21,15 +22,18 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Within this time, what other programs have changed is repaired.
+# External changes are repaired within this time.
 PERIOD_S = 60.0
-# A check reads everything. Amid many changes it would delay them.
+# A check reads the whole state and would delay a burst of updates, so wait for a quiet period.
 QUIET_S = 1.0
 
 
 class Checks:
-    """`wrong` are the differences that the last check could not repair; `on_new` is called when
-    they have changed."""
+    """Schedules and runs drift checks on the data plane.
+
+    `drift` holds the differences that the last check could not repair. `on_drift_changed` is called
+    whenever they change.
+    """
 
     def __init__(self, env: Env, plane: Dataplane) -> None:
         self._env = env
@@ -40,11 +44,13 @@ class Checks:
         self.on_new: Callable[[], None] = lambda: None
 
     def changed(self) -> None:
-        """Something was applied: check it soon."""
+        """Schedule a check soon, because the data plane was just updated."""
         self._has_changed.set()
 
     async def due(self) -> bool:
-        """Wait for the next check: soon after a change, or (True) the regular one."""
+        """Wait for the next check. Return True if it is periodic, or False if it follows a
+        change.
+        """
         if self._regular_at is None:
             self._regular_at = self._env.now()
         at = self._regular_at + PERIOD_S
@@ -62,38 +68,43 @@ class Checks:
             await self._env.clock.sleep(QUIET_S)
 
     async def run(self, repair: Callable[[], Awaitable[tuple[str, ...]]]) -> None:
-        """Compare, repair what differs, and compare again. `repair` returns what it could not do,
-        or raises Retryable. Raises Retryable, OSError."""
-        wrong = await self._plane.differences()
-        for difference in wrong:
+        """Detect drift, repair it, and check again.
+
+        Args:
+            repair: Reapplies the desired state. Returns its errors, or raises Retryable.
+
+        Raises:
+            Retryable: The data plane could not be inspected. OSError is also possible.
+        """
+        drift = await self._plane.differences()
+        for difference in drift:
             if difference not in self.wrong:
                 log.warning("difference=%r", difference)
-        if wrong:
+        if drift:
             try:
                 problems = await repair()
             except Retryable as error:
                 problems = (str(error),)
             for problem in problems:
                 log.error("audit=incomplete why=%r", problem)
-            wrong = await self._plane.differences()
-        is_new = set(wrong) != set(self.wrong)
-        self.wrong = wrong
+            drift = await self._plane.differences()
+        is_new = set(drift) != set(self.wrong)
+        self.wrong = drift
         if is_new:
             self.on_new()
 
 
-# Finds other nodes that the traffic of published ports can't reach from here.
-#
-# Managers see nothing of this: a firewall between two workers lets both talk to the managers.
+# Detects nodes that published-port traffic from this node cannot reach. Managers cannot see this,
+# because a firewall between two workers still lets both reach the managers.
 
-# A firewall that blocks a port mostly does so for many nodes.
+# A firewall that blocks a port usually blocks it for many nodes, so a sample is enough.
 NODES_LIMIT = 20
 ANSWER_S = 1.0
 _SHARED = (Protocol.TCP, PortMode.INGRESS)
 
 
 class Target(NamedTuple):
-    """A task on another node, by name and address."""
+    """A task on another node to probe."""
 
     node: str
     task: str
@@ -102,44 +113,46 @@ class Target(NamedTuple):
 
 
 def targets(snapshot: ClusterSnapshot, own_id: NodeId, plane: Dataplane) -> list[Target]:
-    """One target for each other node that serves a published port, of at most `NODES_LIMIT` nodes.
-    They are those whose ids follow this one's, so that each node is tried by some. In the relay
-    plane, all are on this machine."""
+    """Pick one task to probe on each of up to `NODES_LIMIT` nodes that serve a published port.
+
+    The nodes are chosen in ID order, starting after this node, so that every node is probed by some
+    peer. The relay plane has no targets, because all its nodes are on this machine.
+    """
     if plane.name == "relay":
         return []
-    ingress = next((i for i, each in snapshot.networks.items() if each.is_ingress), None)
-    found: dict[NodeId, Target] = {}
+    ingress = next((i for i, item in snapshot.networks.items() if item.is_ingress), None)
+    by_node: dict[NodeId, Target] = {}
     for service in snapshot.services.values():
         shared = (p for p in service.ports if (p.protocol, p.mode) == _SHARED)
-        port = next((each.target for each in shared), None)
+        port = next((item.target for item in shared), None)
         for endpoint in service.endpoints if port is not None else ():
             node = snapshot.nodes.get(endpoint.node_id)
-            if node is None or node.node_id == own_id or node.node_id in found:
+            if node is None or node.node_id == own_id or node.node_id in by_node:
                 continue
             if ingress is not None and (address := plane.addressing.task(endpoint, ingress)):
                 assert port is not None
-                found[node.node_id] = Target(node.name, endpoint.name, address, port)
-    nearest = sorted(found, key=lambda node_id: (node_id < own_id, node_id))
-    return [found[node_id] for node_id in nearest[:NODES_LIMIT]]
+                by_node[node.node_id] = Target(node.name, endpoint.name, address, port)
+    nearest = sorted(by_node, key=lambda node_id: (node_id < own_id, node_id))
+    return [by_node[node_id] for node_id in nearest[:NODES_LIMIT]]
 
 
 async def unreachable(env: Env, plane: Dataplane, tried: list[Target]) -> tuple[str, ...]:
-    """Connect to all of these, and say in words which didn't answer."""
-    work = [env.spawn("reach", _try(env, plane, each)) for each in tried]
-    if work:
-        await asyncio.wait(work)
-    return tuple(filter(None, (each.result() for each in work)))
+    """Probe all targets, and return a message for each one that is unreachable."""
+    probes = [env.spawn("reach", _try(env, plane, item)) for item in tried]
+    if probes:
+        await asyncio.wait(probes)
+    return tuple(filter(None, (item.result() for item in probes)))
 
 
 async def _try(env: Env, plane: Dataplane, to: Target) -> str:
     try:
         await env.clock.within(ANSWER_S, plane.probe(None, to.address, to.port, ANSWER_S))
     except ConnectionRefusedError:
-        # The task may just have ended. The packets arrive.
+        # Packets are getting through; the task may have just exited.
         return ""
     except OSError:
         return (
-            f"{to.task} on {to.node} can't be reached at {to.address}:{to.port}: see whether a "
+            f"cannot reach {to.task} on {to.node} at {to.address}:{to.port}: check whether a "
             "firewall blocks UDP port 4789 (netproxy's --vxlan-port) between the two machines"
         )
     return ""

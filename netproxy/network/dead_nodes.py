@@ -1,6 +1,6 @@
-"""Resets connections to the tasks of a lost node, so that their clients connect to others at once.
+"""Resets connections to a dead node's tasks so that clients reconnect elsewhere immediately.
 
-Otherwise a program that waits for an answer would do so for a quarter of an hour or longer.
+Otherwise, a client waiting for a response would hang for 15 minutes or more.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# The kernel repeats the first packet of a connection after one second.
+# The kernel retransmits a SYN after one second.
 ANSWER_S = 2.5
-# Nodes that are tried at the same time, and that show whether this one reaches any.
+# Maximum lost nodes to probe at once, and healthy nodes to probe to detect local isolation.
 LOST_LIMIT, OTHERS_LIMIT = 20, 3
 
 
 class LossWatch:
-    """See the module."""
+    """Probes lost nodes, and resets connections to the ones that do not respond."""
 
     def __init__(self, env: Env, own_id: NodeId, plane: Dataplane) -> None:
         self._env = env
@@ -38,20 +38,22 @@ class LossWatch:
         self._has_changed = asyncio.Event()
 
     def report(self, node_ids: Collection[NodeId] | None) -> None:
-        others = None if node_ids is None else [i for i in node_ids if i != self._own_id]
-        self._back += self._losses.reported(self._env.now(), others)
+        peers = None if node_ids is None else [i for i in node_ids if i != self._own_id]
+        self._back += self._losses.reported(self._env.now(), peers)
         self._has_changed.set()
 
     def follow(self, snapshot: ClusterSnapshot) -> None:
-        """Use this snapshot from now on, and reset the connections to nodes that were removed:
-        nothing leads to their tasks any more, even if their machines are alive."""
+        """Switch to a new snapshot, and reset connections to nodes that left the cluster.
+
+        Their tasks are no longer routable, even if the machines are still up.
+        """
         before, self._snapshot = self._snapshot, snapshot
-        if gone := [node_id for node_id in before.nodes if node_id not in snapshot.nodes]:
-            self._removed += lost_nodes(before, gone).values()
+        if removed := [node_id for node_id in before.nodes if node_id not in snapshot.nodes]:
+            self._removed += lost_nodes(before, removed).values()
             self._has_changed.set()
 
     async def run(self) -> None:
-        """Try lost nodes, and do what follows."""
+        """Probe lost nodes and act on the results until canceled."""
         while True:
             while self._removed:
                 removed = self._removed.pop()
@@ -68,25 +70,25 @@ class LossWatch:
                 await self._has_changed.wait()
             else:
                 with contextlib.suppress(TimeoutError):
-                    rest_s = max(next_at - self._env.now(), 0.0)
-                    await self._env.clock.within(rest_s, self._has_changed.wait())
+                    remaining_s = max(next_at - self._env.now(), 0.0)
+                    await self._env.clock.within(remaining_s, self._has_changed.wait())
 
     async def _try(self, node_ids: list[NodeId]) -> None:
         snapshot = self._snapshot
         lost = lost_nodes(snapshot, node_ids)
-        known = self._losses.lost
-        others = [i for i in snapshot.nodes if i != self._own_id and i not in known]
-        witnesses = lost_nodes(snapshot, others[:OTHERS_LIMIT])
-        tried = {
+        lost_ids = self._losses.lost
+        healthy = [i for i in snapshot.nodes if i != self._own_id and i not in lost_ids]
+        witnesses = lost_nodes(snapshot, healthy[:OTHERS_LIMIT])
+        probes = {
             node_id: self._env.spawn("lost", self._plane.connections.answers(node, ANSWER_S))
             for node_id, node in {**lost, **witnesses}.items()
         }
-        if tried:
-            await asyncio.wait(tried.values())
-        is_alone = bool(witnesses) and not any(tried[i].result() for i in witnesses)
+        if probes:
+            await asyncio.wait(probes.values())
+        is_alone = bool(witnesses) and not any(probes[i].result() for i in witnesses)
         for node_id in node_ids:
             # A node without a netproxy has no connections to reset.
-            answers = node_id not in lost or tried[node_id].result()
+            answers = node_id not in lost or probes[node_id].result()
             now = self._env.now()
             step = self._losses.tried(now, node_id, answers=answers, is_alone=is_alone)
             if step is Step.RESET:
@@ -102,5 +104,5 @@ class LossWatch:
             log.warning("node=%s connections=left why=%r", node.node.node_id, str(error))
 
     async def _finish(self, node_id: NodeId) -> None:
-        log.info("node=%s state=back", node_id)
+        log.info("node=%s state=reachable", node_id)
         await self._plane.connections.finish(node_id)

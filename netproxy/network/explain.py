@@ -1,4 +1,4 @@
-"""Explains to a person what a name resolves to for a task, and whether that can be reached."""
+"""Diagnoses what a name resolves to for a task, and whether the endpoints are reachable."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from skep.netproxy.network.core.attachments import Attached, zones_of
 from skep.netproxy.network.core.names import lookup, network_of, owners
 from skep.runtime.env import Env
 
-# A sample of the endpoints is enough, and a person doesn't wait for long.
+# Probe only a sample of the endpoints, with a short timeout, because a user is waiting.
 PROBE_LIMIT = 20
 PROBE_S = 1.0
 
 
 class Asker:
-    """Explains names by the current state."""
+    """Diagnoses name resolution against the current snapshot."""
 
     def __init__(
         self,
@@ -35,32 +35,39 @@ class Asker:
         self._zones = zones
 
     async def explain(self, name: str, task_id: TaskId, attached: Attached | None) -> NameAnswer:
-        """Resolve a name for a task, and connect to its endpoints."""
+        """Resolve a name on behalf of a task, and probe the resulting endpoints."""
         if attached is None:
-            why = "the task is on no network, or its netproxy has not attached it"
-            return NameAnswer(name=name, kind="unknown", why=why)
-        found = lookup(self._zones, zones_of(attached.request), name)
-        if found is None:
-            # Of other networks, this node knows nothing.
-            why = "no service has this name on the task's networks"
-            return NameAnswer(name=name, kind="unknown", why=why)
-        zone_id, record = found
+            reason = "the task has no networks, or has not been attached by its netproxy"
+            return NameAnswer(name=name, kind="unknown", why=reason)
+        match = lookup(self._zones, zones_of(attached.request), name)
+        if match is None:
+            # This node has no information about other networks.
+            reason = "no service with this name exists on the task's networks"
+            return NameAnswer(name=name, kind="unknown", why=reason)
+        zone_id, record = match
         network_id, stack = network_of(zone_id)
         services = owners(self._snapshot, network_id, record.name, stack)
         if not services:
-            why = f"the services of stack {stack} are being removed"
-            return NameAnswer(name=name, kind="unknown", why=why)
-        targets = [each for owner in services for each in self._targets(owner, network_id, record)]
+            reason = f"the services of stack {stack} are being removed"
+            return NameAnswer(name=name, kind="unknown", why=reason)
+        targets = [
+            target for owner in services for target in self._targets(owner, network_id, record)
+        ]
         probes = [
-            self._env.spawn("probe", self._probe(task_id, *each)) for each in targets[:PROBE_LIMIT]
+            self._env.spawn("probe", self._probe(task_id, *target))
+            for target in targets[:PROBE_LIMIT]
         ]
         if probes:
             await asyncio.wait(probes)
-        others = self._others(record.name, attached.network_ids, stack)
+        shadowed = self._others(record.name, attached.network_ids, stack)
         notes = (
             "" if targets else "the service has no healthy task",
-            f"the task's own stack comes first; {others} has this name, too" if others else "",
-            "these services share the name: ask for one by its full name" if services[1:] else "",
+            f"the task's own stack takes precedence over {shadowed}, which also has this name"
+            if shadowed
+            else "",
+            "multiple services share this name; use a full service name to select one"
+            if services[1:]
+            else "",
         )
         return NameAnswer(
             name=name,
@@ -76,19 +83,19 @@ class Asker:
     def _targets(
         self, owner: tuple[ServiceEndpoints, bool], network_id: NetworkId, record: Record
     ) -> Iterator[tuple[Endpoint, str, int | None]]:
-        """The endpoints of a service to which a name leads, their addresses, and a port to try."""
+        """Yield each endpoint that a name resolves to, with its address and a port to probe."""
         service, is_vip = owner
-        ports = [each.target for each in service.exposed] + [each.target for each in service.ports]
+        ports = [p.target for p in service.exposed] + [p.target for p in service.ports]
         for endpoint in service.endpoints:
             address = self._plane.addressing.task(endpoint, network_id)
-            # The name may be that of a single task.
+            # The name may refer to a single task.
             if is_vip or address in record.addresses:
                 yield endpoint, address, ports[0] if ports else None
 
     def _others(self, name: str, networks: Iterable[NetworkId], stack: str) -> str:
-        """The services of other stacks that have a name, too, which means one of `stack`."""
-        found = (s for each in networks for s, _ in owners(self._snapshot, each, name))
-        return ", ".join(sorted({s.name for s in found if stack and s.stack != stack}))
+        """List the services in other stacks that are shadowed by this name in `stack`."""
+        services = (s for n in networks for s, _ in owners(self._snapshot, n, name))
+        return ", ".join(sorted({s.name for s in services if stack and s.stack != stack}))
 
     async def _probe(
         self, task_id: TaskId, endpoint: Endpoint, address: str, port: int | None
@@ -98,9 +105,9 @@ class Asker:
             try:
                 latency_ns = await self._plane.probe(task_id, address, port, PROBE_S)
             except TimeoutError:
-                error = f"no answer in {PROBE_S:g} s at port {port}"
+                error = f"timed out after {PROBE_S:g} s on port {port}"
             except OSError as failure:
-                error = f"{failure.strerror or failure} at port {port}"
+                error = f"{failure.strerror or failure} on port {port}"
         return Probe(
             task_id=endpoint.task_id,
             node_id=endpoint.node_id,

@@ -1,4 +1,4 @@
-"""The attached tasks on disk, so that a netproxy that starts knows what an earlier one has made."""
+"""Persisted task attachments, which tell a restarted netproxy what its predecessor created."""
 
 from __future__ import annotations
 
@@ -16,8 +16,11 @@ ATTACHMENTS_FORMAT = 1
 
 
 class SavedAttachments(Struct, frozen=True, kw_only=True):
-    """The attached tasks. Ignored if they are of another cluster or node. With `is_partial`, the
-    node's worker has yet to attach others again, since an earlier file could not be read."""
+    """The saved attachments. They are ignored if they belong to a different cluster or node.
+
+    `is_partial` means that an earlier file was unreadable and the worker has not yet reattached all
+    tasks.
+    """
 
     format: int
     cluster_id: ClusterId
@@ -32,16 +35,19 @@ _decode = decoder(SavedAttachments)
 def load_attachments(
     disk: Disk, node_id: NodeId, cluster_id: ClusterId | None = None
 ) -> tuple[tuple[Attached, ...], bool]:
-    """The tasks of this node that were attached last, in any cluster if none is given; and whether
-    these are all. A file that can't be read is set aside."""
-    is_there = ATTACHMENTS_FILE in disk.list("")
+    """Return this node's saved attachments, and whether the list is complete.
+
+    If `cluster_id` is None, attachments from any cluster are returned. An unreadable file is
+    quarantined.
+    """
+    exists = ATTACHMENTS_FILE in disk.list("")
     saved = quarantine.load(disk, ATTACHMENTS_FILE, _decode)
     if saved is None:
-        return (), not is_there
+        return (), not exists
     if saved.node_id != node_id or cluster_id not in (None, saved.cluster_id):
         return (), True
     if saved.format != ATTACHMENTS_FORMAT:
-        disk.set_aside(ATTACHMENTS_FILE, f"format {saved.format} is of a newer release")
+        disk.set_aside(ATTACHMENTS_FILE, f"format {saved.format} was written by a newer release")
         return (), False
     log.info("attachments=loaded tasks=%d", len(saved.attached))
     return saved.attached, not saved.is_partial

@@ -1,1 +1,1 @@
-"""The relay workers: processes that move the bytes of connections, fed by the netproxy."""
+"""The user-space relay: worker processes that proxy connections for the netproxy."""

@@ -1,7 +1,7 @@
-"""A relay worker's process: `python -m skep.netproxy.relay.main --control-fd N`.
+"""The relay worker process: `python -m skep.netproxy.relay.main --control-fd N`.
 
-netproxy starts it, and it ends when netproxy closes the control socket; it ignores termination
-signals. A node may have many of these processes, so they load little: no asyncio, no gRPC.
+The netproxy starts it. It ignores termination signals and exits when the control socket closes. A
+node may run many workers, so imports are kept to a minimum, with no asyncio or gRPC.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from skep.netproxy.relay.adapters.worker import Worker
 from skep.netproxy.relay.core.protocol import Start
 from skep.runtime.processlog import write_log
 
-# Connections leave no reference cycles, so collecting finds little and only causes pauses.
+# Connections create no reference cycles, so frequent garbage collection would only add pauses.
 COLLECT_AFTER = 50_000
 
 
 def serve(connection: socket.socket) -> None:
-    """Run until netproxy closes the connection, then reset everything that is open."""
+    """Run until the netproxy closes the control connection, then reset all open connections."""
     loop = Loop()
     workers: list[Worker] = []
 
@@ -43,15 +43,15 @@ def serve(connection: socket.socket) -> None:
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Parse and run."""
+    """Parse the arguments and run the worker."""
     parser = argparse.ArgumentParser(prog="skep-netproxy-relay")
     parser.add_argument("--control-fd", type=int, required=True)
-    parser.add_argument("--name", default="relay", help="for logs")
+    parser.add_argument("--name", default="relay", help="worker name to use in logs")
     options = parser.parse_args(arguments)
     write_log(marks=f"worker={options.name}")
-    # They are often sent to the whole process group. Only netproxy acts on them.
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, signal.SIG_IGN)
+    # These signals are often sent to the whole process group, and only the netproxy handles them.
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signum, signal.SIG_IGN)
     serve(socket.socket(fileno=options.control_fd))
     return 0
 

@@ -1,1 +1,1 @@
-"""The input of this node's ingress router: services with their addresses here, and certificates."""
+"""Provides this node's ingress router with services, task addresses and certificates."""

@@ -1,1 +1,1 @@
-"""Code that touches sockets, namespaces, files and processes."""
+"""Socket, namespace, file and process I/O for the DNS server."""

@@ -1,8 +1,7 @@
-"""netproxy's side of DNS: finds or starts the DNS process, and keeps its names up to date.
+"""The netproxy's client for the DNS process: finds or starts it, and keeps its records in sync.
 
-`apply` is given everything that is wanted, and the process is sent only the difference to what it
-has. A process that was found or restarted is sent everything once. It leaves alone what is right
-already, open sockets and known names.
+`apply` takes the full desired state and sends only the changes. A process that was adopted or
+restarted receives the full state once, and keeps any sockets and records that are already correct.
 """
 
 from __future__ import annotations
@@ -36,23 +35,26 @@ log = logging.getLogger(__name__)
 
 MODULE = "skep.netproxy.dns.main"
 LOG_FILE = "dns.log"
-IN_USE = 3  # its exit status while another process, perhaps an ending one, holds the folder
-# A start takes 0.2 s on an idle machine.
+IN_USE = 3  # Exit status when another process, possibly exiting, holds the state directory.
+# Startup takes 0.2 s on an idle machine.
 START_DEADLINE_S = 20.0
 END_DEADLINE_S = 5.0
 START_PAUSE_S = 0.05
-# An ending process removes its socket some ms before it ends. One whose socket was deleted goes on.
+# An exiting process removes its socket a few milliseconds before it exits. If something else
+# deleted the socket, the process keeps running.
 UNREACHABLE_S = 1.0
-# Sockets that could not be bound, as the address is missing or taken, are retried this often.
+# Retry interval for sockets that could not be bound because the address is missing or in use.
 RETRY_S = 1.0
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 5.0
 
 
 class DnsClient:
-    """The DNS process of one node, whose control socket is at `path`. Its folder (lock, log) is
-    `state_dir`, by default beside the socket. A process that is found continues as it is until the
-    first `apply`."""
+    """Client for a node's DNS process, which has its control socket at `path`.
+
+    The process keeps its lock and log in `state_dir`, by default next to the socket. A process that
+    is already running is left unchanged until the first `apply`.
+    """
 
     def __init__(
         self,
@@ -62,9 +64,15 @@ class DnsClient:
         state_dir: Path | None = None,
         resolv_conf: Path = Path("/etc/resolv.conf"),
     ) -> None:
-        """Raises Rejected."""
+        """Initialize the client without connecting.
+
+        Raises:
+            Rejected: The socket path is too long.
+        """
         if len(str(path.absolute()).encode()) > SOCKET_PATH_LIMIT_BYTES:
-            raise Rejected(f"{path}: a socket's path has at most {SOCKET_PATH_LIMIT_BYTES} bytes")
+            raise Rejected(
+                f"socket path {path} is too long: must be at most {SOCKET_PATH_LIMIT_BYTES} bytes"
+            )
         self._env = env
         self._path = path.absolute()
         self._state_dir = (state_dir or path.parent / "dns").absolute()
@@ -75,13 +83,17 @@ class DnsClient:
         self._version = 0
         self._zones: dict[str, NetworkZone] | None = None  # None before the first `apply`
         self._scopes: dict[str, Listen] = {}
-        # What the process has; None if that isn't known.
+        # The state that the process holds, or None if unknown.
         self._sent_zones: dict[str, NetworkZone] | None = None
         self._sent_scopes: dict[str, Listen] = {}
         self.errors: tuple[ScopeError, ...] = ()
 
     async def start(self) -> None:
-        """Find or start the process, and keep it running. Raises Retryable."""
+        """Find or start the DNS process, and keep it running.
+
+        Raises:
+            Retryable: The process could not be started or reached.
+        """
         async with self._lock:
             await self._connected()
         if self._keeper is None:
@@ -90,39 +102,51 @@ class DnsClient:
     async def apply(
         self, zones: Iterable[NetworkZone], scopes: Iterable[Listen]
     ) -> tuple[ScopeError, ...]:
-        """Answer exactly these names; returns the scopes that failed, which are retried.
+        """Replace the zones and scopes that the DNS process serves.
 
-        Raises Rejected for invalid names, and then changes nothing; Retryable if the process can't
-        be reached, and then applies them as soon as it can.
+        Returns:
+            The scopes that failed to open. They are retried in the background.
+
+        Raises:
+            Rejected: A name is invalid or an ID is duplicated. Nothing is changed.
+            Retryable: The process is unreachable. The state is applied once it is reachable again.
         """
         zones, scopes = tuple(zones), tuple(scopes)
         if self._keeper is None:
             if not scopes:
                 return ()  # A node without networks needs no DNS process.
             await self.start()
-        wanted_zones = {zone.network_id: zone for zone in zones}
-        wanted_scopes = {listen.scope.scope_id: listen for listen in scopes}
-        if len(wanted_zones) != len(zones) or len(wanted_scopes) != len(scopes):
-            raise Rejected("two networks, or two scopes, have one id")
+        desired_zones = {zone.network_id: zone for zone in zones}
+        desired_scopes = {listen.scope.scope_id: listen for listen in scopes}
+        if len(desired_zones) != len(zones) or len(desired_scopes) != len(scopes):
+            raise Rejected("duplicate network ID or scope ID")
         try:
             for zone in zones:
-                checked = (self._zones or {}).get(zone.network_id)
-                if checked is not zone:
-                    check(zone, checked)
+                validated = (self._zones or {}).get(zone.network_id)
+                if validated is not zone:
+                    check(zone, validated)
         except ValueError as error:
             raise Rejected(str(error)) from None
-        self._zones, self._scopes = wanted_zones, wanted_scopes
+        self._zones, self._scopes = desired_zones, desired_scopes
         self._version += 1
         await self._send_changes()
         return self.errors
 
     async def status(self) -> Status:
-        """The status of the DNS process. Raises Retryable."""
+        """Return the status of the DNS process.
+
+        Raises:
+            Retryable: The process is unreachable.
+        """
         async with self._lock:
             return await (await self._connected()).ask(GetStatus(), Status)
 
     async def close(self, *, leave: bool = True) -> None:
-        """Disconnect, and unless `leave` end the process. Raises Retryable."""
+        """Disconnect from the DNS process, and also stop it unless `leave` is set.
+
+        Raises:
+            Retryable: The process did not exit.
+        """
         if self._keeper is not None:
             self._keeper.cancel()
             await asyncio.wait((self._keeper,))
@@ -134,7 +158,11 @@ class DnsClient:
             await connection.end_process(END_DEADLINE_S)
 
     async def end(self) -> bool:
-        """End the process if it runs; returns whether it did. Raises Retryable."""
+        """Stop the DNS process, and return whether it was running.
+
+        Raises:
+            Retryable: The process did not exit.
+        """
         async with self._lock:
             connection = await self._find()
             if connection is None:
@@ -159,11 +187,11 @@ class DnsClient:
                 await connection.ask(request, Applied)
             listen, unlisten = protocol.scope_changes(sent_scopes, scopes)
             if is_whole or listen or unlisten:
-                wanted = SetScopes(listen=listen, unlisten=unlisten, is_whole=is_whole)
-                self._note_errors((await connection.ask(wanted, Applied)).errors)
-            self._note_errors(tuple(each for each in self.errors if each.scope_id in scopes))
+                scopes_request = SetScopes(listen=listen, unlisten=unlisten, is_whole=is_whole)
+                self._note_errors((await connection.ask(scopes_request, Applied)).errors)
+            self._note_errors(tuple(error for error in self.errors if error.scope_id in scopes))
             self._sent_zones = zones
-            # Failed ones are sent again with the next changes.
+            # Failed scopes are resent with the next update.
             failed = {error.scope_id for error in self.errors}
             self._sent_scopes = {key: at for key, at in scopes.items() if key not in failed}
 
@@ -174,7 +202,7 @@ class DnsClient:
         self.errors = errors
 
     async def _keep(self) -> None:
-        """Send changes again if the process is gone, or could not open a socket."""
+        """Resend the state whenever the process exits or fails to open a socket."""
         backoff_s = FIRST_BACKOFF_S
         while True:
             if (connection := self._connection) is not None:
@@ -191,24 +219,24 @@ class DnsClient:
                 backoff_s = next_delay(backoff_s, LONGEST_BACKOFF_S)
 
     async def _connected(self) -> DnsConnection:
-        """A connection to a process of our format. Raises Retryable."""
+        """Return a connection to a compatible DNS process, starting one if necessary."""
         if self._connection is not None and not self._connection.lost.is_set():
             return self._connection
         self._connection = None
         self._sent_zones, self._sent_scopes = None, {}
-        began = self._env.now()
+        started_at = self._env.now()
         while (connection := await self._find()) is None:
-            if self._env.now() > began + START_DEADLINE_S:
-                raise Retryable(f"{self._state_dir} is held by a process that can't be reached")
+            if self._env.now() > started_at + START_DEADLINE_S:
+                raise Retryable(f"{self._state_dir} is locked by an unreachable process")
             if not await self._started():
-                if self._env.now() > began + UNREACHABLE_S:
+                if self._env.now() > started_at + UNREACHABLE_S:
                     kill_unreachable(MODULE, self._path)
                 await self._env.clock.sleep(START_PAUSE_S)
         self._connection = connection
         return connection
 
     async def _find(self) -> DnsConnection | None:
-        """A connection to a running process of our format. Raises Retryable."""
+        """Connect to a running DNS process that uses the same protocol format, if there is one."""
         try:
             connection = await DnsConnection.open(self._env, self._path)
         except OSError:
@@ -230,11 +258,11 @@ class DnsClient:
         return None
 
     async def _started(self) -> bool:
-        """Start the process; False if another one holds the folder. Raises Retryable."""
+        """Start the DNS process. Return False if another process holds the state directory."""
         for path in (self._path, self._state_dir / LOG_FILE):
             quarantine.make_way(path)
         process = await asyncio.create_subprocess_exec(
-            # -P: don't import from a folder "skep" in the working directory.
+            # -P prevents importing from a "skep" directory in the working directory.
             *(sys.executable, "-P", "-m", MODULE, "--detach"),
             *("--control", str(self._path), "--state-dir", str(self._state_dir)),
             *("--resolv-conf", str(self._resolv_conf)),
@@ -245,7 +273,9 @@ class DnsClient:
         try:
             _, stderr = await self._env.clock.within(START_DEADLINE_S, process.communicate())
         except TimeoutError:
-            raise Retryable(f"the DNS process did not start in {START_DEADLINE_S:g} s") from None
+            raise Retryable(
+                f"the DNS process did not start within {START_DEADLINE_S:g} s"
+            ) from None
         finally:
             if process.returncode is None:
                 process.kill()
@@ -253,5 +283,5 @@ class DnsClient:
         if process.returncode == IN_USE:
             return False
         if process.returncode != 0:
-            raise Retryable(f"the DNS process did not start: {stderr.decode(errors='replace')}")
+            raise Retryable(f"failed to start the DNS process: {stderr.decode(errors='replace')}")
         return True

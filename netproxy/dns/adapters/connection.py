@@ -1,4 +1,4 @@
-"""One connection of netproxy to the DNS process."""
+"""A control connection from the netproxy to the DNS process."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from skep.netproxy.ipc.adapters.client import ControlClient
 from skep.runtime.env import Env
 from skep.runtime.pidfd import open_process
 
-# Requests are executed at once; the largest, a thousand namespaces, takes half a second.
+# Requests are executed immediately. The largest, with 1,000 namespaces, takes 0.5 s.
 REQUEST_DEADLINE_S = 10.0
 
 log = logging.getLogger(__name__)
@@ -39,23 +39,27 @@ _CREDENTIALS = struct.Struct("3i")
 
 
 class Silent(Retryable):
-    """The process runs and does not answer."""
+    """The DNS process is running but does not respond."""
 
 
 class DnsConnection:
-    """Once it has failed, another one has to be opened."""
+    """A control connection to the DNS process. It cannot be reused after a failure."""
 
     def __init__(self, env: Env, connected: socket.socket) -> None:
         self._env = env
         raw = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        self.pid: int = _CREDENTIALS.unpack(raw)[0]  # of the process that listens
+        self.pid: int = _CREDENTIALS.unpack(raw)[0]  # PID of the listening process
         self._control: ControlClient[Response] = ControlClient(connected, protocol.RESPONSES)
         self.lost = self._control.lost
         self.close = self._control.close
 
     @staticmethod
     async def open(env: Env, path: Path) -> DnsConnection:
-        """Connect. Raises OSError if no process listens."""
+        """Connect to the control socket.
+
+        Raises:
+            OSError: No process is listening at `path`.
+        """
         connecting = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:
             await asyncio.get_running_loop().sock_connect(connecting, str(path))
@@ -65,50 +69,66 @@ class DnsConnection:
         return DnsConnection(env, connecting)
 
     async def ask(self, request: Request, kind: type[R]) -> R:
-        """The answer. Raises Retryable if there is none, and Fatal if it is of another kind."""
+        """Send a request and return the response.
+
+        Raises:
+            Retryable: The process timed out or closed the connection.
+            Fatal: The response is not of type `kind`.
+        """
         try:
             waiting = self._control.ask(request)
             response = await self._env.clock.within(REQUEST_DEADLINE_S, waiting)
         except TimeoutError:
             self.close()
-            raise Silent(f"the DNS process is silent for {REQUEST_DEADLINE_S:g} s") from None
+            raise Silent(
+                f"the DNS process did not respond within {REQUEST_DEADLINE_S:g} s"
+            ) from None
         if response is None:
-            raise Retryable("the DNS process is gone")
+            raise Retryable("lost connection to the DNS process")
         if isinstance(response, kind):
             return response
-        raise Fatal(f"{type(request).__name__} was answered by {response!r}")
+        raise Fatal(f"unexpected response to {type(request).__name__}: {response!r}")
 
     async def hello(self) -> Welcome:
-        """The process's format and id. Raises Retryable."""
+        """Perform the handshake, and return the process's protocol format and PID."""
         return await self.ask(Hello(protocol.FORMAT), Welcome)
 
     async def end_process(self, deadline_s: float) -> None:
-        """Have the process end, and wait until it has closed everything. Raises Retryable."""
+        """Tell the process to exit, and wait until it has closed all its sockets.
+
+        Raises:
+            Retryable: The process did not exit within `deadline_s`.
+        """
         self._control.send(End())
         try:
             await self._env.clock.within(deadline_s, self.lost.wait())
         except TimeoutError:
-            raise Retryable("the DNS process does not end") from None
+            raise Retryable("timed out waiting for the DNS process to exit") from None
         finally:
             self.close()
 
     def kill_process(self) -> None:
-        """Kill a silent process. It has not closed the connection, so its id is still its own."""
+        """Kill an unresponsive process.
+
+        The connection is still open, so the PID cannot have been reused.
+        """
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, signal.SIGKILL)
 
 
 def kill_unreachable(module: str, path: Path) -> None:
-    """Kill the process that listened at `path`, where its socket was deleted. It holds its folder,
-    so that no other one can start."""
-    words = {module.encode(), os.fsencode(path)}
+    """Kill the process that was listening at `path` before its socket was deleted.
+
+    That process still locks the state directory, which prevents a new one from starting.
+    """
+    args = {module.encode(), os.fsencode(path)}
     for name in filter(str.isdecimal, os.listdir(PROC)):
-        if not _has_words(name, words) or (fd := open_process(int(name))) is None:
+        if not _has_words(name, args) or (fd := open_process(int(name))) is None:
             continue
         try:
-            # Its id may belong to another process by now.
-            if _has_words(name, words):
-                log.warning("dns=%s pid=%s state=killed why=its socket is gone", path, name)
+            # Check again, because the PID may have been reused.
+            if _has_words(name, args):
+                log.warning("dns=%s pid=%s state=killed why=control socket was deleted", path, name)
                 with contextlib.suppress(ProcessLookupError):
                     signal.pidfd_send_signal(fd, signal.SIGKILL)
         finally:

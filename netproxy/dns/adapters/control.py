@@ -1,7 +1,7 @@
-"""The control socket of the DNS process, by which netproxy sets the names.
+"""The DNS process's control socket, which the netproxy uses to update records.
 
-It is a unix socket of mode 0600, so that only its owner and root can connect. Names stay as they
-are when netproxy disconnects.
+It is a Unix socket with mode 0600, so only its owner and root can connect. Records are retained
+when the netproxy disconnects.
 """
 
 from __future__ import annotations
@@ -35,16 +35,20 @@ from skep.netproxy.ipc.adapters.stream import FrameError, Stream, pack, unpack
 
 log = logging.getLogger(__name__)
 
-# netproxy, its successor, and people who debug.
+# Enough for the netproxy, its replacement, and debugging sessions.
 CONNECTIONS_LIMIT = 16
 
 
 def listen(path: Path) -> socket.socket:
-    """Open the socket, and replace one that a dead process has left. Raises OSError."""
+    """Open the control socket, replacing any stale socket file.
+
+    Raises:
+        OSError: The socket could not be bound.
+    """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         path.unlink(missing_ok=True)
-        # By chmod, other users could connect for a moment.
+        # Use umask, because chmod would leave a window in which other users could connect.
         mask = os.umask(0o177)
         try:
             listener.bind(str(path))
@@ -58,7 +62,7 @@ def listen(path: Path) -> socket.socket:
 
 
 class Control:
-    """Executes requests, one after the other."""
+    """Executes control requests sequentially."""
 
     def __init__(self, loop: Loop, names: Names, server: Server, upstream: Upstream) -> None:
         self._loop = loop
@@ -68,9 +72,9 @@ class Control:
         self._connections: set[_Connection] = set()
 
     def serve(self, listener: socket.socket) -> None:
-        """Accept connections."""
+        """Start accepting connections on `listener`."""
 
-        def acceptable(_: int) -> None:
+        def on_acceptable(_: int) -> None:
             with contextlib.suppress(OSError):
                 client, _ = listener.accept()
                 if len(self._connections) >= CONNECTIONS_LIMIT:
@@ -78,7 +82,7 @@ class Control:
                 else:
                     self._connections.add(_Connection(self, self._loop, client))
 
-        self._loop.watch(listener.fileno(), acceptable)
+        self._loop.watch(listener.fileno(), on_acceptable)
 
     def close(self) -> None:
         """Close every connection."""
@@ -86,11 +90,11 @@ class Control:
             connection.close()
 
     def closed(self, connection: _Connection) -> None:
-        """A connection was closed."""
+        """Stop tracking a connection that has closed."""
         self._connections.discard(connection)
 
     def answer(self, request: Request) -> Response | None:
-        """Execute a request; None ends the process."""
+        """Execute a request and return the response, or None if the process is exiting."""
         match request:
             case Hello(format):
                 log.info("control=connected format=%d", format)
@@ -134,7 +138,7 @@ class _Connection:
         self._stream = Stream(loop, client, self._received, self.close)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the connection. Idempotent."""
         self._stream.close()
         self._control.closed(self)
 

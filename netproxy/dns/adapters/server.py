@@ -1,4 +1,4 @@
-"""Serves scopes: their sockets, and the queries that come to them."""
+"""The DNS server, which manages each scope's sockets and handles their queries."""
 
 from __future__ import annotations
 
@@ -29,67 +29,67 @@ from skep.netproxy.ipc.adapters.stream import Stream
 
 log = logging.getLogger(__name__)
 
-# Per turn of the loop and scope, so that many queries in one don't starve the others.
+# Limits per scope and event loop iteration, so that a busy scope cannot starve the others.
 BATCH = 64
 ACCEPTS_PER_TURN = 16
-# TCP is only for long answers, and each connection takes a file.
+# TCP is needed only for large responses, and each connection uses a file descriptor.
 SCOPE_CONNECTIONS_LIMIT = 64
 CONNECTIONS_LIMIT = 512
 CONNECTION_IDLE_S = 10.0
-# Pending queries of one connection, and answers that it has not read.
+# Per-connection limits on pending queries and unread responses.
 PIPELINE_LIMIT = 32
 UNSENT_LIMIT_BYTES = 4 * wire.MESSAGE_LIMIT_BYTES
 
 
 class Server:
-    """All scopes of this process."""
+    """Serves all DNS scopes of this process."""
 
     def __init__(self, loop: Loop, names: Names, upstream: Upstream) -> None:
         self.loop = loop
         self.upstream = upstream
         self.answerer = Answerer(names)
-        self.connections: Counter[str] = Counter()  # over TCP, by scope
+        self.connections: Counter[str] = Counter()  # TCP connections by scope
         self._names = names
         self._served: dict[str, _Served] = {}
 
     def apply(self, request: SetScopes) -> Applied:
-        """Open, change and close scopes. Sockets whose address is the same stay open."""
-        wanted = {listen.scope.scope_id: listen for listen in request.listen}
-        gone = set(self._served if request.is_whole else request.unlisten) - set(wanted)
-        moved = {key for key, listen in wanted.items() if self._is_elsewhere(listen)}
-        to_close = [key for key in gone | moved if key in self._served]
+        """Open, update and close scopes. A socket stays open if its address is unchanged."""
+        desired = {listen.scope.scope_id: listen for listen in request.listen}
+        removed = set(self._served if request.is_whole else request.unlisten) - set(desired)
+        moved = {key for key, listen in desired.items() if self._is_elsewhere(listen)}
+        to_close = [key for key in removed | moved if key in self._served]
         for key in to_close:
             self._close(key)
-        for key in gone:
+        for key in removed:
             self._names.drop_scope(key)
         errors: list[ScopeError] = []
         to_open = []
-        for key, listen in wanted.items():
+        for key, listen in desired.items():
             self._names.put_scope(listen.scope)
             if key not in self._served:
                 to_open.append(listen)
             else:
                 self._served[key].listen = listen
         for has_namespace in (False, True):
-            batch = [each for each in to_open if (each.namespace is not None) is has_namespace]
+            batch = [item for item in to_open if (item.namespace is not None) is has_namespace]
             errors += self._open(batch)
-        own = (each for each in self._served.values() if each.listen.namespace is None)
-        self.upstream.own = frozenset(each.address for each in own)
+        own = (item for item in self._served.values() if item.listen.namespace is None)
+        self.upstream.own = frozenset(item.address for item in own)
         return Applied(touched=len(to_close) + len(to_open), errors=tuple(errors))
 
     def _is_elsewhere(self, listen: Listen) -> bool:
         served = self._served.get(listen.scope.scope_id)
         if served is None:
             return False
-        held = served.listen
-        if (held.address, held.port, held.namespace) != (
+        current = served.listen
+        if (current.address, current.port, current.namespace) != (
             listen.address,
             listen.port,
             listen.namespace,
         ):
             return True
-        # Another namespace may have the same path by now. If the file is gone, the scope is closed
-        # only on request.
+        # The path may now refer to a different namespace. If the file no longer exists, the scope
+        # stays open until it is explicitly removed.
         return listen.namespace is not None and (
             namespace_at(listen.namespace) not in (None, served.sockets.namespace)
         )
@@ -99,7 +99,7 @@ class Server:
         for listen, opened in zip(batch, open_all(batch), strict=True):
             scope_id = listen.scope.scope_id
             if isinstance(opened, OSError):
-                # netproxy logs it once, and retries every second.
+                # The netproxy logs this once and retries every second.
                 log.debug("scope=%s state=failed why=%r", scope_id, str(opened))
                 errors.append(ScopeError(scope_id, f"{listen.address}:{listen.port}: {opened}"))
                 continue
@@ -121,12 +121,12 @@ class Server:
             self._close(scope_id)
 
     def statuses(self) -> tuple[ScopeStatus, ...]:
-        """The scopes that are served."""
+        """Return the status of every open scope."""
         return tuple(served.status() for _, served in sorted(self._served.items()))
 
 
 class _Served:
-    """One scope that is served."""
+    """The sockets and connections of one open scope."""
 
     def __init__(self, server: Server, listen: Listen, sockets: Sockets, view: View) -> None:
         self.listen = listen
@@ -140,7 +140,7 @@ class _Served:
         server.loop.watch(sockets.tcp.fileno(), self._acceptable)
 
     def status(self) -> ScopeStatus:
-        """For a person."""
+        """Return the scope's status for diagnostics."""
         return ScopeStatus(
             scope_id=self._scope_id,
             address=self.address[0],
@@ -150,9 +150,9 @@ class _Served:
         )
 
     def close(self) -> None:
-        """Close sockets and connections, which would keep the namespace alive."""
-        for each in (self.sockets.udp, self.sockets.tcp):
-            self._server.loop.unwatch(each.fileno())
+        """Close the sockets and connections so that they do not keep the namespace alive."""
+        for sock in (self.sockets.udp, self.sockets.tcp):
+            self._server.loop.unwatch(sock.fileno())
         self.sockets.close()
         for connection in tuple(self._connections):
             connection.close()
@@ -164,17 +164,17 @@ class _Served:
             try:
                 data, client = udp.recvfrom(wire.QUERY_LIMIT_BYTES + 1)
             except OSError:
-                return  # no more queries, or the error of an earlier answer
-            answer = respond(view, data, is_udp=True)
-            if isinstance(answer, bytes):
-                self._send(client, answer)
-            elif answer is not None:
+                return  # No more queries, or an error caused by an earlier response.
+            result = respond(view, data, is_udp=True)
+            if isinstance(result, bytes):
+                self._send(client, result)
+            elif result is not None:
                 upstream = self._server.upstream
                 reply = functools.partial(self._send, client)
-                upstream.ask(upstream.new_key(), (self._scope_id, answer, True), reply)
+                upstream.ask(upstream.new_key(), (self._scope_id, result, True), reply)
 
     def _send(self, client: Any, answer: bytes) -> None:
-        # The client may be gone, the buffer full, or the socket closed. Clients ask again.
+        # The client may be gone, the buffer full, or the socket closed. Clients retry.
         with contextlib.suppress(OSError):
             self.sockets.udp.sendto(answer, client)
 
@@ -202,7 +202,7 @@ class _Served:
 
 
 class _Connection:
-    """DNS over one TCP connection."""
+    """A DNS-over-TCP connection."""
 
     def __init__(
         self,
@@ -219,9 +219,9 @@ class _Connection:
         self._idle: Timer = server.loop.call_later(CONNECTION_IDLE_S, self.close)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the connection and cancel its pending queries. Idempotent."""
         self._idle.cancel()
-        # First, since the client may connect again at once, and needs its place.
+        # Release the connection slot first, because the client may reconnect immediately.
         self._on_close(self)
         self._stream.close()
         for key in self._forwarded:
@@ -237,16 +237,16 @@ class _Connection:
             self.close()
             return
         for message in messages:
-            answer = self._server.answerer.respond(self._view, message, is_udp=False)
-            if isinstance(answer, bytes):
-                self._stream.write(wire.frame(answer))
-            elif answer is not None:
-                self._forward(answer)
-            is_greedy = (
+            result = self._server.answerer.respond(self._view, message, is_udp=False)
+            if isinstance(result, bytes):
+                self._stream.write(wire.frame(result))
+            elif result is not None:
+                self._forward(result)
+            is_over_limit = (
                 self._stream.unsent_bytes > UNSENT_LIMIT_BYTES
                 or len(self._forwarded) > PIPELINE_LIMIT
             )
-            if is_greedy or not self._stream.is_open:
+            if is_over_limit or not self._stream.is_open:
                 self.close()
                 return
 

@@ -1,7 +1,7 @@
-"""Opens the sockets of scopes in their network namespaces.
+"""Opens each scope's sockets in its network namespace.
 
-A thread can enter another network namespace, and its sockets stay there. The thread is not reused
-afterwards, since it would still be in that namespace.
+A socket stays in the namespace of the thread that created it. The thread that enters the namespaces
+is discarded afterward, because it does not return to the original one.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from skep.netproxy.dns.core.protocol import Listen
 from skep.netproxy.dns.core.resolv import DNS_PORT
 
 _CLONE_NEWNET = 0x40000000
-# Enough for the pending queries of many clients.
+# Large enough to queue queries from many clients.
 RECEIVE_BUFFER_BYTES = 1 << 20
 BACKLOG = 64
-# With port 0: attempts to find a port that is free for both UDP and TCP.
+# Number of attempts to find a port that is free for both UDP and TCP when binding port 0.
 PORT_TRIES = 16
 
 
@@ -34,22 +34,22 @@ class Sockets:
     namespace: tuple[int, int] | None
 
     def close(self) -> None:
-        """Close both. Idempotent."""
+        """Close both sockets. Idempotent."""
         self.udp.close()
         self.tcp.close()
 
 
 def namespace_at(path: str) -> tuple[int, int] | None:
-    """The device and inode of a namespace's file; None if it doesn't exist."""
+    """Return the device and inode of a namespace file, or None if it does not exist."""
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return None
-    return found.st_dev, found.st_ino
+    return stat.st_dev, stat.st_ino
 
 
 def open_all(listens: Sequence[Listen]) -> list[Sockets | OSError]:
-    """The sockets of each scope, or its error."""
+    """Open the sockets of each scope, returning the error for any scope that fails."""
     opened: list[Sockets | OSError] = []
 
     def work() -> None:
@@ -62,7 +62,9 @@ def open_all(listens: Sequence[Listen]) -> list[Sockets | OSError]:
     if all(listen.namespace is None for listen in listens):
         work()
         return opened
-    assert all(listen.namespace is not None for listen in listens), "a mixed batch"
+    assert all(listen.namespace is not None for listen in listens), (
+        "batch mixes scopes with and without a namespace"
+    )
     thread = threading.Thread(target=work, name="namespaces")
     thread.start()
     thread.join()
@@ -89,24 +91,27 @@ def _open(listen: Listen) -> Sockets:
                 raise
         else:
             return Sockets(udp, tcp, namespace)
-    raise OSError(errno.EADDRINUSE, f"no port is free on {listen.address} for UDP and TCP")
+    raise OSError(errno.EADDRINUSE, f"no port on {listen.address} is free for both UDP and TCP")
 
 
 def _check_route(family: socket.AddressFamily, address: str) -> None:
-    """Raises OSError if the address has no route, such as while loopback is down. Linux would bind
-    it all the same, and then answer from another address, which clients don't accept."""
+    """Raise OSError if the address has no route, for example while loopback is down.
+
+    Linux would still bind the address, but would respond from a different one, and clients discard
+    such responses.
+    """
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((address, DNS_PORT))  # sends nothing
 
 
 def _enter(path: str) -> tuple[int, int]:
-    """Move this thread into a namespace; returns its device and inode. Raises OSError."""
+    """Move this thread into a network namespace, and return its device and inode."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         if ctypes.CDLL(None, use_errno=True).setns(fd, _CLONE_NEWNET) != 0:
-            number = ctypes.get_errno()
-            raise OSError(number, f"{path}: {os.strerror(number)}")
-        found = os.fstat(fd)
-        return found.st_dev, found.st_ino
+            error_number = ctypes.get_errno()
+            raise OSError(error_number, f"{path}: {os.strerror(error_number)}")
+        stat = os.fstat(fd)
+        return stat.st_dev, stat.st_ino
     finally:
         os.close(fd)

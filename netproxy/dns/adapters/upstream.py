@@ -1,8 +1,8 @@
-"""Asks other resolvers, from the node's own network namespace.
+"""Forwards queries to upstream resolvers from the host network namespace.
 
-The sockets are this process's own, so that a task's query takes the node's routes and never an
-overlay network. Each attempt has a new connected socket: the kernel gives it a random port, and
-only the resolver that was asked can answer.
+The sockets belong to this process, so a task's query uses the node's routes and never an overlay
+network. Each attempt uses a new connected socket, which gets a random source port and accepts
+responses only from the queried resolver.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from skep.netproxy.ipc.adapters.stream import Stream
 
 log = logging.getLogger(__name__)
 
-# Larger files are no resolv.conf.
+# No valid resolv.conf is larger than this.
 RESOLV_CONF_LIMIT_BYTES = 64 << 10
 
 
 class ResolvConf:
-    """The node's own resolvers, which are read again when the file has changed."""
+    """The node's resolv.conf, reloaded whenever the file changes."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -49,16 +49,16 @@ class ResolvConf:
         self._resolvers: tuple[Resolver, ...] = ()
 
     def resolvers(self) -> tuple[Resolver, ...]:
-        """The resolvers in the file now; none if it can't be read."""
+        """Return the configured resolvers, or an empty tuple if the file cannot be read."""
         try:
-            found = os.stat(self._path)
-            seen = (found.st_mtime_ns, found.st_ino, found.st_size)
-            if seen != self._seen:
+            stat = os.stat(self._path)
+            signature = (stat.st_mtime_ns, stat.st_ino, stat.st_size)
+            if signature != self._seen:
                 with self._path.open("rb") as file:
                     text = file.read(RESOLV_CONF_LIMIT_BYTES).decode("utf-8", "replace")
-                self._resolvers, self._seen = resolvers(text), seen
-                shown = ",".join(f"[{host}]:{port}" for host, port in self._resolvers)
-                log.info("file=%s resolvers=%s", self._path, shown)
+                self._resolvers, self._seen = resolvers(text), signature
+                formatted = ",".join(f"[{host}]:{port}" for host, port in self._resolvers)
+                log.info("file=%s resolvers=%s", self._path, formatted)
         except OSError as error:
             if self._resolvers:
                 log.warning("file=%s why=%r", self._path, str(error))
@@ -68,7 +68,7 @@ class ResolvConf:
 
 @dataclass(slots=True)
 class _Exchange:
-    """One forwarded query, and what is open for it."""
+    """A forwarded query and its open sockets."""
 
     reply: Callable[[bytes], None]
     sockets: dict[int, socket.socket] = field(default_factory=dict)
@@ -77,7 +77,10 @@ class _Exchange:
 
 
 class Upstream:
-    """Forwards queries. `own` are the addresses of this process, which are never asked."""
+    """Forwards queries to upstream resolvers.
+
+    `own` holds the addresses of this process, which are never used as upstreams.
+    """
 
     def __init__(self, loop: Loop, resolv_conf: ResolvConf) -> None:
         self._loop = loop
@@ -93,20 +96,25 @@ class Upstream:
         return self._core.outstanding
 
     def resolvers(self) -> tuple[Resolver, ...]:
-        """The resolvers that are asked."""
+        """Return the upstream resolvers in use."""
         return usable(self._resolv_conf.resolvers(), self.own)
 
     def new_key(self) -> int:
-        """A key for `ask`, never used before."""
+        """Return a unique key for `forward`."""
         return next(self._keys)
 
     def ask(self, key: int, what: tuple[str, Query, bool], reply: Callable[[bytes], None]) -> None:
-        """Forward `what`: scope, query, and whether it came over UDP. `reply` is called once with
-        the answer for the client, unless the key is dropped before."""
+        """Forward a query to the upstream resolvers.
+
+        Args:
+            key: A key from `new_key`.
+            request: The scope ID, the query, and whether it arrived over UDP.
+            reply: Called once with the response for the client, unless the key is dropped first.
+        """
         scope_id, query, is_udp = what
         self._exchanges[key] = _Exchange(reply)
-        asked = Asked(self._loop.now(), key, scope_id, query, is_udp, self.resolvers())
-        self._perform(self._core.step(asked))
+        event = Asked(self._loop.now(), key, scope_id, query, is_udp, self.resolvers())
+        self._perform(self._core.step(event))
 
     def drop(self, key: int) -> None:
         """Cancel a query. Idempotent."""
@@ -119,7 +127,7 @@ class Upstream:
             self.drop(key)
 
     def _perform(self, effects: list[Effect]) -> None:
-        # A socket that fails at once has further effects.
+        # A socket that fails immediately produces more effects.
         while effects:
             effect = effects.pop(0)
             match effect:
@@ -127,10 +135,10 @@ class Upstream:
                     effects += self._send(effect)
                 case SetDeadline(key, at):
                     self._set_deadline(key, at)
-                case Finished(key, answer):
+                case Finished(key, response):
                     exchange = self._close(key)
                     if exchange is not None:
-                        exchange.reply(answer)
+                        exchange.reply(response)
 
     def _set_deadline(self, key: int, at: float) -> None:
         exchange = self._exchanges.get(key)
@@ -139,10 +147,10 @@ class Upstream:
         if exchange.deadline is not None:
             exchange.deadline.cancel()
 
-        def reached() -> None:
+        def on_deadline() -> None:
             self._perform(self._core.step(DeadlineReached(self._loop.now(), key)))
 
-        exchange.deadline = self._loop.call_later(at - self._loop.now(), reached)
+        exchange.deadline = self._loop.call_later(at - self._loop.now(), on_deadline)
 
     def _close(self, key: int) -> _Exchange | None:
         exchange = self._exchanges.pop(key, None)
@@ -156,26 +164,26 @@ class Upstream:
         return exchange
 
     def _close_udp(self, exchange: _Exchange, attempt: int) -> None:
-        asking = exchange.sockets.pop(attempt, None)
-        if asking is not None:
-            self._loop.unwatch(asking.fileno())
-            asking.close()
+        sock = exchange.sockets.pop(attempt, None)
+        if sock is not None:
+            self._loop.unwatch(sock.fileno())
+            sock.close()
 
     def _send(self, send: Send) -> list[Effect]:
         exchange = self._exchanges[send.key]
         kind = socket.SOCK_STREAM if send.is_tcp else socket.SOCK_DGRAM
         try:
-            asking = _connect(send.resolver, kind)
+            sock = _connect(send.resolver, kind)
         except OSError as error:
             log.debug("resolver=%s why=%r", send.resolver, str(error))
             return self._failed(send)
         if send.is_tcp:
-            self._send_stream(send, asking)
+            self._send_stream(send, sock)
             return []
-        exchange.sockets[send.attempt] = asking
-        self._loop.watch(asking.fileno(), functools.partial(self._answered, send))
+        exchange.sockets[send.attempt] = sock
+        self._loop.watch(sock.fileno(), functools.partial(self._answered, send))
         try:
-            asking.send(send.message)
+            sock.send(send.message)
         except OSError:
             self._close_udp(exchange, send.attempt)
             return self._failed(send)
@@ -191,7 +199,7 @@ class Upstream:
         except BlockingIOError:
             return
         except OSError:
-            # For a connected socket, the kernel reports that the port is closed.
+            # On a connected socket, the kernel reports a closed port as an error.
             self._close_udp(exchange, send.attempt)
             self._perform(self._failed(send))
             return
@@ -199,22 +207,22 @@ class Upstream:
         self._perform(self._core.step(reply))
 
     def _send_stream(self, send: Send, connecting: socket.socket) -> None:
-        def received(buffer: bytearray) -> None:
+        def on_data(buffer: bytearray) -> None:
             with contextlib.suppress(BadQuery):
                 for message in wire.unframe(buffer, wire.MESSAGE_LIMIT_BYTES):
                     reply = ReplyReceived(self._loop.now(), send.key, send.attempt, message)
                     self._perform(self._core.step(reply))
 
-        def ended() -> None:
+        def on_closed() -> None:
             self._perform(self._failed(send))
 
-        stream = Stream(self._loop, connecting, received, ended)
+        stream = Stream(self._loop, connecting, on_data, on_closed)
         self._exchanges[send.key].streams[send.attempt] = stream
         stream.write(wire.frame(send.message))
 
 
 def _connect(resolver: Resolver, kind: socket.SocketKind) -> socket.socket:
-    """A socket that is connected to a resolver, or still connecting (TCP). Raises OSError."""
+    """Return a socket connected to a resolver. A TCP socket may still be connecting."""
     host, _, zone = resolver.host.partition("%")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     connecting = socket.socket(family, kind | socket.SOCK_NONBLOCK)

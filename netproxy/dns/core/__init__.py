@@ -1,1 +1,1 @@
-"""The rules of the DNS server: no I/O, no clock, no event loop."""
+"""Pure DNS server logic, with no I/O, clock or event loop."""

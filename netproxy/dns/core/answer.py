@@ -1,4 +1,4 @@
-"""Answers queries of a scope from the node's own names."""
+"""Resolves a scope's queries from the node's local records."""
 
 from __future__ import annotations
 
@@ -11,27 +11,32 @@ from skep.netproxy.dns.core.zones import Names, Outcome, View
 _REVERSE = ".in-addr.arpa"
 
 
-# Queries are counted by outcome.
+# Outcome labels for the query counters.
 ANSWERED, UNKNOWN, FORWARDED = "answered", "unknown", "forwarded"
-REFUSED = "refused"  # invalid
+REFUSED = "refused"  # invalid queries
 
 
 class Answerer:
-    """Answers what needs no other resolver."""
+    """Handles queries that do not need an upstream resolver."""
 
     def __init__(self, names: Names) -> None:
         self._names = names
-        # Plain strings, since an enum's hash costs a call per query.
+        # Keys are plain strings, because hashing an enum costs a function call per query.
         self.counts: Counter[str] = Counter()
 
     def respond(self, view: View, data: bytes, *, is_udp: bool) -> bytes | Query | None:
-        """The answer, the query if it is to be forwarded, or None if there is no answer."""
+        """Resolve a query locally.
+
+        Returns:
+            The response, the parsed query if it must be forwarded, or None if nothing should be
+                sent.
+        """
         view.queries += 1
         try:
             query = wire.parse_query(data)
-        except BadQuery as bad:
+        except BadQuery as error:
             self.counts[REFUSED] += 1
-            return bad.answer
+            return error.answer
         if query.type == Type.PTR:
             address = reversed_address(query.name)
             if address is not None:
@@ -53,7 +58,7 @@ class Answerer:
         try:
             return wire.pointer(query, name)
         except ValueError:
-            # With its network's name, it may be too long for DNS.
+            # The name may exceed the DNS length limit once the network name is appended.
             return wire.empty(query)
 
     def _without_entry(self, query: Query, outcome: Outcome) -> bytes | Query:
@@ -65,7 +70,7 @@ class Answerer:
 
 
 def reversed_address(name: str) -> str | None:
-    """The IPv4 address in a name such as "4.3.2.1.in-addr.arpa"; None for other names."""
+    """Return the IPv4 address in a name like "4.3.2.1.in-addr.arpa", or None for other names."""
     if not name.endswith(_REVERSE):
         return None
     parts = name[: -len(_REVERSE)].split(".")

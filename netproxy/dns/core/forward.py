@@ -1,11 +1,11 @@
-"""Forwards queries for names that Skep doesn't know to other resolvers.
+"""State machine that forwards queries for external names to upstream resolvers.
 
-Each query has two tries of two seconds. In each try all resolvers are asked one after the other, at
-equal intervals, and the first good answer counts, even if it comes late. Four seconds in all is
-less than the five after which resolvers in tasks give up, so that they get an error in time.
+Each query gets two rounds of two seconds. In each round the resolvers are queried in order at equal
+intervals, and the first successful response wins, even if it arrives late. The total of four
+seconds is below the five-second timeout of resolvers in tasks, so they receive an error in time.
 
-An answer counts only if it comes from the resolver that was asked (the adapter connects its
-sockets), to the random port and with the random id of that attempt, and has the same question.
+A response is accepted only if it comes from the queried resolver (the adapter connects its
+sockets), matches the attempt's random port and ID, and repeats the question.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from skep.netproxy.dns.core.resolv import Resolver
 from skep.netproxy.dns.core.wire import Query, Rcode
 
 if TYPE_CHECKING:
-    # Loading it would take 8 MB.
+    # Importing this at runtime would use 8 MB.
     from skep.runtime.env import Random
 
 TRY_S = 2.0
 TRIES = 2
-# Each query holds sockets, and one scope must not use up the limit of all.
+# Each pending query holds sockets, and one scope must not exhaust the global limit.
 OUTSTANDING_LIMIT = 1024
 SCOPE_LIMIT = 256
 
@@ -33,7 +33,7 @@ _FAILURES = frozenset((Rcode.SERVFAIL, Rcode.REFUSED, Rcode.NOTIMP, Rcode.FORMER
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """A client's query is to be forwarded. The caller never uses a `key` twice."""
+    """A client query needs to be forwarded. The caller never reuses a `key`."""
 
     now: float
     key: int
@@ -45,7 +45,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class ReplyReceived:
-    """The resolver of an attempt has sent a message; None: the attempt has failed."""
+    """A resolver replied to an attempt, or the attempt failed if `message` is None."""
 
     now: float
     key: int
@@ -55,7 +55,7 @@ class ReplyReceived:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The time of a query's last `SetDeadline` has come."""
+    """The deadline from the query's latest `SetDeadline` has passed."""
 
     now: float
     key: int
@@ -77,7 +77,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class SetDeadline:
-    """Send `DeadlineReached` at this time, instead of any that was set before for this query."""
+    """Schedule `DeadlineReached` for this query, replacing any earlier deadline."""
 
     key: int
     at: float
@@ -85,7 +85,7 @@ class SetDeadline:
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Send the answer to the client, close the sockets of all attempts, and cancel the deadline."""
+    """Send the response to the client, close all attempts' sockets, and cancel the deadline."""
 
     key: int
     answer: bytes
@@ -104,15 +104,15 @@ class _Attempt:
 @dataclass(slots=True)
 class _Pending:
     asked: Asked
-    left: list[Resolver]  # to be asked, in order
+    left: list[Resolver]  # resolvers still to query, in order
     next_at: float = 0.0
     started: int = 0
     live: dict[int, _Attempt] = field(default_factory=dict)
-    failure: bytes | None = None  # a resolver's error, if there is no better answer
+    failure: bytes | None = None  # a resolver's error response, used if nothing better arrives
 
 
 class Forwarding:
-    """`rng` draws the ids of queries."""
+    """Tracks forwarded queries, using `rng` to generate their IDs."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -125,7 +125,7 @@ class Forwarding:
         return len(self._pending)
 
     def step(self, event: Event) -> list[Effect]:
-        """Handle an event."""
+        """Handle an event and return the resulting effects."""
         if isinstance(event, Asked):
             return self._begin(event)
         pending = self._pending.get(event.key)
@@ -165,28 +165,28 @@ class Forwarding:
         attempt = pending.live.get(number)
         if attempt is None:
             return []
-        asked = pending.asked
-        reply = wire.read_reply(asked.query, attempt.identifier, message)
+        request = pending.asked
+        reply = wire.read_reply(request.query, attempt.identifier, message)
         if reply is None:
-            # Perhaps forged: wait for the real answer.
+            # Possibly spoofed, so keep waiting for the real response.
             return []
-        answer = wire.with_id(message, wire.id_of(asked.query.raw))
+        response = wire.with_id(message, wire.id_of(request.query.raw))
         if reply.rcode in _FAILURES:
-            pending.failure = answer
+            pending.failure = response
             del pending.live[number]
             return self._go_on(now, pending)
-        if reply.is_truncated and not asked.is_udp and not attempt.is_tcp:
+        if reply.is_truncated and not request.is_udp and not attempt.is_tcp:
             del pending.live[number]
-            # Other tries over UDP would get no more, so this one gets the remaining time.
+            # Further UDP attempts would also be truncated, so give TCP the remaining time.
             pending.next_at = max(pending.next_at, now + TRY_S)
             send = self._send(pending, attempt.resolver, is_tcp=True)
-            return [send, SetDeadline(asked.key, pending.next_at)]
-        if asked.is_udp and len(answer) > asked.query.udp_bytes:
-            answer = wire.truncated(asked.query)
-        return self._finish(pending, answer)
+            return [send, SetDeadline(request.key, pending.next_at)]
+        if request.is_udp and len(response) > request.query.udp_bytes:
+            response = wire.truncated(request.query)
+        return self._finish(pending, response)
 
     def _go_on(self, now: float, pending: _Pending) -> list[Effect]:
-        """After a failed attempt, begin the next one, or give up if there is none."""
+        """Start the next attempt after a failure, or give up if none remain."""
         if pending.left:
             return self._ask_next(now, pending)
         if pending.live:
@@ -207,7 +207,7 @@ class Forwarding:
         return [Finished(pending.asked.key, answer)]
 
     def drop(self, key: int) -> None:
-        """Forget a query whose client is gone. Idempotent."""
+        """Discard a query after its client has gone away. Idempotent."""
         pending = self._pending.pop(key, None)
         if pending is not None:
             self._by_scope[pending.asked.scope_id] -= 1
@@ -215,7 +215,7 @@ class Forwarding:
                 del self._by_scope[pending.asked.scope_id]
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert len(self._pending) <= OUTSTANDING_LIMIT
         assert self._by_scope == Counter(p.asked.scope_id for p in self._pending.values())
         for key, pending in self._pending.items():

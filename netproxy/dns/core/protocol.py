@@ -1,8 +1,8 @@
-"""The control messages between netproxy and the DNS process; see `skep.netproxy.ipc`.
+"""Control messages between the netproxy and the DNS process; see `skep.netproxy.ipc`.
 
-Each request has one answer. Hello, Welcome and End are the same in every format, so that processes
-of two releases understand each other that far. A netproxy that has just connected sends everything
-(`is_whole`), and only what differs is changed.
+Each request gets one response. Hello, Welcome and End are identical in every protocol format, so
+processes from different releases can always exchange them. After connecting, the netproxy sends its
+full state (`is_whole`), and the DNS process applies only the differences.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ FORMAT = 1
 
 
 class Hello(Struct, frozen=True, tag=True):
-    """The first request; answered by Welcome."""
+    """The handshake request. The response is `Welcome`."""
 
     format: int
 
 
 class SetNetworks(Struct, frozen=True, kw_only=True, tag=True):
-    """Change names; answered by Applied. `is_whole`: all other networks are removed. `version` is
-    netproxy's own, and is repeated in Status."""
+    """Request to update DNS records. The response is `Applied`.
+
+    If `is_whole` is set, all other networks are removed. `version` is assigned by the netproxy and
+    reported in `Status`.
+    """
 
     version: int
     changed: tuple[NetworkChange, ...] = ()
@@ -36,8 +39,11 @@ class SetNetworks(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Listen(Struct, frozen=True, kw_only=True):
-    """A scope, and the address at which it is answered over UDP and TCP, in the network namespace
-    with that file (None: the process's own). Port 0 takes a free one, which Status names."""
+    """A scope and the address at which it is served over UDP and TCP.
+
+    `namespace` is the path of a network namespace file, or None for the process's own namespace.
+    Port 0 selects a free port, which `Status` reports.
+    """
 
     scope: Scope
     address: str
@@ -46,10 +52,11 @@ class Listen(Struct, frozen=True, kw_only=True):
 
 
 class SetScopes(Struct, frozen=True, kw_only=True, tag=True):
-    """Open and close scopes; answered by Applied. `is_whole`: all other scopes are closed.
+    """Request to open and close scopes. The response is `Applied`.
 
-    Sockets stay open while their address is the same. Unneeded ones must be closed: an open socket
-    keeps the namespace of an ended task alive, with every device in it.
+    If `is_whole` is set, all other scopes are closed. Sockets stay open while their address is
+    unchanged. Unused scopes must be closed, because an open socket keeps an exited task's namespace
+    and all its devices alive.
     """
 
     listen: tuple[Listen, ...] = ()
@@ -58,36 +65,39 @@ class SetScopes(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class GetStatus(Struct, frozen=True, tag=True):
-    """Answered by Status."""
+    """Request for the process's `Status`."""
 
 
 class End(Struct, frozen=True, tag=True):
-    """Close everything and exit; answered by the end of the connection."""
+    """Request to shut down. The process responds by closing the connection."""
 
 
 class Welcome(Struct, frozen=True, tag=True):
-    """The process's format and id. A process of another format is sent End."""
+    """The process's protocol format and PID. A process with a different format is sent `End`."""
 
     format: int
     pid: int
 
 
 class ScopeError(Struct, frozen=True):
-    """Why a scope can't be answered. netproxy retries it."""
+    """The reason a scope could not be opened. The netproxy retries it."""
 
     scope_id: str
     why: str
 
 
 class Applied(Struct, frozen=True, kw_only=True, tag=True):
-    """The request has taken effect, except for `errors`. `touched` records or sockets changed."""
+    """Response confirming that a request took effect, except for `errors`.
+
+    `touched` is the number of records or sockets that changed.
+    """
 
     touched: int = 0
     errors: tuple[ScopeError, ...] = ()
 
 
 class ScopeStatus(Struct, frozen=True, kw_only=True):
-    """A scope that is answered, with its real port."""
+    """The status of an open scope, including the port that was actually bound."""
 
     scope_id: str
     address: str
@@ -97,7 +107,7 @@ class ScopeStatus(Struct, frozen=True, kw_only=True):
 
 
 class Status(Struct, frozen=True, kw_only=True, tag=True):
-    """The status of the DNS process; `counts` are queries by outcome."""
+    """The status of the DNS process. `counts` holds the number of queries by outcome."""
 
     pid: int
     version: int
@@ -110,7 +120,7 @@ class Status(Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Refused(Struct, frozen=True, tag=True):
-    """The request was invalid."""
+    """Response to an invalid request."""
 
     why: str
 
@@ -122,7 +132,7 @@ RESPONSES: msgspec.msgpack.Decoder[Response] = msgspec.msgpack.Decoder(Response)
 
 
 def whole(zone: NetworkZone) -> NetworkChange:
-    """A change that sets everything of one network."""
+    """Return a change that replaces all records of a network."""
     return NetworkChange(
         network_id=zone.network_id,
         name=zone.name,
@@ -135,7 +145,7 @@ def whole(zone: NetworkZone) -> NetworkChange:
 def network_changes(
     before: Mapping[str, NetworkZone], after: Mapping[str, NetworkZone]
 ) -> tuple[tuple[NetworkChange, ...], tuple[str, ...]]:
-    """The changes from one set of networks (by id) to another, and the ids of removed ones."""
+    """Return the changes between two sets of zones, and the IDs of the removed networks."""
     changes = []
     for network_id, zone in after.items():
         old = before.get(network_id)
@@ -168,6 +178,6 @@ def _difference(old: NetworkZone, new: NetworkZone) -> NetworkChange | None:
 def scope_changes(
     before: Mapping[str, Listen], after: Mapping[str, Listen]
 ) -> tuple[tuple[Listen, ...], tuple[str, ...]]:
-    """The scopes (by id) to open or change, and those to close."""
+    """Return the scopes to open or update, and the IDs of the scopes to close."""
     changed = tuple(listen for key, listen in after.items() if before.get(key) != listen)
     return changed, tuple(key for key in before if key not in after)

@@ -1,8 +1,8 @@
-"""The names of this node's networks, and which scope sees them.
+"""DNS records of this node's networks, and their visibility to each scope.
 
-A *zone* holds the names of one network. A *scope* is one asker: a task in the kernel plane, a
-listening address in the relay plane. It sees the names of its networks, in their order. Zones
-change record by record, so that the cost of a change doesn't depend on their size.
+A *zone* holds the records of one network. A *scope* identifies a client: a task in the kernel
+plane, or a listening address in the relay plane. A scope searches its networks' zones in order.
+Zones are updated record by record, so the cost of a change does not depend on their size.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from skep.domain.base import Struct
 from skep.netproxy.core.deltamap import changed
 from skep.netproxy.dns.core.wire import a_record
 
-# Names per scope whose rotation is remembered. Beyond this, all rotations are reset.
+# Maximum number of round-robin positions per scope. When it is reached, they are all reset.
 ROTATION_LIMIT = 4096
-# More than a cluster has tasks and services; an entry takes some 100 bytes.
+# Exceeds the number of tasks and services in a cluster. Each entry uses about 100 bytes.
 ADDRESSES_REMEMBERED = 100_000
 
 
 class Record(Struct, frozen=True, kw_only=True):
-    """A name and its IPv4 addresses; it may have none (no healthy task).
+    """A name and its IPv4 addresses, which are empty if there is no healthy task.
 
-    `reverse`: whether PTR queries for the addresses are answered by this name, which is so for
-    services at their VIPs and for tasks, but not for aliases and `tasks.<service>`.
+    `reverse` controls whether PTR queries for the addresses return this name. It is set for tasks
+    and for services' VIPs, but not for aliases or `tasks.<service>`.
     """
 
     name: str
@@ -38,18 +38,22 @@ class Record(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class NetworkZone:
-    """The names of one network: `records` by key, as `merge` returns them. PTR queries for
-    addresses in `subnets` (CIDR) are never forwarded. Zones are never changed, only replaced."""
+    """The immutable DNS records of one network."""
 
     network_id: str
     name: str
     records: Mapping[str, Record] = field(default_factory=dict)
+    """Records by lookup key, as returned by `merge`."""
     subnets: tuple[str, ...] = ()
+    """Subnets in CIDR notation. PTR queries for their addresses are never forwarded."""
 
 
 class NetworkChange(Struct, frozen=True, kw_only=True):
-    """A change of one network. `changed` records replace those of the same names. `is_whole`: all
-    other records are removed."""
+    """An update to one network's records.
+
+    Records in `changed` replace existing records with the same name. If `is_whole` is set, all
+    other records are removed.
+    """
 
     network_id: str
     name: str
@@ -60,8 +64,11 @@ class NetworkChange(Struct, frozen=True, kw_only=True):
 
 
 class Scope(Struct, frozen=True, kw_only=True):
-    """The names that one asker can resolve. `networks` are ids, in the order of lookups.
-    `forwards`: whether other names are forwarded to resolvers."""
+    """The set of names that one client can resolve.
+
+    `networks` lists network IDs in search order. If `forwards` is set, other names are forwarded to
+    upstream resolvers.
+    """
 
     scope_id: str
     networks: tuple[str, ...] = ()
@@ -70,11 +77,12 @@ class Scope(Struct, frozen=True, kw_only=True):
 
 @dataclass(slots=True)
 class Entry:
-    """One name, prepared for answers. `starts` counts the scopes that have asked for it."""
+    """A record with its A records pre-encoded for responses."""
 
     record: Record
     records_twice: bytes
     starts: int = 0
+    """Number of scopes that have queried this name."""
 
     @property
     def count(self) -> int:
@@ -82,28 +90,32 @@ class Entry:
         return len(self.record.addresses)
 
     def rotated(self, turn: int) -> bytes:
-        """The A records, beginning with another one at each turn."""
+        """Return the A records, rotated by `offset` positions."""
         length = len(self.records_twice) // 2
         if not length:
             return b""
-        begin = turn % self.count * (length // self.count)
-        return self.records_twice[begin : begin + length]
+        start = turn % self.count * (length // self.count)
+        return self.records_twice[start : start + length]
 
 
 def check(zone: NetworkZone, checked: NetworkZone | None = None) -> None:
-    """Raises ValueError, with a text for a person, for an invalid zone. Only what has changed since
-    `checked` is examined."""
+    """Validate a zone, skipping records that are unchanged since `validated`.
+
+    Raises:
+        ValueError: A subnet or address is invalid.
+    """
     for subnet in zone.subnets:
         try:
             ipaddress.IPv4Network(subnet, strict=False)
         except ValueError:
-            raise ValueError(f"network {zone.name!r}: {subnet!r} is no IPv4 subnet") from None
+            raise ValueError(f"network {zone.name!r}: invalid IPv4 subnet {subnet!r}") from None
     keys = zone.records if checked is None else changed(checked.records, zone.records)
     for record in (zone.records[key] for key in keys if key in zone.records):
         for address in record.addresses:
             if not _is_address(address):
                 raise ValueError(
-                    f"network {zone.name!r}: record {record.name!r}: {address!r} is no IPv4 address"
+                    f"network {zone.name!r}: record {record.name!r}: invalid IPv4 address "
+                    f"{address!r}"
                 )
 
 
@@ -117,8 +129,10 @@ def _is_address(text: str) -> bool:
 
 @functools.lru_cache(ADDRESSES_REMEMBERED)
 def _record_of(address: str) -> bytes:
-    """An address's A record; raises ValueError. Cached, since a change of one address makes all
-    addresses of its name be read again."""
+    """Return the encoded A record for an address. Raises ValueError if it is invalid.
+
+    Cached because changing one address re-encodes all addresses of the same name.
+    """
     return a_record(ipaddress.IPv4Address(address).packed)
 
 
@@ -127,7 +141,7 @@ def _entry(record: Record) -> Entry:
 
 
 class Zone:
-    """The names of one network, by name and by address."""
+    """The records of one network, indexed by name and by address."""
 
     def __init__(self, name: str) -> None:
         self.name = name.lower()
@@ -136,18 +150,21 @@ class Zone:
         self._names_by_address: dict[str, set[str]] = {}
 
     def change(self, changed: Iterable[Record], removed: Iterable[str], is_whole: bool) -> int:
-        """Replace, add and remove records; returns how many. Raises ValueError for an invalid
-        address, and then changes nothing."""
+        """Add, replace and remove records, and return how many changed.
+
+        Raises:
+            ValueError: An address is invalid. The zone is left unchanged.
+        """
         merged = merge(changed)
         differing = {
             name: _entry(record)
             for name, record in merged.items()
             if name not in self.entries or self.entries[name].record != record
         }
-        gone = [name for name in map(str.lower, removed) if name in self.entries]
+        stale = [name for name in map(str.lower, removed) if name in self.entries]
         if is_whole:
-            gone = [name for name in self.entries if name not in merged]
-        for name in gone:
+            stale = [name for name in self.entries if name not in merged]
+        for name in stale:
             self._forget(name)
         for name, entry in differing.items():
             if name in self.entries:
@@ -157,7 +174,7 @@ class Zone:
             if entry.record.reverse:
                 for address in entry.record.addresses:
                     self._names_by_address.setdefault(address, set()).add(name)
-        return len(differing) + len(gone)
+        return len(differing) + len(stale)
 
     def _forget(self, name: str) -> None:
         for address in self.entries.pop(name).record.addresses:
@@ -168,20 +185,23 @@ class Zone:
                     del self._names_by_address[address]
 
     def name_of(self, address: str) -> str | None:
-        """The name of an address. If it has several, the one with the fewest addresses, so that a
-        task's name comes before a service's; then the first in alphabetical order."""
+        """Return the name for a reverse lookup of `address`.
+
+        If there are several, prefer the name with the fewest addresses, so that a task's name wins
+        over a service's. Ties are broken alphabetically.
+        """
         names = self._names_by_address.get(address)
         if not names:
             return None
         return min(names, key=lambda name: (self.entries[name].count, name))
 
     def covers(self, address: str) -> bool:
-        """Whether an address is in one of the network's subnets."""
-        number = ipaddress.IPv4Address(address)
-        return any(number in subnet for subnet in self.subnets)
+        """Return whether an address is in one of the network's subnets."""
+        parsed = ipaddress.IPv4Address(address)
+        return any(parsed in subnet for subnet in self.subnets)
 
     def check_invariants(self) -> None:
-        """Called by tests after every change."""
+        """Assert internal consistency. Tests call this after every change."""
         expected: dict[str, set[str]] = {}
         for name, entry in self.entries.items():
             assert name == name.lower() == entry.record.name
@@ -193,12 +213,14 @@ class Zone:
 
 
 def key_of(name: str) -> str:
-    """A name as it is looked up: in lower case, without a dot at its end."""
+    """Return the lookup key for a name: lowercase, with no trailing dot."""
     return name.lower().removesuffix(".")
 
 
 def merge(records: Iterable[Record]) -> dict[str, Record]:
-    """The records by key. Those of one name are merged, with each address once."""
+    """Index records by lookup key, merging records with the same name and deduplicating
+    addresses.
+    """
     merged: dict[str, Record] = {}
     for record in records:
         name = key_of(record.name)
@@ -217,7 +239,7 @@ def merge(records: Iterable[Record]) -> dict[str, Record]:
 
 @dataclass(slots=True)
 class View:
-    """A scope with its rotations."""
+    """A scope with its query count and round-robin positions."""
 
     scope: Scope
     queries: int = 0
@@ -243,12 +265,17 @@ class Names:
     def change_networks(
         self, version: int, changes: Iterable[NetworkChange], removed: Iterable[str], is_whole: bool
     ) -> int:
-        """Apply changes; returns how many records were changed. `is_whole`: all other networks are
-        removed. Raises ValueError, and then keeps the changes before the invalid one."""
+        """Apply network changes, and return the number of records that changed.
+
+        If `is_whole` is set, all other networks are removed.
+
+        Raises:
+            ValueError: A change is invalid. Earlier changes remain applied.
+        """
         touched = 0
-        named = set()
+        seen = set()
         for change in changes:
-            named.add(change.network_id)
+            seen.add(change.network_id)
             subnets = tuple(
                 ipaddress.IPv4Network(subnet, strict=False) for subnet in change.subnets
             )
@@ -256,15 +283,15 @@ class Names:
             touched += zone.change(change.changed, change.removed, change.is_whole)
             zone.name, zone.subnets = change.name.lower(), subnets
             self.zones[change.network_id] = zone
-        gone = [key for key in self.zones if key not in named] if is_whole else removed
-        for network_id in gone:
+        stale = [key for key in self.zones if key not in seen] if is_whole else removed
+        for network_id in stale:
             if (dropped := self.zones.pop(network_id, None)) is not None:
                 touched += len(dropped.entries)
         self.version = version
         return touched
 
     def put_scope(self, scope: Scope) -> View:
-        """Add or replace a scope, which keeps its rotations."""
+        """Add or replace a scope, preserving its round-robin positions."""
         view = self.views.setdefault(scope.scope_id, View(scope))
         view.scope = scope
         return view
@@ -274,13 +301,13 @@ class Names:
         self.views.pop(scope_id, None)
 
     def find(self, view: View, name: str) -> tuple[Outcome, Entry | None]:
-        """Look up a key for a scope."""
+        """Look up a normalized name in a scope."""
         entry = self._find(view, name)
         if entry is not None:
             return Outcome.FOUND, entry
-        # Names without a dot are Skep's own, except for the root.
-        is_outside = "." in name or not name
-        return (Outcome.FORWARD if is_outside and view.scope.forwards else Outcome.UNKNOWN), None
+        # Single-label names are never forwarded, except for the root.
+        is_external = "." in name or not name
+        return (Outcome.FORWARD if is_external and view.scope.forwards else Outcome.UNKNOWN), None
 
     def _find(self, view: View, name: str) -> Entry | None:
         for zone in self._zones(view):
@@ -295,7 +322,7 @@ class Names:
         return None
 
     def find_address(self, view: View, address: str) -> tuple[Outcome, str | None]:
-        """The name of an address for a scope, followed by its network's name."""
+        """Reverse-resolve an address in a scope. The name is qualified with its network's name."""
         for zone in self._zones(view):
             name = zone.name_of(address)
             if name is not None:
@@ -312,27 +339,28 @@ class Names:
 
     @staticmethod
     def turn(view: View, entry: Entry, is_udp: bool) -> bytes:
-        """The A records of an entry, rotated by one with every call.
+        """Return an entry's A records, rotated one position further on each call.
 
-        Each scope has a rotation of its own, since two that alternate would each get only every
-        second address first. So have UDP and TCP, since long answers are requested over both.
-        Scopes begin at different addresses, since most tasks ask only once.
+        Each scope rotates independently; otherwise two alternating clients would each see only
+        every other address first. UDP and TCP also rotate independently, because large responses
+        are requested over both. Scopes start at different positions, because most tasks query only
+        once.
         """
         if entry.count < 2:
             return entry.rotated(0)
         key = (entry.record.name, is_udp)
-        turn = view.turns.get(key)
-        if turn is None:
+        position = view.turns.get(key)
+        if position is None:
             if len(view.turns) >= ROTATION_LIMIT:
                 view.turns.clear()
-            # The first scopes of different nodes should begin differently, too.
-            turn = entry.starts + crc32(view.scope.scope_id.encode())
+            # Hash the scope ID so that different nodes also start at different positions.
+            position = entry.starts + crc32(view.scope.scope_id.encode())
             entry.starts += 1
-        view.turns[key] = turn + 1
-        return entry.rotated(turn)
+        view.turns[key] = position + 1
+        return entry.rotated(position)
 
     def check_invariants(self) -> None:
-        """Called by tests after every change."""
+        """Assert internal consistency. Tests call this after every change."""
         for zone in self.zones.values():
             zone.check_invariants()
         for scope_id, view in self.views.items():

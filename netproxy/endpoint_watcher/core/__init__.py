@@ -1,1 +1,1 @@
-"""Pure logic of the follower: which manager to follow, and which endpoints are held and applied."""
+"""Pure logic of the endpoint watcher: manager selection and endpoint version tracking."""

@@ -1,12 +1,12 @@
-"""Which endpoints this node holds, and which of them the data plane has applied.
+"""Tracks the endpoints this node has received and the version the data plane has applied.
 
-A manager that reads "version 12 is applied here" lets tasks stop that version 12 no longer names.
-So only versions that the data plane has confirmed are acknowledged, which may be older than the
-one that is held.
+Once a node acknowledges a version, the manager may stop tasks that are no longer in it. The node
+therefore acknowledges only versions that the data plane has confirmed, which may be older than the
+latest one received.
 
-An update that doesn't start exactly at the held version means that one was missed: the stream is
-opened again, and everything requested. A manager that lags behind this node is left for another one
-for a while, since going back would send new connections to stopped tasks.
+If an incremental update does not start at the current version, an update was missed, so the stream
+is reopened to request the full state. A manager that lags behind this node is avoided for a while,
+because going back to its version would send new connections to stopped tasks.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from skep.netproxy.core.deltamap import DeltaMap
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.runtime.backoff import backoff_delay
 
-# 200,000 endpoints take about 16 MiB. More than this is a mistake.
+# 200,000 endpoints take about 16 MiB, so a larger update indicates a bug.
 UPDATE_LIMIT_BYTES = 32 * 1024 * 1024
-# Managers differ by milliseconds. One that is still behind after this time belongs to a cluster
-# that was restored from an older state, which then counts.
+# Managers normally lag by milliseconds. If one is still behind after this long, the cluster was
+# restored from a backup, and its older state is accepted.
 BEHIND_LIMIT_S = 10.0
-# A port is mostly taken by the process that this one replaces, so the first retry is soon.
+# A busy port is usually held by the previous netproxy process, so retry quickly at first.
 FIRST_RETRY_S = 0.1
 LONGEST_RETRY_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class StateLoaded:
-    """The state that was on disk; version 0 if there was none."""
+    """The state loaded from disk. The version is 0 if there was none."""
 
     version: int
     services: tuple[ServiceEndpoints, ...] = ()
@@ -41,17 +41,17 @@ class StateLoaded:
 
 @dataclass(frozen=True, slots=True)
 class StreamOpened:
-    """A manager is connected."""
+    """The stream to a manager was opened."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamLost:
-    """No manager is connected any more."""
+    """The stream to the manager was lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateReceived:
-    """One frame of the stream, and its size."""
+    """An update frame arrived on the stream."""
 
     now: float
     update: EndpointUpdate
@@ -60,8 +60,11 @@ class UpdateReceived:
 
 @dataclass(frozen=True, slots=True)
 class PlaneApplied:
-    """The result of an `Apply`. If not `is_applied`, new connections may still reach tasks that the
-    version doesn't name, so it must not be acknowledged."""
+    """The result of an `Apply` effect.
+
+    If `is_applied` is false, new connections may still reach tasks that are not in this version, so
+    it must not be acknowledged.
+    """
 
     now: float
     version: int
@@ -71,7 +74,7 @@ class PlaneApplied:
 
 @dataclass(frozen=True, slots=True)
 class RetryReached:
-    """The time to apply again has come, or a check of the network has found a difference."""
+    """The retry timer fired, or a network check detected drift."""
 
 
 Event = StateLoaded | StreamOpened | StreamLost | UpdateReceived | PlaneApplied | RetryReached
@@ -79,7 +82,7 @@ Event = StateLoaded | StreamOpened | StreamLost | UpdateReceived | PlaneApplied 
 
 @dataclass(frozen=True, slots=True)
 class SendFollow:
-    """Begin the stream; 0 requests everything."""
+    """Request updates since `applied_version`; 0 requests the full state."""
 
     applied_version: int
 
@@ -94,14 +97,14 @@ class SendApplied:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Have the data plane apply this; answered by `PlaneApplied`."""
+    """Apply the snapshot to the data plane, and report the result as `PlaneApplied`."""
 
     snapshot: ClusterSnapshot
 
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """Write the held endpoints to disk."""
+    """Write the current endpoints to disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,17 +125,21 @@ Effect = SendFollow | SendApplied | Apply | Save | SetRetry | Cut
 
 
 class EndpointTable:
-    """`held` is the last complete update, `applied_version` what the data plane has confirmed."""
+    """State machine for receiving, applying and acknowledging endpoint updates.
+
+    `held` is the latest fully received snapshot, and `applied_version` is the latest version that
+    the data plane has confirmed.
+    """
 
     def __init__(self) -> None:
         self.held = ClusterSnapshot()
         self.applied_version = 0
         self.errors: tuple[str, ...] = ()
-        self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # those of `held`
+        self._services: DeltaMap[ServiceId, ServiceEndpoints] = DeltaMap()  # `held.services`
         self._applying: int | None = None
         self._is_dirty = False  # `held` differs from what the data plane was last given
-        self._has_begun = False  # the data plane was given something
-        self._is_behind = False  # the last apply has failed
+        self._has_begun = False  # at least one apply has been issued
+        self._is_behind = False  # the last apply failed
         self._failures = 0
         self._partial: list[EndpointUpdate] = []
         self._partial_bytes = 0
@@ -142,18 +149,18 @@ class EndpointTable:
         self._behind_since: float | None = None
 
     def step(self, event: Event) -> list[Effect]:
-        """Handle an event."""
+        """Handle an event and return the resulting effects."""
         match event:
             case StateLoaded(version, services, nodes, networks):
-                self._services = DeltaMap((each.service_id, each) for each in services)
+                self._services = DeltaMap((service.service_id, service) for service in services)
                 self.held = ClusterSnapshot(
                     version,
                     self._services,
                     {node.node_id: node for node in nodes},
                     {network.network_id: network for network in networks},
                 )
-                # Without a saved state, what an earlier process has applied stays as it is until a
-                # manager has sent the endpoints.
+                # Without saved state, leave the previous process's configuration in place until a
+                # manager sends the endpoints.
                 return self._apply() if version else []
             case StreamOpened():
                 return self._opened()
@@ -170,7 +177,7 @@ class EndpointTable:
     def _opened(self) -> list[Effect]:
         self._disconnect()
         self._is_connected = True
-        # An increment starts at the applied version, but is added to the held one.
+        # Incremental updates start from the applied version but are merged into `held`.
         can_continue = self.applied_version == self.held.version and not self._needs_everything
         version = self.applied_version if can_continue else 0
         self._acknowledged = (version, ())
@@ -186,12 +193,16 @@ class EndpointTable:
 
     def _received(self, now: float, update: EndpointUpdate, size_bytes: int) -> list[Effect]:
         if not self._is_connected:
-            return []  # It was on its way when the stream was closed.
+            return []  # The frame was in flight when the stream closed.
         if self._partial and _step_of(self._partial[0]) != _step_of(update):
-            return self._cut(f"a frame of version {update.version} amid another step")
+            return self._cut(
+                f"received a frame of version {update.version} in the middle of another update"
+            )
         self._partial_bytes += size_bytes
         if self._partial_bytes > UPDATE_LIMIT_BYTES:
-            return self._cut(f"version {update.version} is over {UPDATE_LIMIT_BYTES} bytes")
+            return self._cut(
+                f"update to version {update.version} exceeds {UPDATE_LIMIT_BYTES} bytes"
+            )
         self._partial.append(update)
         if update.is_partial:
             return []
@@ -209,15 +220,17 @@ class EndpointTable:
             if self._behind_since is None:
                 self._behind_since = now
             if now - self._behind_since < BEHIND_LIMIT_S:
-                why = f"the manager is at {version}, behind {self.held.version}"
-                return self._cut(why, needs_everything=False)
+                reason = (
+                    f"manager is at version {version}, behind local version {self.held.version}"
+                )
+                return self._cut(reason, needs_everything=False)
             self.applied_version = 0
         self._behind_since = None
         self._needs_everything = False
-        services = {each.service_id: each for frame in frames for each in frame.services}
-        nodes = {each.node_id: each for frame in frames for each in frame.nodes}
-        networks = {each.network_id: each for frame in frames for each in frame.networks}
-        # Unchanged services stay the same objects: see `changed`.
+        services = {item.service_id: item for frame in frames for item in frame.services}
+        nodes = {item.node_id: item for frame in frames for item in frame.nodes}
+        networks = {item.network_id: item for frame in frames for item in frame.networks}
+        # Reuse the objects of unchanged services; see `deltamap.changed_keys`.
         for service_id, service in self._services.items():
             if services.get(service_id) == service:
                 services[service_id] = service
@@ -226,9 +239,12 @@ class EndpointTable:
     def _increment(self, frames: list[EndpointUpdate]) -> list[Effect]:
         from_version, version = frames[-1].from_version, frames[-1].version
         if from_version != self.held.version:
-            return self._cut(f"a step from {from_version}, but {self.held.version} is held")
+            return self._cut(
+                f"update starts at version {from_version}, but the local version is "
+                f"{self.held.version}"
+            )
         if version < from_version:
-            return self._cut(f"a step back, from {from_version} to {version}")
+            return self._cut(f"update goes backward, from version {from_version} to {version}")
         self._behind_since = None
         services: dict[ServiceId, ServiceEndpoints | None] = {}
         nodes, networks = dict(self.held.nodes), dict(self.held.networks)
@@ -238,9 +254,9 @@ class EndpointTable:
                 nodes.pop(node_id, None)
             for network_id in frame.removed_networks:
                 networks.pop(network_id, None)
-            services.update((each.service_id, each) for each in frame.services)
-            nodes.update((each.node_id, each) for each in frame.nodes)
-            networks.update((each.network_id, each) for each in frame.networks)
+            services.update((item.service_id, item) for item in frame.services)
+            nodes.update((item.node_id, item) for item in frame.nodes)
+            networks.update((item.network_id, item) for item in frame.networks)
         return self._hold(version, self._services.after(services), nodes, networks)
 
     def _hold(
@@ -275,7 +291,7 @@ class EndpointTable:
         self._applying = None
         self._is_behind = not event.is_applied
         if event.is_applied:
-            # Later versions that changed nothing are applied with it.
+            # Later versions that changed nothing count as applied too.
             self.applied_version = event.version if self._is_dirty else self.held.version
         self.errors = event.errors
         effects = self._acknowledge()
@@ -296,10 +312,12 @@ class EndpointTable:
         return [SendApplied(*current)]
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert self.applied_version <= self.held.version, (self.applied_version, self.held.version)
         assert self._services == self.held.services
-        assert not self._is_dirty or self._applying is not None, "a change that is never applied"
+        assert not self._is_dirty or self._applying is not None, (
+            "pending change is not being applied"
+        )
         assert self._applying is None or self._applying <= self.held.version
         assert self._partial_bytes <= UPDATE_LIMIT_BYTES
         assert self._is_connected or not self._partial

@@ -1,8 +1,8 @@
-"""Which manager to follow, and when to try another.
+"""Selects the manager to stream endpoints from, and fails over to another.
 
-Any manager will do. When a stream fails or falls silent, another manager is chosen at random, after
-a growing delay with jitter, so that a thousand netproxies don't connect to the next one at once.
-The delay is reset by the first useful frame.
+Any manager can serve the stream. When a stream fails or times out, another manager is picked at
+random after an exponential backoff with jitter, so that a thousand netproxies do not reconnect at
+once. The first valid frame resets the backoff.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from skep.domain.address import KnownManagers
 from skep.runtime.backoff import backoff_delay
 from skep.runtime.env import Random
 
-# Managers send something at least this often.
+# Managers send a frame at least this often.
 KEEPALIVE_S = 2.0
-# Three periods, as for heartbeats: a short pause of a manager is no reason to leave it.
+# Three periods, as for heartbeats, so that a brief pause does not trigger a failover.
 SILENCE_LIMIT_S = 3 * KEEPALIVE_S
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 5.0
@@ -23,17 +23,17 @@ LONGEST_BACKOFF_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class FrameReceived:
-    """A useful frame came on stream `number`; `managers` are all managers' addresses, if it names
-    them."""
+    """A valid frame arrived on stream `number`."""
 
     now: float
     number: int
     managers: tuple[str, ...] = ()
+    """Addresses of all managers, if the frame included them."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamFailed:
-    """Stream `number` could not be opened, has ended, or is of no use."""
+    """Stream `number` failed to open, was closed, or is unusable."""
 
     now: float
     number: int
@@ -42,7 +42,7 @@ class StreamFailed:
 
 @dataclass(frozen=True, slots=True)
 class DeadlineReached:
-    """The time of the last `SetDeadline` has come. The first one starts everything."""
+    """The deadline from the latest `SetDeadline` has passed. The first one starts the selector."""
 
     now: float
 
@@ -60,7 +60,7 @@ class Dial:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Close stream `number`, and ignore what still comes of it."""
+    """Close stream `number` and ignore any further events from it."""
 
     number: int
     why: str
@@ -68,7 +68,7 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class SetDeadline:
-    """Send `DeadlineReached` at this time, instead of any that was set before."""
+    """Schedule `DeadlineReached`, replacing any earlier deadline."""
 
     at: float
 
@@ -77,7 +77,10 @@ Effect = Dial | Leave | SetDeadline
 
 
 class ManagerSelector:
-    """`number` is that of the current or the last stream; `rng` picks the next manager."""
+    """State machine that picks a manager at random and fails over when its stream breaks.
+
+    `number` identifies the current or most recent stream.
+    """
 
     def __init__(self, managers: KnownManagers, rng: Random) -> None:
         self._managers = managers
@@ -90,7 +93,7 @@ class ManagerSelector:
         self.number = 0
 
     def step(self, event: Event) -> list[Effect]:
-        """Handle an event."""
+        """Handle an event and return the resulting effects."""
         if isinstance(event, DeadlineReached):
             return self._deadline(event.now)
         if not self._is_following or event.number != self.number:
@@ -105,8 +108,8 @@ class ManagerSelector:
 
     def _dial(self, now: float) -> list[Effect]:
         addresses = self._managers.candidates(self._failures)
-        others = [address for address in addresses if address != self._last]
-        self._last = self._rng.choice(others or list(addresses))
+        alternatives = [address for address in addresses if address != self._last]
+        self._last = self._rng.choice(alternatives or list(addresses))
         self.number += 1
         self._is_following = True
         self._last_frame_at = now
@@ -122,8 +125,8 @@ class ManagerSelector:
     def _deadline(self, now: float) -> list[Effect]:
         if not self._is_following:
             return self._dial(now) if now >= self._dial_at else [SetDeadline(self._dial_at)]
-        # A frame may have come since the deadline was set.
+        # A frame may have arrived since the deadline was set.
         silent_until = self._last_frame_at + SILENCE_LIMIT_S
         if now < silent_until:
             return [SetDeadline(silent_until)]
-        return self._leave(now, f"silent for {now - self._last_frame_at:.1f} s")
+        return self._leave(now, f"no frame received for {now - self._last_frame_at:.1f} s")

@@ -1,4 +1,4 @@
-"""netproxy's end of the control connection to a helper process, on asyncio."""
+"""The netproxy's asyncio client for a helper process's control connection."""
 
 from __future__ import annotations
 
@@ -17,17 +17,18 @@ from skep.netproxy.ipc.adapters.stream import FrameError, pack, unpack
 log = logging.getLogger(__name__)
 
 READ_BYTES = 256 << 10
-# The kernel's limit for the path of a unix socket, without the zero at its end.
+# The kernel's limit on Unix socket paths, excluding the terminating NUL.
 SOCKET_PATH_LIMIT_BYTES = 107
 
 M = TypeVar("M")
 
 
 class ControlClient(Generic[M]):
-    """Sends requests and matches the answers to them, which come in the same order. `on_message`
-    sees every message first, and returns whether it was a report rather than an answer.
+    """Sends requests and matches them to responses, which arrive in the same order.
 
-    `lost` is set when the connection is closed, by either side."""
+    `on_message` sees every message first, and returns True for unsolicited reports that are not
+    responses. `lost` is set when either side closes the connection.
+    """
 
     def __init__(
         self,
@@ -48,20 +49,20 @@ class ControlClient(Generic[M]):
         self._loop.add_reader(connected.fileno(), self._readable)
 
     def ask(self, request: msgspec.Struct) -> asyncio.Future[M | None]:
-        """Send a request. The result is its answer, or None if the connection is lost before."""
-        answer: asyncio.Future[M | None] = self._loop.create_future()
+        """Send a request and return a future for its response (None if the connection is lost)."""
+        response: asyncio.Future[M | None] = self._loop.create_future()
         if self.lost.is_set():
-            answer.set_result(None)
+            response.set_result(None)
         else:
-            self._answers.append(answer)
+            self._answers.append(response)
             self.send(request)
-        return answer
+        return response
 
     def send(self, message: msgspec.Struct, sockets: Sequence[socket.socket] = ()) -> None:
-        """Send a message that has no answer. Copies of the sockets go with it."""
+        """Send a one-way message, passing duplicates of `sockets` along with it."""
         if not self.lost.is_set():
-            # The caller may close its own before they are sent.
-            copies = [each.dup() for each in sockets]
+            # Duplicate the sockets, because the caller may close them before they are sent.
+            copies = [sock.dup() for sock in sockets]
             self._to_send.append((memoryview(pack(message)), copies))
             self._flush()
 
@@ -77,9 +78,9 @@ class ControlClient(Generic[M]):
         for _, copies in self._to_send:
             _close_all(copies)
         self._to_send.clear()
-        for answer in self._answers:
-            if not answer.done():
-                answer.set_result(None)
+        for response in self._answers:
+            if not response.done():
+                response.set_result(None)
         self._answers.clear()
 
     def _readable(self) -> None:
@@ -101,16 +102,16 @@ class ControlClient(Generic[M]):
 
     def _answered(self, message: M) -> None:
         if not self._answers:
-            raise FrameError("an answer without a request")
-        answer = self._answers.popleft()
-        if not answer.done():
-            answer.set_result(message)
+            raise FrameError("received a response with no pending request")
+        response = self._answers.popleft()
+        if not response.done():
+            response.set_result(message)
 
     def _flush(self) -> None:
         try:
             while self._to_send:
                 data, copies = self._to_send[0]
-                sent = socket.send_fds(self._socket, [data], [each.fileno() for each in copies])
+                sent = socket.send_fds(self._socket, [data], [sock.fileno() for sock in copies])
                 _close_all(copies)
                 self._to_send.popleft()
                 if sent < len(data):
@@ -118,7 +119,7 @@ class ControlClient(Generic[M]):
         except BlockingIOError:
             pass
         except OSError:
-            return  # Reading shows that the connection is lost.
+            return  # The reader detects the lost connection.
         if bool(self._to_send) != self._is_writing:
             self._is_writing = bool(self._to_send)
             if self._is_writing:

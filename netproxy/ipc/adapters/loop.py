@@ -1,11 +1,11 @@
-"""The event loop of helper processes: epoll and timers.
+"""A minimal epoll event loop with timers, used by the helper processes.
 
-A relay worker is measured by new connections per second, and asyncio spends as much on one
-connection as the kernel does. The DNS process would answer as many queries on uvloop, but needs
-9 MB more with it on every node.
+Relay workers are optimized for new connections per second, and asyncio costs as much per connection
+as the kernel does. The DNS process would be just as fast on uvloop, but would use 9 MB more on
+every node.
 
-The sockets of relayed connections are watched edge-triggered and registered only once, so that a
-connection costs two calls of epoll_ctl. Everything else is watched level-triggered.
+Sockets of relayed connections are edge-triggered and registered only once, so each connection costs
+two epoll_ctl calls. Everything else is level-triggered.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ READABLE = select.EPOLLIN
 WRITABLE = select.EPOLLOUT
 ENDED = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 FAILED = select.EPOLLERR
-# One mask for all connections: RDHUP says that an end follows what can be read.
+# One mask for all connections. RDHUP indicates that EOF follows the readable data.
 WATCH_READING = select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET
 WATCH_BOTH = WATCH_READING | select.EPOLLOUT
-# Per turn, so that timers and postponed calls are not late.
+# Limited so that timers and deferred callbacks run on time.
 EVENTS_PER_TURN = 512
-# Cancelled timers stay in the heap until they are due. They are removed when there are more than
-# this, and more than live ones.
+# Canceled timers stay in the heap until they are due. They are purged once they exceed this limit
+# and outnumber the active timers.
 CANCELLED_LIMIT = 1024
 
 Handler = Callable[[int], object]
-"""Called with the events of a file."""
+"""A callback that receives the epoll events of a file descriptor."""
 
 
 class Timer:
-    """A pending call."""
+    """A scheduled callback."""
 
     __slots__ = ("_loop", "run")
 
@@ -47,15 +47,18 @@ class Timer:
         self.run: Callable[[], object] | None = run
 
     def cancel(self) -> None:
-        """Don't make the call. Idempotent."""
+        """Cancel the callback. Idempotent."""
         if self.run is not None:
             self.run = None
             self._loop.timer_cancelled()
 
 
 class Loop:
-    """An exception of a handler ends the loop. With `logs_errors` it is logged instead, and the
-    other handlers continue."""
+    """A single-threaded epoll event loop.
+
+    An exception in a handler terminates the loop, unless `logs_errors` is set, in which case it is
+    logged and the loop continues.
+    """
 
     def __init__(self, *, logs_errors: bool = False) -> None:
         self._epoll = select.epoll()
@@ -68,45 +71,51 @@ class Loop:
         self._logs_errors = logs_errors
 
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return the monotonic time in seconds."""
         return time.monotonic()
 
     def watch(self, fd: int, handler: Handler, mask: int = READABLE) -> None:
-        """Call with the events of `fd`. A late event of an earlier file with the same number is
-        possible, so a handler may be called without need."""
+        """Register `handler` for events on `fd`.
+
+        Handlers must tolerate spurious calls, because a late event may belong to an earlier
+        descriptor with the same number.
+        """
         self._epoll.register(fd, mask)
         self._handlers[fd] = partial(_guarded, handler) if self._logs_errors else handler
 
     def hand_over(self, fd: int, handler: Handler) -> None:
-        """Replace the handler of a watched file. Earlier events are not repeated."""
+        """Replace the handler of a watched descriptor. Past events are not redelivered."""
         self._handlers[fd] = handler
 
     def modify(self, fd: int, mask: int) -> None:
-        """Watch for other events. Those that are pending are reported again."""
+        """Change the event mask. Pending events are reported again."""
         self._epoll.modify(fd, mask)
 
     def unwatch(self, fd: int) -> None:
-        """Stop watching; call it before closing the file. Unknown files are ignored."""
+        """Stop watching `fd`, which must still be open. Unknown descriptors are ignored."""
         if self._handlers.pop(fd, None) is not None:
             self._epoll.unregister(fd)
 
     def forget(self, fd: int) -> None:
-        """Like `unwatch`, for a file that is closed right away and that no other process has: the
-        kernel then removes it from epoll."""
+        """Drop the handler for `fd` without calling epoll_ctl.
+
+        Use this only if `fd` is closed immediately and is not shared with another process, so that
+        the kernel removes it from the epoll set.
+        """
         self._handlers.pop(fd, None)
 
     def call_later(self, delay_s: float, run: Callable[[], object]) -> Timer:
-        """Call once, after so many seconds."""
+        """Schedule a callback to run once after `delay_s` seconds."""
         timer = Timer(self, partial(_guarded, run) if self._logs_errors else run)
         heapq.heappush(self._timers, (time.monotonic() + delay_s, next(self._order), timer))
         return timer
 
     def soon(self, run: Callable[[], object]) -> None:
-        """Call once, after the events of this turn."""
+        """Schedule a callback to run once after the current batch of events."""
         self._soon.append(run)
 
     def timer_cancelled(self) -> None:
-        """Called by timers."""
+        """Record a canceled timer, and purge canceled timers if there are too many."""
         self._cancelled += 1
         if self._cancelled > CANCELLED_LIMIT and self._cancelled > len(self._timers) // 2:
             self._timers = [entry for entry in self._timers if entry[2].run is not None]
@@ -114,7 +123,7 @@ class Loop:
             self._cancelled = 0
 
     def stop(self) -> None:
-        """Return from `run` after this turn."""
+        """Make `run` return after the current iteration."""
         self._is_stopped = True
 
     def run(self) -> None:
@@ -133,7 +142,7 @@ class Loop:
                 self._run_due()
 
     def close(self) -> None:
-        """Close the epoll file."""
+        """Close the epoll descriptor."""
         self._epoll.close()
 
     def _timeout_s(self) -> float | None:

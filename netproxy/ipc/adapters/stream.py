@@ -1,4 +1,4 @@
-"""A connected socket with buffers both ways, on the loop of a helper process."""
+"""Buffered sockets and message framing for the helper processes."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from skep.netproxy.ipc.adapters.loop import READABLE, WRITABLE, Loop
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 << 10
-# The most that come with one chunk; Linux allows 253 (SCM_MAX_FD).
+# Maximum number of sockets received with one chunk. Linux allows 253 (SCM_MAX_FD).
 SOCKETS_PER_CHUNK = 128
 
 
 class Stream:
-    """`on_data` is called with everything that was received and not yet removed from the buffer;
-    `on_end` once, when the other side has closed or the connection has failed. Neither is called
-    after `close`. Sockets that come with the data are appended to `sockets`, if given."""
+    """A connected socket with read and write buffers.
+
+    `on_data` is called with all received bytes that have not yet been removed from the buffer.
+    `on_end` is called once, when the peer closes the connection or it fails. Neither is called
+    after `close`. Sockets passed along with the data are appended to `sockets`, if provided.
+    """
 
     def __init__(
         self,
@@ -46,28 +49,28 @@ class Stream:
 
     @property
     def unsent_bytes(self) -> int:
-        """The number of bytes that the other side has yet to take."""
+        """The number of bytes waiting to be sent."""
         return len(self._to_send)
 
     @property
     def is_open(self) -> bool:
-        """Whether it has not been closed on this side."""
+        """Whether the local socket is still open."""
         return self._socket.fileno() >= 0
 
     def write(self, data: bytes) -> None:
-        """Send now, or as soon as there is room. Until then nothing is read."""
+        """Send data, buffering what does not fit. Reading pauses until the buffer is empty."""
         if self.is_open:
             self._to_send += data
             self._send()
 
     def end(self) -> None:
-        """Close once everything is sent."""
+        """Close the stream after all buffered data has been sent."""
         self._is_ending = True
         if not self._to_send:
             self.close()
 
     def close(self) -> None:
-        """Close at once. Idempotent."""
+        """Close the stream immediately. Idempotent."""
         if self.is_open:
             self._loop.unwatch(self._socket.fileno())
             self._socket.close()
@@ -100,7 +103,7 @@ class Stream:
         )
         self._sockets.extend(socket.socket(fileno=fd) for fd in files)
         if flags & socket.MSG_CTRUNC:
-            log.error("sockets=lost why='no more files may be open'")
+            log.error("sockets=lost why='too many open files'")
             return b""
         return data
 
@@ -108,7 +111,7 @@ class Stream:
         try:
             sent = self._socket.send(self._to_send)
         except BlockingIOError:
-            sent = 0  # no room, or still connecting
+            sent = 0  # send buffer is full, or still connecting
         except OSError:
             self._fail()
             return
@@ -127,14 +130,12 @@ class Stream:
             self._on_end()
 
 
-# The format of messages between netproxy and its helper processes.
-#
-# Each message is one frame: its length (4 bytes, big endian), then a msgpack map that names its
-# type.
+# Framing of messages between the netproxy and its helper processes: a 4-byte big-endian length,
+# followed by a msgpack map tagged with the message type.
 
 LENGTH_BYTES = 4
-# A change is one frame, so that no process ever sees half of it. 200,000 endpoints take 16 MiB, the
-# names of as many tasks 6 MB.
+# Each change is a single frame, so no process sees a partial change. 200,000 endpoints take 16 MiB,
+# and the DNS records for as many tasks take 6 MB.
 FRAME_LIMIT_BYTES = 64 << 20
 
 M = TypeVar("M")
@@ -142,22 +143,26 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class FrameError(Exception):
-    """The other side has sent something that is no message of this protocol."""
+    """The peer sent data that is not a valid protocol message."""
 
 
 def pack(message: msgspec.Struct) -> bytes:
-    """One frame."""
+    """Encode a message as one frame."""
     body = _encode(message)
     assert len(body) <= FRAME_LIMIT_BYTES, len(body)
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
 def unpack(buffer: bytearray, decoder: msgspec.msgpack.Decoder[M]) -> Iterator[M]:
-    """Take all complete messages from the front of `buffer`. Raises FrameError."""
+    """Remove and yield all complete messages from the start of `buffer`.
+
+    Raises:
+        FrameError: A frame is too large or cannot be decoded.
+    """
     while len(buffer) >= LENGTH_BYTES:
         end = LENGTH_BYTES + int.from_bytes(buffer[:LENGTH_BYTES], "big")
         if end > LENGTH_BYTES + FRAME_LIMIT_BYTES:
-            raise FrameError(f"a frame of {end} bytes; the limit is {FRAME_LIMIT_BYTES}")
+            raise FrameError(f"frame of {end} bytes exceeds the limit of {FRAME_LIMIT_BYTES}")
         if len(buffer) < end:
             return
         body = bytes(buffer[LENGTH_BYTES:end])

@@ -1,1 +1,1 @@
-"""Pure logic of the node's network: attached tasks and names."""
+"""Pure logic for the node's network: task attachments and DNS names."""

@@ -1,16 +1,16 @@
-"""The names of each network, as they resolve on this node.
+"""Builds the DNS records of each network as they resolve on this node.
 
-A service's name resolves to its virtual address on the network, or in mode dnsrr to its healthy
-tasks; `tasks.<service>` always to the tasks, and `<service>.<slot>` to one of them. An alias
-resolves like its service's name. Names of services take precedence over aliases, and services with
-the same alias are merged.
+A service name resolves to its virtual IP on the network, or to its healthy tasks in dnsrr mode.
+`tasks.<service>` always resolves to the tasks, and `<service>.<slot>` to a single task. An alias
+resolves like the service name. Service names take precedence over aliases, and services that share
+an alias are merged.
 
-Several stacks on one network may each have a service `db`. For a task of a stack, each name means
-that stack's own service first, on any of the task's networks, and also while it has no healthy
-task. So each stack with tasks here has zones of its own, which are looked up before the others.
+Several stacks on one network may each have a service named `db`. A task resolves a name to its own
+stack's service first, on any of its networks, even if that service has no healthy task. Each stack
+with tasks on this node therefore has separate zones, which are searched first.
 
-A task's hostname, and its name with its id, resolve to the task where nothing else has that name:
-many files repeat a service's name as its hostname.
+A task's hostname and `<task name>.<task ID>` resolve to the task only if nothing else has that
+name, because many stack files use the service name as the hostname.
 """
 
 from __future__ import annotations
@@ -30,14 +30,17 @@ from skep.netproxy.core.deltamap import DeltaMap, changed
 from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.dns.core.zones import NetworkZone, Record, key_of, merge
 
-# More than a cluster has tasks; an entry takes some 300 bytes.
+# Exceeds the number of tasks in a cluster. Each entry uses about 300 bytes.
 _TASKS_REMEMBERED = 1 << 17
 
 
 @dataclass(frozen=True, slots=True)
 class _ServiceNames:
-    """The names of one service on one network, by key. No alias of another service may be equal to
-    one of the `titles`. `tasks` have hostnames as well."""
+    """The records of one service on one network, by lookup key.
+
+    `service_names` take precedence over the aliases of other services. `tasks` provides the
+    hostname records.
+    """
 
     own: Mapping[str, Record]
     aliases: Mapping[str, Record]
@@ -46,11 +49,11 @@ class _ServiceNames:
 
     @property
     def keys(self) -> Set[str]:
-        """All names, with aliases."""
+        """All lookup keys, including aliases."""
         return self.own.keys() | self.aliases.keys() if self.aliases else self.own.keys()
 
     def of(self, key: str, *, is_title: bool) -> Iterator[Record]:
-        """The records of a name. `is_title`: it is a service's name, so aliases don't count."""
+        """Yield the records for a key, ignoring aliases if the key is a service name."""
         if key in self.own:
             yield self.own[key]
         if key in self.aliases and not is_title:
@@ -61,8 +64,7 @@ _NO_NAMES = _ServiceNames({}, {}, (), {})
 
 
 class Names:
-    """Builds zones, and only the names that have changed: the cost of a change hardly depends on
-    the number of services."""
+    """Builds zones incrementally, so the cost of a change barely depends on the service count."""
 
     def __init__(self, addressing: Addressing) -> None:
         self._addressing = addressing
@@ -72,12 +74,15 @@ class Names:
     def zones(
         self, snapshot: ClusterSnapshot, stacks: Iterable[tuple[NetworkId, str]] = ()
     ) -> dict[NetworkId, NetworkZone]:
-        """The zones of all networks but the ingress network, which has no names; and those of these
-        stacks on these networks, by `stack_zone`. An unchanged zone stays the same object."""
+        """Return a zone for each network and for each (network, stack) pair in `stacks`.
+
+        Zones are keyed by `stack_zone`. The ingress network has no names and is skipped. An
+        unchanged zone is returned as the same object.
+        """
         touched = changed(self._services, snapshot.services)
         self._services = snapshot.services
         before, self._networks = self._networks, {}
-        for network_id, stack in (*((each, "") for each in snapshot.networks), *stacks):
+        for network_id, stack in (*((item, "") for item in snapshot.networks), *stacks):
             entry = snapshot.networks.get(network_id)
             if entry is None or entry.is_ingress:
                 continue
@@ -87,18 +92,18 @@ class Names:
             if network is None:
                 network = _Network(self._addressing, entry, stack)
                 touched_here = snapshot.services
-            network.update(entry, {each: snapshot.services.get(each) for each in touched_here})
+            network.update(entry, {item: snapshot.services.get(item) for item in touched_here})
             self._networks[key] = network
         return {key: network.zone for key, network in self._networks.items()}
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         for network in self._networks.values():
             network.check_invariants()
 
 
 class _Network:
-    """One network's names, and the services that have them; with a `stack` only its own."""
+    """The records of one network, limited to the services of `stack` if it is set."""
 
     def __init__(self, addressing: Addressing, entry: NetworkEntry, stack: str) -> None:
         self._addressing = addressing
@@ -107,7 +112,7 @@ class _Network:
         self._names: dict[ServiceId, _ServiceNames] = {}
         self._services: dict[str, set[ServiceId]] = {}
         self._titles: Counter[str] = Counter()
-        # The tasks with a hostname, and their addresses. Mostly there is one.
+        # Task IDs and addresses by hostname. There is usually one task per hostname.
         self._hosts: dict[str, tuple[tuple[TaskId, str], ...]] = {}
         self._records: DeltaMap[str, Record] = DeltaMap()
         self.zone = self._zone(entry)
@@ -115,15 +120,15 @@ class _Network:
     def update(
         self, entry: NetworkEntry, changed: Mapping[ServiceId, ServiceEndpoints | None]
     ) -> None:
-        """Replace the names of these services, of which None are gone."""
-        # Without a service, there are at most the names of a stack that was removed.
+        """Update the records of the changed services. None means the service was removed."""
+        # With no services, any remaining records belong to a removed stack.
         touched = set() if self._names else set(self._records)
         for service_id, service in changed.items():
             if self._is_concerned(service_id, service):
                 touched.update(self._replace(service_id, service))
         changes = {key: self._record(key) for key in touched}
         if self._stack and not self._names:
-            # Its last tasks are ending. Their `db` must not become another stack's meanwhile.
+            # The stack's last tasks are stopping. Their `db` must not resolve to another stack.
             changes.update((key, Record(name=key, addresses=())) for key in self._records)
         records = self._records.after(changes)
         subnets = self._addressing.subnets(entry)
@@ -133,8 +138,10 @@ class _Network:
             self.zone = self._zone(entry)
 
     def _is_concerned(self, service_id: ServiceId, service: ServiceEndpoints | None) -> bool:
-        """Whether a service has names here, or had some. Services stay in their stack, although
-        managers of an earlier release don't send it."""
+        """Return whether a service has or had records in this zone.
+
+        A service never leaves its stack, even though managers of older releases omit the stack.
+        """
         is_own = service is not None and service.stack == self._stack
         return not self._stack or is_own or service_id in self._names
 
@@ -147,37 +154,37 @@ class _Network:
         )
 
     def _replace(self, service_id: ServiceId, service: ServiceEndpoints | None) -> Iterable[str]:
-        """Replace a service's names; returns those that have changed."""
+        """Replace a service's records, and return the keys that changed."""
         network_id = self._network_id
         before = self._names.pop(service_id, _NO_NAMES)
-        now = _NO_NAMES
-        places = [] if service is None else service.networks
-        aliases = [p.aliases for p in places if p.network_id == network_id]
+        after = _NO_NAMES
+        attachments = [] if service is None else service.networks
+        aliases = [p.aliases for p in attachments if p.network_id == network_id]
         if service is not None and aliases:
-            now = _names_of(self._addressing, service, network_id, itertools.chain(*aliases))
-            self._names[service_id] = now
-        if now.titles != before.titles:
+            after = _names_of(self._addressing, service, network_id, itertools.chain(*aliases))
+            self._names[service_id] = after
+        if after.titles != before.titles:
             self._titles.subtract(before.titles)
-            self._titles.update(now.titles)
-        for key in before.keys - now.keys:
+            self._titles.update(after.titles)
+        for key in before.keys - after.keys:
             self._services[key].discard(service_id)
-        for key in now.keys - before.keys:
+        for key in after.keys - before.keys:
             self._services.setdefault(key, set()).add(service_id)
         return (
-            *_differing(before.own, now.own),
-            *_differing(before.aliases, now.aliases),
-            *self._replace_hosts(before, now),
+            *_differing(before.own, after.own),
+            *_differing(before.aliases, after.aliases),
+            *self._replace_hosts(before, after),
         )
 
     def _replace_hosts(self, before: _ServiceNames, now: _ServiceNames) -> Iterator[str]:
-        """Replace the hostnames of a service's tasks; returns those that may have changed."""
+        """Replace the hostnames of a service's tasks, and yield the keys that may have changed."""
         old = before.tasks
         changed = [task_id for task_id, task in now.tasks.items() if old.get(task_id) != task]
         for task_id in (*changed, *(old.keys() - now.tasks.keys())):
             for key in host_keys(old[task_id][0]) if task_id in old else ():
-                left = tuple(each for each in self._hosts.pop(key) if each[0] != task_id)
-                if left:
-                    self._hosts[key] = left
+                remaining = tuple(entry for entry in self._hosts.pop(key) if entry[0] != task_id)
+                if remaining:
+                    self._hosts[key] = remaining
                 yield key
         for task_id in changed:
             endpoint, address = now.tasks[task_id]
@@ -186,20 +193,20 @@ class _Network:
                 yield key
 
     def _record(self, key: str) -> Record | None:
-        """The record of a name; None if no service has it any more."""
+        """Return the merged record for a key, or None if no service has that name."""
         is_title = self._titles[key] > 0
         services = sorted(self._services.get(key, ()))
         if not services:
             self._services.pop(key, None)
             del self._titles[key]
-        found = [each for s in services for each in self._names[s].of(key, is_title=is_title)]
-        if not found and key in self._hosts:
+        records = [r for s in services for r in self._names[s].of(key, is_title=is_title)]
+        if not records and key in self._hosts:
             addresses = tuple(dict.fromkeys(address for _, address in sorted(self._hosts[key])))
             return Record(name=key, addresses=addresses, reverse=False)
-        return merge(found).get(key)
+        return merge(records).get(key)
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         titles = Counter(title for names in self._names.values() for title in names.titles)
         assert +self._titles == titles
         services: dict[str, set[ServiceId]] = {}
@@ -209,7 +216,9 @@ class _Network:
         assert self._services == services
         tasks = [task for names in self._names.values() for task in names.tasks.items()]
         hosts = [(key, (i, at)) for i, (e, at) in tasks for key in host_keys(e)]
-        assert sorted(hosts) == sorted((k, each) for k, of in self._hosts.items() for each in of)
+        assert sorted(hosts) == sorted(
+            (k, entry) for k, entries in self._hosts.items() for entry in entries
+        )
         if self._stack and not self._names:
             assert not any(record.addresses for record in self.zone.records.values())
             return
@@ -220,42 +229,48 @@ class _Network:
 def _names_of(
     addressing: Addressing, service: ServiceEndpoints, network_id: NetworkId, aliases: Iterable[str]
 ) -> _ServiceNames:
-    found = [(e, addressing.task(e, network_id)) for e in service.endpoints]
-    tasks = tuple(address for _, address in found if address)
+    endpoints = [(e, addressing.task(e, network_id)) for e in service.endpoints]
+    tasks = tuple(address for _, address in endpoints if address)
     vips = tuple(addressing.vip(v) for v in service.vips if v.network_id == network_id)
-    # A service without an address has a name all the same.
+    # The name exists even if the service has no address.
     is_direct = service.endpoint_mode is EndpointMode.DNSRR
     addresses = tasks if is_direct else vips
     by_name = (
         Record(name=service.name, addresses=addresses, reverse=not is_direct),
         Record(name=f"tasks.{service.name}", addresses=tasks, reverse=False),
     )
-    own = dict(_task_record(e.name, at) for e, at in found if at and e.name)
-    titles = tuple(key_of(each.name) for each in by_name)
+    own = dict(_task_record(e.name, at) for e, at in endpoints if at and e.name)
+    titles = tuple(key_of(item.name) for item in by_name)
     if len(own) < len(tasks) or not own.keys().isdisjoint(titles):
-        # Some names are equal, or missing.
-        own = merge(Record(name=e.name, addresses=(at,)) for e, at in found if at and e.name)
+        # Some names are duplicated or missing.
+        own = merge(Record(name=e.name, addresses=(at,)) for e, at in endpoints if at and e.name)
         own = merge((*by_name, *own.values()))
     else:
         own.update(merge(by_name))
-    others: list[Record] = []
-    for alias in dict.fromkeys(each for each in aliases if each != service.name):
-        others.append(Record(name=alias, addresses=addresses, reverse=False))
-        others.append(Record(name=f"tasks.{alias}", addresses=tasks, reverse=False))
-    return _ServiceNames(own, merge(others), titles, {e.task_id: (e, at) for e, at in found if at})
+    alias_records: list[Record] = []
+    for alias in dict.fromkeys(item for item in aliases if item != service.name):
+        alias_records.append(Record(name=alias, addresses=addresses, reverse=False))
+        alias_records.append(Record(name=f"tasks.{alias}", addresses=tasks, reverse=False))
+    return _ServiceNames(
+        own, merge(alias_records), titles, {e.task_id: (e, at) for e, at in endpoints if at}
+    )
 
 
 def host_keys(endpoint: Endpoint) -> Set[str]:
-    """The keys of a task's hostname, and of its name with its id. Docker's containers have the
-    latter, and `{{.Task.Name}}` stands for it."""
+    """Return the lookup keys for a task's hostname and for `<task name>.<task ID>`.
+
+    The second form is Docker's container name and the value of `{{.Task.Name}}`.
+    """
     hostname = endpoint.hostname or default_hostname(endpoint.task_id)
     return {key_of(hostname), key_of(f"{endpoint.name}.{endpoint.task_id}")}
 
 
 @functools.lru_cache(_TASKS_REMEMBERED)
 def _task_record(name: str, address: str) -> tuple[str, Record]:
-    """A task's own name, as `merge` returns it. Cached, since a change of one task makes all tasks
-    of its service be read again."""
+    """Return the key and record for a task name, in the form that `merge` produces.
+
+    Cached because a change to one task rebuilds the records of all tasks in its service.
+    """
     key = key_of(name)
     return key, Record(name=key, addresses=(address,))
 
@@ -266,33 +281,35 @@ def _differing(before: Mapping[str, Record], now: Mapping[str, Record]) -> Itera
 
 
 def stack_zone(network_id: NetworkId, stack: str) -> NetworkId:
-    """The id of the zone with a stack's own names on a network; without one, the network's."""
+    """Return the ID of a stack's zone on a network, or the network ID if `stack` is empty."""
     return NetworkId(f"{network_id}/{stack}") if stack else network_id
 
 
 def network_of(zone_id: NetworkId) -> tuple[NetworkId, str]:
-    """The network and the stack of a zone; see `stack_zone`."""
+    """Split a zone ID into its network and stack. This is the inverse of `stack_zone`."""
     network_id, _, stack = zone_id.partition("/")
     return NetworkId(network_id), stack
 
 
 def lookup_order(networks: Iterable[NetworkId], stack: str) -> tuple[NetworkId, ...]:
-    """The zones in which names are looked up for a task of this stack on these networks."""
-    found = tuple(networks)
-    return (*(stack_zone(each, stack) for each in found), *found) if stack else found
+    """Return the zones to search, in order, for a task in `stack` on `networks`."""
+    network_ids = tuple(networks)
+    return (*(stack_zone(n, stack) for n in network_ids), *network_ids) if stack else network_ids
 
 
 def lookup(
     zones: Mapping[NetworkId, NetworkZone], order: Iterable[NetworkId], name: str
 ) -> tuple[NetworkId, Record] | None:
-    """The first of these zones that has a name, and its record; None if none has it. A network's
-    name may follow, as for the DNS server."""
+    """Return the first zone in `order` that contains a name, with its record, or None.
+
+    As with the DNS server, the name may be qualified with the network's name.
+    """
     key = key_of(name)
-    here = [(zone_id, zones[zone_id]) for zone_id in order if zone_id in zones]
-    for zone_id, zone in here:
+    ordered = [(zone_id, zones[zone_id]) for zone_id in order if zone_id in zones]
+    for zone_id, zone in ordered:
         if (record := zone.records.get(key)) is not None:
             return zone_id, record
-    for zone_id, zone in here:
+    for zone_id, zone in ordered:
         plain = key.removesuffix(f".{zone.name.lower()}")
         if plain != key and (record := zone.records.get(plain)) is not None:
             return zone_id, record
@@ -302,26 +319,28 @@ def lookup(
 def owners(
     snapshot: ClusterSnapshot, network_id: NetworkId, name: str, stack: str = ""
 ) -> list[tuple[ServiceEndpoints, bool]]:
-    """The services that a name belongs to on a network, and whether it resolves to their virtual
-    address. Only those of `stack`, if there is one."""
-    wanted = name.lower()
-    plain = wanted.removeprefix("tasks.")
+    """Return the services that own a name on a network, and whether it resolves to their VIP.
+
+    If `stack` is set, only that stack's services are considered.
+    """
+    key = name.lower()
+    plain = key.removeprefix("tasks.")
     by_alias, by_host = [], []
-    for service in sorted(snapshot.services.values(), key=lambda each: each.service_id):
-        aliases = [each.aliases for each in service.networks if each.network_id == network_id]
+    for service in sorted(snapshot.services.values(), key=lambda item: item.service_id):
+        aliases = [item.aliases for item in service.networks if item.network_id == network_id]
         if not aliases or (stack and service.stack != stack):
             continue
-        is_vip = plain == wanted and service.endpoint_mode is EndpointMode.VIP
+        is_vip = plain == key and service.endpoint_mode is EndpointMode.VIP
         if plain == service.name.lower():
             return [(service, is_vip)]
-        if wanted in {each.name.lower() for each in service.endpoints}:
+        if key in {item.name.lower() for item in service.endpoints}:
             return [(service, False)]
         if plain in map(str.lower, itertools.chain(*aliases)):
             by_alias.append((service, is_vip))
-        if _has_host(service, wanted):
+        if _has_host(service, key):
             by_host.append((service, False))
     return by_alias or by_host
 
 
 def _has_host(service: ServiceEndpoints, key: str) -> bool:
-    return any(key in host_keys(each) for each in service.endpoints)
+    return any(key in host_keys(endpoint) for endpoint in service.endpoints)

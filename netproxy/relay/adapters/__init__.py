@@ -1,1 +1,1 @@
-"""Code that touches sockets, the clock and the netproxy's control socket."""
+"""Socket, clock and control connection I/O for the relay."""

@@ -1,10 +1,10 @@
-"""Clients that were accepted and are about to be connected to a task.
+"""Holds accepted clients briefly before connecting them to a task.
 
-Most clients speak first, and at once. With their first bytes, a task is connected in fewer steps:
-the packet that ends TCP's handshake carries them, and the successful send shows that the task is
-connected. So clients have two turns of the loop to speak, which is next to nothing on an idle
-worker and no more than the usual wait on a busy one. (After one turn, a third more were still
-silent.) Those that stay silent are then connected as well.
+Most clients send data immediately. Having the first bytes makes connecting cheaper: they are
+carried by the last packet of the TCP handshake, and a successful send confirms the connection.
+Clients therefore get two event loop iterations to send data, which is negligible on an idle worker
+and no more than the usual latency on a busy one. (With one iteration, a third more clients had sent
+nothing.) Clients that send nothing are then connected anyway.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from skep.netproxy.ipc.adapters.loop import ENDED, WATCH_READING, Loop
 from skep.netproxy.relay.adapters import sockets
 from skep.netproxy.relay.core.protocol import Key
 
-# As much as any new socket takes at once. Clients that send more mostly send much more.
+# Any new socket accepts this much at once. Clients that send more usually send much more.
 FIRST_BYTES = 4096
 
 
 class AcceptedClient:
-    """A client that the loop watches. `events` are those that have not been handled yet."""
+    """An accepted client that the loop is watching. `events` holds its unhandled events."""
 
     __slots__ = ("accepted_at", "address", "client", "events", "peer")
 
@@ -37,7 +37,7 @@ class AcceptedClient:
         self.events = 0
 
     def read(self) -> bytes:
-        """The first bytes, if it has spoken. Raises OSError if the client is gone."""
+        """Return the client's first bytes, if any. Raises OSError if the client is gone."""
         if not self.events:
             return b""
         try:
@@ -50,7 +50,7 @@ class AcceptedClient:
 
 
 class AcceptQueue:
-    """Calls `serve` for each client when it has spoken, or after two turns of the loop."""
+    """Calls `serve` for each client once it sends data, or after two loop iterations."""
 
     def __init__(self, loop: Loop, serve: Callable[[AcceptedClient], None]) -> None:
         self._loop = loop
@@ -59,11 +59,11 @@ class AcceptQueue:
         self._are_awaited = False
 
     def __len__(self) -> int:
-        """Clients that are not served yet."""
+        """Return the number of clients still waiting to be served."""
         return len(self._silent)
 
     def add(self, address: Key, client: socket.SocketType, peer: Address) -> None:
-        """Add an accepted client. To be called after a turn's events, see `Loop.soon`."""
+        """Add an accepted client. Call this after the iteration's events; see `Loop.call_soon`."""
         loop, fd = self._loop, client.fileno()
         if not self._are_awaited:
             self._are_awaited = True

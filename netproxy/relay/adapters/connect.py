@@ -1,4 +1,4 @@
-"""Connects clients to tasks that don't accept at once, and those that speak the PROXY protocol."""
+"""The slow connection path: tasks that do not accept immediately, and the PROXY protocol."""
 
 from __future__ import annotations
 
@@ -15,27 +15,30 @@ from skep.netproxy.relay.core.protocol import Start
 from skep.netproxy.relay.core.proxy_protocol import V2_LIMIT_BYTES, ProxyHeaderError, encode, parse
 from skep.netproxy.relay.core.tables import Entry
 
-# Proxies send their header at once.
+# Proxies send the header immediately after connecting.
 PREAMBLE_DEADLINE_S = 5.0
 _WAIT = 0
 
 
 class DialContext(Protocol):
-    """The parts of its worker that a pending connection uses."""
+    """The parts of the relay worker that a pending connection needs."""
 
     loop: Loop
     config: Start
     waiting: set[PendingConnection]
 
     def relay(self, pending: PendingConnection, first: bytes) -> None:
-        """Relay a connection whose `task` is connected now."""
+        """Start relaying a connection once its `task` socket is connected."""
 
     def failed(self, pending: PendingConnection, kind: str, why: str) -> None:
-        """Count and log a failure. The pending connection closes its client itself."""
+        """Count and log a failure. The pending connection closes the client socket itself."""
 
 
 class PendingConnection:
-    """An accepted client until it is relayed or has failed. Owns its sockets until then."""
+    """An accepted client that is not being relayed yet.
+
+    It owns its sockets until it is handed to the relay or fails.
+    """
 
     __slots__ = (
         "_context", "_preamble", "_rest", "_timer", "accepted_at", "client", "counts", "dial",
@@ -57,12 +60,12 @@ class PendingConnection:
         self.counts = counts
         self.is_task_watched = False
         self.peer = peer
-        self.source = peer  # of the client, as the task is to see it
-        self.server: Address | None = None  # what it connected to, if the task is to know
+        self.source = peer  # client address to report to the task
+        self.server: Address | None = None  # original destination, if it must be reported
         self.task: socket.SocketType | None = None
 
     def serve(self, entry: Entry) -> None:
-        """Connect the client to one of these tasks."""
+        """Connect the client to one of the entry's tasks."""
         self.entry = entry
         if entry.listener.accepts_proxy:
             self._read_preamble()
@@ -70,32 +73,32 @@ class PendingConnection:
             self._dial()
 
     def go_on(self, entry: Entry, dial: Dial, step: int, first: bytes) -> None:
-        """Continue a dial that has begun; `first` is sent to the task."""
+        """Resume a dial at `step`. `first` is sent to the task once it is connected."""
         self.entry, self.dial, self._rest = entry, dial, first
         self._go_on(step)
 
     def wait_for(self, entry: Entry, dial: Dial, task: socket.SocketType, first: bytes) -> None:
-        """Continue a dial whose first attempt is pending; `first` is sent to the task."""
+        """Wait for a dial's first attempt. `first` is sent to the task once it is connected."""
         self.entry, self.dial, self.task, self._rest = entry, dial, task, first
         self._wait_for_task(task)
 
     def is_dialling(self) -> bool:
-        """Whether an attempt is pending."""
+        """Return whether a connection attempt is in progress."""
         return self._preamble is None
 
     def withdraw(self) -> None:
-        """Try the next candidate, since the current one was removed."""
+        """Try the next candidate because the current one was removed."""
         self._drop_task()
         self._go_on(self.dial.withdrawn(self._context.loop.now()))
 
     def cut(self) -> None:
-        """Reset the client."""
+        """Reset the client connection."""
         if self._preamble is None:
             self._drop_task()
             self.dial.abandon()
-        self._fail("cut", "the netproxy stops")
+        self._fail("cut", "the netproxy is shutting down")
 
-    # ------------------------------------------------------------------------------ the preamble
+    # ------------------------------------------------------------------------------ PROXY header
 
     def _read_preamble(self) -> None:
         self._preamble = b""
@@ -108,7 +111,7 @@ class PendingConnection:
         try:
             data = self.client.recv(V2_LIMIT_BYTES - len(self._preamble), sockets.DONT_WAIT)
             if not data:
-                raise ConnectionResetError("closed before a whole header")
+                raise ConnectionResetError("connection closed before the PROXY header was complete")
             self._preamble += data
             header = parse(self._preamble)
         except BlockingIOError:
@@ -125,7 +128,9 @@ class PendingConnection:
             self._dial()
 
     def _preamble_is_late(self) -> None:
-        self._fail("no_header", f"no whole header in {PREAMBLE_DEADLINE_S:g} s")
+        self._fail(
+            "no_header", f"no complete PROXY header received within {PREAMBLE_DEADLINE_S:g} s"
+        )
 
     # ------------------------------------------------------------------------------- connecting
 
@@ -181,7 +186,7 @@ class PendingConnection:
         return self.dial.refused(self._context.loop.now(), why)
 
     def _address(self) -> Address:
-        """The candidate's."""
+        """Return the address of the current candidate."""
         assert self.dial.candidate is not None
         return self.dial.candidate.address, self.entry.listener.target
 
@@ -193,7 +198,7 @@ class PendingConnection:
         self.counts.ejections += self.dial.ejections
         self._context.relay(self, first)
 
-    # ---------------------------------------------------------------------------------- ending
+    # --------------------------------------------------------------------------------- cleanup
 
     def _end_waiting(self) -> None:
         self._context.waiting.discard(self)

@@ -1,12 +1,12 @@
 """Relays one connection between two sockets.
 
-Sockets are read into one buffer that the whole process shares, and written at once, so that a
-connection that flows holds no memory of its own. Only what a slow reader doesn't take is kept, at
-most one chunk per direction, and nothing more is read meanwhile: TCP makes the sender wait.
+Data is read into a process-wide buffer and written immediately, so a connection that is not blocked
+holds no memory. Only data that a slow reader has not accepted is buffered, at most one chunk per
+direction. Reading pauses in the meantime, and TCP flow control slows the sender.
 
-Both sockets are watched edge-triggered all the time. An event of a side that must not be read at
-the moment may be ignored, since reading later continues until nothing is left. So a hang-up is
-never taken for the end of data that can still be read.
+Both sockets are always watched edge-triggered. Events on a paused side can be ignored, because
+reading later drains the socket completely. As a result, a hangup is never mistaken for EOF while
+data is still readable.
 """
 
 from __future__ import annotations
@@ -41,19 +41,18 @@ from skep.netproxy.relay.core.pipe import (
 )
 
 _DONT_WAIT = sockets.DONT_WAIT
-# For data that an end is known to follow: the kernel holds it back until the end is passed on, and
-# both travel in one packet.
+# Used when EOF is known to follow, so that the kernel sends the data and the FIN in one packet.
 _MORE_FOLLOWS = _DONT_WAIT | int(socket.MSG_MORE)
-# Per turn of the loop, so that a connection that never pauses doesn't starve the others.
+# Limit per loop iteration, so that a busy connection cannot starve the others.
 CHUNKS_PER_TURN = 4
 _CHUNKS_OF_TURN = tuple(range(CHUNKS_PER_TURN))
-# A direction is bulk when it has moved a mebibyte in pieces of this size or larger.
+# A direction switches to splice after transferring 1 MiB in chunks of at least this size.
 BULK_CHUNK_BYTES = 64 * 1024
 BULK_CHUNKS = 16
 
 
 class End:
-    """One of the two sockets."""
+    """One side of a relayed connection."""
 
     __slots__ = (
         "bit", "bulk_chunks", "conduit", "connection", "fd", "is_hung_up", "other", "side",
@@ -71,31 +70,34 @@ class End:
         self.is_hung_up = False
         self.watches_writing = False
         self.bulk_chunks = 0
-        self.conduit: Conduit | None = None  # moves what is read here
+        self.conduit: Conduit | None = None  # splices the data read from this side
 
     def watch(self, loop: Loop, *, is_watched: bool) -> None:
-        """Handle its events. `is_watched`: the loop watches it already, for both directions."""
+        """Start handling this socket's events.
+
+        `is_watched` means that the loop already watches it for both reading and writing.
+        """
         if is_watched:
             self.watches_writing = True
-            # Earlier events went to another handler; pending ones are reported again.
+            # Earlier events went to another handler. Re-arm to get pending events again.
             loop.hand_over(self.fd, self.pump)
             loop.modify(self.fd, WATCH_BOTH)
         else:
             loop.watch(self.fd, self.pump, WATCH_READING)
 
     def end_writing(self) -> None:
-        """Pass on the end of data. If this side is gone, its next use will show it."""
+        """Propagate EOF to this side. If the peer is gone, the next operation reports it."""
         with contextlib.suppress(OSError):
             self.socket.shutdown(socket.SHUT_WR)
 
     def close(self, loop: Loop, *, is_orderly: bool) -> None:
-        """Close, by a reset unless `is_orderly`."""
+        """Close the socket, with a FIN if `graceful` is set and with an RST otherwise."""
         self.connection = None
         loop.forget(self.fd)
         (sockets.close_orderly if is_orderly else sockets.close_by_reset)(self.socket)
 
     def pump(self, events: int = READABLE) -> None:
-        """Handle events of the socket: read what has come, and send it to the other side."""
+        """Handle the socket's events, forwarding any available data to the other side."""
         connection = self.connection
         if (
             connection is None
@@ -131,8 +133,8 @@ class End:
             if sent < count:
                 connection.stuck(self.other, bytes(buffer[sent:count]))
                 return
-            # A read that doesn't fill the buffer has emptied the socket, and later data has an
-            # event of its own. But a known end is still to be read.
+            # A short read means the socket is drained, and new data triggers a new event. After a
+            # hangup, keep reading until EOF.
             if count >= BULK_CHUNK_BYTES and self._is_bulk(connection):
                 break
             if count < CHUNK_BYTES and not self.is_hung_up:
@@ -140,7 +142,7 @@ class End:
         connection.loop.soon(self.pump)
 
     def _note(self, connection: Connection, events: int) -> bool:
-        """Handle all events but that data has come. Returns whether to read."""
+        """Handle all events except incoming data, and return whether to read."""
         if events & WRITABLE and connection.pipe.deaf & self.other.bit:
             connection.flush(self)
         if not events & ~WRITABLE or self.connection is None:
@@ -153,13 +155,13 @@ class End:
         return True
 
     def _has_nothing(self) -> None:
-        """The socket is empty, and has not ended: an earlier event was of another file."""
+        """Handle an empty read. Any earlier hangup event belonged to a reused descriptor."""
         if self.is_hung_up:
             self.is_hung_up = False
             sockets.push(self.other.socket)
 
     def _is_bulk(self, connection: Connection) -> bool:
-        """Count a large piece. After some of them, the kernel moves the data."""
+        """Count a large chunk, and return whether this direction has switched to splice."""
         self.bulk_chunks += 1
         if self.bulk_chunks < BULK_CHUNKS:
             return False
@@ -167,13 +169,13 @@ class End:
         self.conduit = connection.conduits.take()
         if self.conduit is None:
             return False
-        # Whether a splice waits for a socket depends on the socket's mode.
+        # splice blocks unless the sockets are in non-blocking mode.
         self.socket.setblocking(False)
         self.other.socket.setblocking(False)
         return True
 
     def _pump_bulk(self, connection: Connection, conduit: Conduit) -> None:
-        other = self.other
+        peer = self.other
         for _ in _CHUNKS_OF_TURN:
             try:
                 count = conduit.fill(self.fd)
@@ -188,18 +190,18 @@ class End:
                 return
             connection.received[self.side] += count
             try:
-                is_drained = conduit.drain(other.fd)
+                is_drained = conduit.drain(peer.fd)
             except OSError:
-                connection.broken(other)
+                connection.broken(peer)
                 return
             if not is_drained:
-                connection.held(other)
+                connection.held(peer)
                 return
         connection.loop.soon(self.pump)
 
 
 class Shared:
-    """The common state of a process's connections. `on_end` is called with each closed one."""
+    """State shared by all connections in a process. `on_end` is called when one closes."""
 
     __slots__ = ("buffer", "conduits", "loop", "on_end")
 
@@ -211,8 +213,10 @@ class Shared:
 
 
 class Connection:
-    """Relays between two connected sockets, and owns them. `held` is the task to release in its
-    balancer at the end."""
+    """Relays data between two connected sockets, which it owns.
+
+    `backend` identifies the balancer and task to release when the connection closes.
+    """
 
     __slots__ = (
         "_has_keepalive", "_on_end", "balancer", "buffer", "client", "conduits", "counts", "loop",
@@ -241,18 +245,24 @@ class Connection:
         self.client.other, self.task.other = self.task, self.client
 
     def start(self, first: bytes, *, is_watched: bool) -> None:
-        """Send `first` to the task, then relay. `is_watched`: the loop watches the task's socket
-        already, for both directions."""
+        """Send `first` to the task and start relaying.
+
+        `is_watched` means that the loop already watches the task's socket for both reading and
+        writing.
+        """
         self.client.watch(self.loop, is_watched=False)
         self.task.watch(self.loop, is_watched=is_watched)
         if first:
             self._send_first(first)
-        # Mostly the client has spoken while it was being connected.
+        # The client has usually sent data while the task was being connected.
         self.client.pump()
 
     def go_on(self, events: int, rest: bytes) -> None:
-        """Relay between a client that the loop watches, with these pending events, and a task that
-        was sent all but `rest` of what the client has said."""
+        """Start relaying for a client that the loop already watches.
+
+        `events` are the client's pending events, and `rest` is client data not yet sent to the
+        task.
+        """
         client, task = self.client, self.task
         self.loop.hand_over(client.fd, client.pump)
         self.loop.watch(task.fd, task.pump, WATCH_READING)
@@ -262,7 +272,7 @@ class Connection:
             client.pump(events)
 
     def flush(self, to: End) -> None:
-        """Send what waits for `to`, then resume reading."""
+        """Send the data buffered for `to`, then resume reading."""
         waiting = self.pipe.waiting(to.side)
         if waiting is None:
             self._flush_held(to)
@@ -278,22 +288,22 @@ class Connection:
             to.other.pump()
 
     def stuck(self, to: End, rest: bytes) -> None:
-        """Keep `rest`, which `to` did not take."""
+        """Buffer data that `to` did not accept, and wait for it to become writable."""
         self.pipe.stuck(to.side, rest)
         self._watch_writing(to)
 
     def held(self, to: End) -> None:
-        """`to` did not take everything in its conduit."""
+        """Wait for `to` to become writable, because data remains in its splice pipe."""
         self.pipe.held(to.side)
         self._watch_writing(to)
 
     def buffered_bytes(self) -> int:
-        """The bytes of this connection in memory and in pipes."""
-        conduits = (self.client.conduit, self.task.conduit)
-        return self.pipe.buffered_bytes() + sum(each.held for each in conduits if each is not None)
+        """Return the number of bytes buffered in memory and in splice pipes."""
+        splice_pipes = (self.client.conduit, self.task.conduit)
+        return self.pipe.buffered_bytes() + sum(p.held for p in splice_pipes if p is not None)
 
     def ended(self, source: End) -> None:
-        """`source` has sent everything."""
+        """Handle EOF from `source`."""
         step = self.pipe.ended(source.side)
         if step == END_WRITING:
             source.other.end_writing()
@@ -301,7 +311,9 @@ class Connection:
             self._close(is_orderly=True)
 
     def broken(self, end: End) -> None:
-        """A socket has failed, which must not look like an orderly end."""
+        """Reset the connection after a socket error, so that it does not look like a clean
+        close.
+        """
         self.counts.failed(f"{SIDE_NAMES[end.side]}_reset")
         self.reset()
 
@@ -311,18 +323,18 @@ class Connection:
         self._close(is_orderly=False)
 
     def keep_alive(self) -> None:
-        """Detect from now on a peer that has vanished."""
+        """Enable TCP keepalive on the task's socket to detect a dead peer."""
         if not self._has_keepalive:
             self._has_keepalive = True
             sockets.set_keepalive(self.task.socket)
 
     def _flush_held(self, to: End) -> None:
-        # The event may be late.
-        conduit = to.other.conduit
-        if conduit is None or not self.pipe.is_held(to.side):
+        # The event may be stale.
+        splice_pipe = to.other.conduit
+        if splice_pipe is None or not self.pipe.is_held(to.side):
             return
         try:
-            is_drained = conduit.drain(to.fd)
+            is_drained = splice_pipe.drain(to.fd)
         except OSError:
             self.broken(to)
             return
@@ -340,7 +352,7 @@ class Connection:
         except BlockingIOError:
             sent = 0
         except OSError:
-            return  # The next read shows it.
+            return  # The next read reports the error.
         if sent < len(first):
             self.stuck(self.task, first[sent:])
 
@@ -350,5 +362,5 @@ class Connection:
             if end.conduit is not None:
                 self.conduits.give_back(end.conduit)
                 end.conduit = None
-        del self.client.other, self.task.other  # A cycle would wait for the garbage collector.
+        del self.client.other, self.task.other  # Break the cycle to avoid garbage collection.
         self._on_end(self)

@@ -1,4 +1,4 @@
-"""A worker's end of the control connection to its netproxy."""
+"""The relay worker's end of the control connection to the netproxy."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ log = logging.getLogger("skep.netproxy.relay")
 
 
 class Control:
-    """Executes commands and answers. The loop is stopped when netproxy has closed its end."""
+    """Executes the netproxy's commands, and stops the loop when the netproxy disconnects."""
 
     def __init__(
         self, loop: Loop, connection: socket.socket, on_start: Callable[[Start], Worker]
@@ -38,7 +38,7 @@ class Control:
         self._reported: Report | None = None
 
     def _ended(self) -> None:
-        log.info("worker=ending why='the netproxy is gone'")
+        log.info("worker=ending why='the netproxy disconnected'")
         self._loop.stop()
 
     def _received(self, buffer: bytearray) -> None:
@@ -58,16 +58,18 @@ class Control:
             return
         worker = self._worker
         if worker is None:
-            raise FrameError(f"{type(command).__name__} before Start")
+            raise FrameError(f"received {type(command).__name__} before Start")
         match command:
             case Opened(addresses=addresses):
                 if len(addresses) > len(self._sockets):
-                    raise FrameError(f"{len(addresses)} addresses, {len(self._sockets)} sockets")
+                    raise FrameError(
+                        f"received {len(addresses)} addresses but only {len(self._sockets)} sockets"
+                    )
                 for address in addresses:
                     worker.opened(address, self._sockets.popleft())
             case Apply():
                 applied = worker.apply(command)
-                # First the report, so that the counts are known when the answer arrives.
+                # Report first, so that the counters are current when the response arrives.
                 self._report()
                 self._stream.write(pack(applied))
             case Drain():
@@ -80,7 +82,7 @@ class Control:
 
     def _report(self) -> None:
         assert self._worker is not None
-        # If the netproxy is behind, the next report will do: counts are absolute.
+        # Skip this report if the netproxy is behind. Counters are cumulative, so nothing is lost.
         if not self._stream.unsent_bytes:
             report = self._worker.report()
             if report != self._reported:

@@ -1,8 +1,8 @@
-"""Relays datagrams in a relay worker.
+"""Relays UDP datagrams in a relay worker.
 
-Each flow has a connected socket of its own, by which the kernel keeps the answers and refusals of
-different flows apart. If several workers share a port, the kernel chooses one by both ends'
-addresses, so that a flow stays with its worker.
+Each flow has a dedicated connected socket, so the kernel demultiplexes responses and ICMP errors.
+If several workers share a port, the kernel picks one by source and destination address, so a flow
+always reaches the same worker.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from skep.netproxy.relay.core.datagrams import FLOW_LIMIT, Kept
 from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.tables import Tables
 
-BUFFER_BYTES = 65_536  # more than any datagram has
-# More frequent sweeps would only find idle flows one by one.
+BUFFER_BYTES = 65_536  # larger than any datagram
+# Sweeping more often would expire idle flows one at a time.
 SWEEP_PERIOD_S = 1.0
 
 
 class Datagrams:
-    """All datagram listeners of a worker. Tasks see this node's address `task_source`."""
+    """All UDP listeners of a worker. Tasks see `task_source` as the source address."""
 
     def __init__(
         self,
@@ -42,12 +42,14 @@ class Datagrams:
         self._sweep: Timer | None = None
 
     def __len__(self) -> int:
-        """The number of flows."""
+        """Return the number of flows."""
         return sum(map(len, self._listeners.values()))
 
     def configure(self, listeners: Mapping[Key, socket.socket]) -> None:
-        """Listen on exactly these bound sockets, and own them. A listener that has the same socket
-        as before keeps its flows."""
+        """Replace the listeners with the given bound sockets, and take ownership of them.
+
+        A listener keeps its flows if its socket is unchanged.
+        """
         for key, listener in tuple(self._listeners.items()):
             if listeners.get(key) is not listener.socket:
                 self._listeners.pop(key).close()
@@ -56,38 +58,38 @@ class Datagrams:
                 self._listeners[key] = Upstreams(self._context, key, bound)
 
     def tables_changed(self) -> None:
-        """Send no more datagrams to removed tasks. To be called in the same turn as the change."""
-        for each in self._listeners.values():
-            each.retire()
+        """Stop sending to removed tasks. Call this in the same loop iteration as the change."""
+        for listener in self._listeners.values():
+            listener.retire()
 
     def buffered_bytes(self) -> int:
-        """The bytes in memory for all of them."""
+        """Return the number of bytes buffered for all listeners."""
         return self._context.buffer.nbytes + self._context.kept.size_bytes
 
     def close(self) -> None:
-        """End everything. Idempotent."""
+        """Close all listeners and flows. Idempotent."""
         self.configure({})
         if self._sweep is not None:
             self._sweep.cancel()
             self._sweep = None
 
     def check_invariants(self) -> None:
-        """Called by tests."""
+        """Assert internal consistency. Used by tests."""
         self._context.kept.check_invariants()
-        for each in self._listeners.values():
-            each.check_invariants()
+        for listener in self._listeners.values():
+            listener.check_invariants()
 
     def _arm(self) -> None:
-        """Set a timer that ends idle flows."""
+        """Schedule the next sweep of idle flows."""
         if self._sweep is None:
             flows = self._listeners.values()
-            expiries = [at for each in flows if (at := each.next_expiry()) is not None]
+            expiries = [at for listener in flows if (at := listener.next_expiry()) is not None]
             if expiries:
                 delay_s = max(min(expiries) - self._loop.now(), SWEEP_PERIOD_S)
                 self._sweep = self._loop.call_later(delay_s, self._end_idle)
 
     def _end_idle(self) -> None:
         self._sweep = None
-        for each in self._listeners.values():
-            each.end_idle()
+        for listener in self._listeners.values():
+            listener.end_idle()
         self._arm()

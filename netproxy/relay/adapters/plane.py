@@ -1,7 +1,7 @@
-"""The relay as a node's whole data plane: see `skep.netproxy.core.dataplane.Dataplane`.
+"""The relay data plane; see `skep.netproxy.core.dataplane.Dataplane`.
 
-Tasks share the node's network namespace. Being attached to a network only means that a task can
-resolve its names.
+Tasks share the node's network namespace. Attaching a task to a network only lets it resolve that
+network's names.
 """
 
 from __future__ import annotations
@@ -19,25 +19,28 @@ from skep.netproxy.linux.connections import is_busy, time_connection
 from skep.netproxy.relay.adapters.pool import WORKER, Relay
 from skep.netproxy.relay.core.listeners import ListenerTable
 
-# The port of the DNS server: as root, and otherwise.
+# The DNS server's port, with and without permission to bind privileged ports.
 DNS_PORT, HIGH_DNS_PORT = 53, 5300
 
 
 class _Connections:
-    """Those with tasks of other nodes, which are on this machine: they end with the tasks."""
+    """No-op `Connections`: all nodes share this machine, so connections close with their tasks."""
 
     async def answers(self, node: LostNode, deadline_s: float) -> bool:
         return True
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
-        """See `Connections.reset`."""
+        """Do nothing, because the local kernel closes the connections of exited tasks."""
 
     async def finish(self, node_id: NodeId) -> None:
-        """See `Connections.finish`."""
+        """Do nothing, because no connections were reset."""
 
 
 class RelayPlane:
-    """`block` and `node_number` are those of the loopback plan."""
+    """A data plane that relays all traffic in user space.
+
+    `block` and `node_number` select the node's loopback address ranges.
+    """
 
     name = "relay"
 
@@ -52,7 +55,7 @@ class RelayPlane:
         self._listeners = ListenerTable(config.node_id, config.host, self.addressing.vip)
 
     def dns_address(self, set_number: int) -> tuple[str, int]:
-        """The address of the DNS server for a set of networks, by its number."""
+        """Return the DNS server address for a zone set number."""
         return relay_dns(self._block, self._node_number, set_number), self._dns_port
 
     async def apply(self, snapshot: ClusterSnapshot) -> tuple[str, ...]:
@@ -62,31 +65,31 @@ class RelayPlane:
         return of_all_ports((*problems, *errors), WORKER)
 
     async def attach(self, request: AttachRequest, snapshot: ClusterSnapshot) -> AttachResult:
-        """See `Dataplane.attach`. Only refuses encrypted networks."""
-        own = [snapshot.networks[each.network_id] for each in request.attachments]
-        check_encryption(own, "it is in user space")
+        """Reject encrypted networks. The relay needs no per-task setup."""
+        networks = [snapshot.networks[a.network_id] for a in request.attachments]
+        check_encryption(networks, "the data plane runs in user space")
         return AttachResult()
 
     async def detach(self, task_ids: Iterable[TaskId]) -> None:
-        """See `Dataplane.detach`."""
+        """Do nothing, because tasks have no network resources in this plane."""
 
     async def attached(self) -> frozenset[TaskId]:
         return frozenset()
 
     async def is_busy(self, task_id: TaskId, address: str) -> bool:
-        """See `Dataplane.is_busy`. Tasks are identified by their addresses."""
+        """Return whether the task at `address` has a busy connection."""
         return bool(address) and await is_busy(None, address)
 
     async def probe(
         self, task_id: TaskId | None, address: str, port: int, deadline_s: float
     ) -> int:
-        """See `Dataplane.probe`. Tasks on other nodes of a local cluster are on this machine."""
+        """Time a direct connection to the endpoint, which is always on this machine."""
         return await time_connection(address, port, deadline_s)
 
     async def differences(self) -> tuple[str, ...]:
-        """See `Dataplane.differences`. Only a missing worker makes one."""
+        """Report missing relay workers, the only drift that this plane can have."""
         missing = self._relay.worker_count - len(self._relay.worker_pids)
-        return (f"{ALL_PORTS}: {missing} relay workers don't run",) if missing else ()
+        return (f"{ALL_PORTS}: {missing} relay workers are not running",) if missing else ()
 
     def facts(self) -> tuple[str, ...]:
         relay = self._relay

@@ -1,8 +1,8 @@
-"""The relay: a data plane in user space, which needs no privileges.
+"""Manages the worker processes of the relay, the unprivileged user-space data plane.
 
-Worker processes move the bytes. This module opens the listening sockets and keeps them, sends every
-worker what has changed, and replaces workers that have ended or don't answer. `serve` returns when
-every worker has confirmed, or has ended.
+The workers proxy the traffic. This module owns the listening sockets, sends changes to every
+worker, and replaces workers that exit or stop responding. `serve` returns once every worker has
+acknowledged the change or exited.
 """
 
 from __future__ import annotations
@@ -26,38 +26,39 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# An answer takes a millisecond, or seconds on a machine that is too busy. A worker that needs
-# longer hangs. Its end costs clients their connections.
+# A response takes a millisecond, or seconds on an overloaded machine. A worker that takes longer is
+# considered hung. Killing it drops its clients' connections.
 ANSWER_S = 10.0
-# Python has to start first, perhaps on a machine that is busy starting everything else.
+# Allows for Python's startup on a machine that may be busy starting everything else.
 START_S = 20.0
-# Without changes, workers are probed this often.
+# Interval between liveness probes of the workers.
 PROBE_PERIOD_S = 10.0
-# A worker that has lived for a while is replaced at once; one that dies sooner, after a growing
-# pause.
+# A worker that has run for a while is replaced immediately. One that exits sooner is restarted with
+# exponential backoff.
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
 LIVED_S = 10.0
 DRAIN_POLL_S = 0.01
-# Problems with this prefix concern one worker, and so every listener.
+# Errors with this prefix concern a worker, and therefore affect every listener.
 WORKER = "relay worker "
 
 
 @dataclass(frozen=True, slots=True)
 class RelayConfig:
-    """`connection_limit` is for each of the `workers`; a connection takes two files there. Counts
-    are as old as `report_period_s`. Published ports are open on `host`, which is also the source of
-    connections to tasks; "" in the kernel plane."""
+    """Configuration of the relay."""
 
     node_id: NodeId
     host: str
+    """Address for published ports and source of connections to tasks; "" in the kernel plane."""
     connection_limit: int
+    """Maximum connections per worker. Each uses two file descriptors."""
     workers: int = 1
     report_period_s: float = 1.0
+    """Interval at which workers report their counters."""
 
 
 class Relay:
-    """Must be created on its loop."""
+    """A pool of relay workers. It must be created on the event loop that runs it."""
 
     def __init__(self, env: Env, config: RelayConfig) -> None:
         self.config = config
@@ -72,12 +73,15 @@ class Relay:
         self._is_closing = False
 
     def set_services(self, snapshot: ClusterSnapshot) -> None:
-        """Say which services and nodes there are, before `serve`. That decides which ports are kept
-        free for other programs."""
+        """Update the services and nodes that determine which ports are reserved for other
+        processes.
+
+        Call this before `serve`.
+        """
         self._ports.update(snapshot, self.config.node_id)
 
     async def serve(self, listeners: Sequence[Listener]) -> tuple[str, ...]:
-        """Listen on exactly these. Otherwise like `Dataplane.apply`."""
+        """Replace the listeners and return any errors, with the guarantees of `Dataplane.apply`."""
         if self._is_closing:
             return ()
         errors: list[str] = []
@@ -89,36 +93,36 @@ class Relay:
             for number in range(self.config.workers):
                 self._start(number)
                 self._keepers.append(self._env.spawn(f"relay-{number}", self._keep(number)))
-        # All workers apply it at the same time.
-        asked = [(worker, worker.ask(change)) for worker in self._workers.values()]
+        # All workers apply the change concurrently.
+        pending = [(worker, worker.ask(change)) for worker in self._workers.values()]
         missing = set(range(self.config.workers)) - self._workers.keys()
-        errors += [f"{WORKER}{number} does not run" for number in sorted(missing)]
-        answers = [self._env.spawn("apply", self._answer(*each)) for each in asked]
-        if answers:
-            await asyncio.wait(answers)
-        for answer in answers:
-            errors += answer.result()
-        self.totals.forget(frozenset(each.service_name for each in listeners))
+        errors += [f"{WORKER}{number} is not running" for number in sorted(missing)]
+        waiters = [self._env.spawn("apply", self._answer(*item)) for item in pending]
+        if waiters:
+            await asyncio.wait(waiters)
+        for waiter in waiters:
+            errors += waiter.result()
+        self.totals.forget(frozenset(item.service_name for item in listeners))
         await self._ports.save()
         return tuple(errors)
 
     @property
     def listeners(self) -> tuple[str, ...]:
-        """The addresses that are listened on, sorted."""
+        """The addresses being listened on, sorted."""
         return tuple(sorted(map(_shown, self._sockets.addresses)))
 
     def is_open(self, key: Key) -> bool:
-        """Whether that address is listened on."""
+        """Return whether the relay is listening on an address."""
         return key in self._sockets.addresses
 
     @property
     def worker_count(self) -> int:
-        """How many workers there should be."""
+        """The desired number of workers."""
         return self.config.workers
 
     @property
     def worker_pids(self) -> tuple[int, ...]:
-        """The running workers."""
+        """The PIDs of the running workers."""
         return tuple(worker.pid for worker in self._workers.values())
 
     async def close(self, drain_s: float) -> None:
@@ -128,23 +132,23 @@ class Relay:
         self._is_closing = True
         for worker in self._workers.values():
             worker.control.send(Drain())
-        asked = [(worker, worker.ask(Apply())) for worker in self._workers.values()]
-        for each in asked:
-            await self._answer(*each)
+        pending = [(worker, worker.ask(Apply())) for worker in self._workers.values()]
+        for request in pending:
+            await self._answer(*request)
         for address in self._sockets.addresses:
             self._sockets.close(address)
         while self.totals.connections and self._env.now() < until:
             await self._env.clock.sleep(DRAIN_POLL_S)
         for worker in self._workers.values():
             worker.control.close()
-        for number, keeper in enumerate(self._keepers):
+        for number, supervisor in enumerate(self._keepers):
             if number not in self._workers:
-                keeper.cancel()  # It waits to start another worker.
+                supervisor.cancel()  # It is waiting to restart its worker.
         if self._keepers:
             await asyncio.wait(self._keepers)
 
     def _open_and_close(self, errors: list[str]) -> list[Key]:
-        """Open and close listening sockets as planned; returns the new ones."""
+        """Open and close listening sockets to match the plan, and return the new addresses."""
         for address in self._sockets.addresses:
             if address not in self._plan.listeners:
                 self._sockets.close(address)
@@ -152,27 +156,27 @@ class Relay:
         opened = []
         for address in self._plan.listeners.keys() - set(self._sockets.addresses):
             listener = self._plan.listeners[address]
-            if why := self._open(address, is_shared=listener.is_shared):
-                errors.append(f"{listener.service_name}: port {address.port}: {why}")
+            if reason := self._open(address, is_shared=listener.is_shared):
+                errors.append(f"{listener.service_name}: port {address.port}: {reason}")
             else:
                 opened.append(address)
                 log.info("listener=%s state=open for=%s", _shown(address), listener.service_name)
         return opened
 
     def _open(self, address: Key, *, is_shared: bool) -> str:
-        """Listen on an address; returns why it can't."""
-        if why := self._ports.obstacle(address):
-            return why
+        """Listen on an address. Return the reason for a failure, or "" on success."""
+        if reason := self._ports.obstacle(address):
+            return reason
         try:
             self._sockets.open(address, is_shared=is_shared)
         except OSError as error:
             return self._ports.failed(address, error)
         return ""
 
-    # ------------------------------------------------------------------------------ the workers
+    # ---------------------------------------------------------------------------------- workers
 
     def _start(self, number: int) -> None:
-        """Start a worker, if possible, and send it everything."""
+        """Try to start a worker, and send it the full state."""
         try:
             worker = WorkerProcess(
                 self._env, number, lambda report: self.totals.reported(number, report)
@@ -197,20 +201,20 @@ class Relay:
     async def _answer(
         self, worker: WorkerProcess, asked: asyncio.Future[Answer | None]
     ) -> tuple[str, ...]:
-        """Wait for a worker to apply something, and kill it if it doesn't. Returns errors."""
-        within_s = ANSWER_S if worker.has_answered else START_S
-        why = "has ended"
+        """Wait for a worker to acknowledge a change, killing it on timeout. Return any errors."""
+        timeout_s = ANSWER_S if worker.has_answered else START_S
+        reason = "exited"
         try:
-            if await worker.answer(asked, within_s) is not None:
+            if await worker.answer(asked, timeout_s) is not None:
                 return ()
         except TimeoutError:
-            why = f"gave no answer in {within_s:g} s"
+            reason = f"did not respond within {timeout_s:g} s"
         worker.kill()
         await worker.ended()
-        return (f"{WORKER}{worker.number} {why}, and is restarted",)
+        return (f"{WORKER}{worker.number} {reason}; restarting it",)
 
     async def _keep(self, number: int) -> None:
-        """Keep a worker of this number running."""
+        """Keep worker `number` running, restarting it with backoff."""
         pause_s = FIRST_PAUSE_S
         while not self._is_closing:
             if number not in self._workers:
@@ -219,14 +223,14 @@ class Relay:
             if worker is None:
                 await self._env.clock.sleep(LONGEST_PAUSE_S)
                 continue
-            began_at = self._env.now()
+            started_at = self._env.now()
             status = await self._watch(worker)
             del self._workers[number]
             self.totals.lost(number)
             if self._is_closing:
                 return
-            has_lived = self._env.now() - began_at > LIVED_S
-            pause_s = FIRST_PAUSE_S if has_lived else next_delay(pause_s, LONGEST_PAUSE_S)
+            was_stable = self._env.now() - started_at > LIVED_S
+            pause_s = FIRST_PAUSE_S if was_stable else next_delay(pause_s, LONGEST_PAUSE_S)
             self.restarts += 1
             log.error(
                 "relay_worker=%d state=ended status=%d again_in_s=%g", number, status, pause_s
@@ -234,7 +238,7 @@ class Relay:
             await self._env.clock.sleep(pause_s)
 
     async def _watch(self, worker: WorkerProcess) -> int:
-        """Wait for a worker's end, and kill it when it stops answering. Returns its exit status."""
+        """Wait for a worker to exit, killing it if it stops responding. Return its exit status."""
         lost = worker.control.lost
         while not lost.is_set():
             with contextlib.suppress(TimeoutError):
@@ -242,7 +246,7 @@ class Relay:
             try:
                 await worker.answer(worker.ask(Apply()), ANSWER_S)
             except TimeoutError:
-                log.error("relay_worker=%d state=killed why='no answer'", worker.number)
+                log.error("relay_worker=%d state=killed why='not responding'", worker.number)
                 worker.kill()
                 break
         return await worker.ended()

@@ -1,4 +1,4 @@
-"""One relay worker as netproxy sees it: a process, and the control connection to it."""
+"""The netproxy's handle to a relay worker process and its control connection."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from skep.netproxy.relay.core.protocol import ANSWERS, Answer, Applied, Apply, K
 from skep.runtime.env import Env
 
 EXIT_POLL_S = 0.005
-# A worker ends when its connection is closed. Closing tens of thousands of sockets takes a moment.
+# A worker exits when its connection closes, but may have tens of thousands of sockets to close.
 EXIT_S = 2.0
 
 
 class WorkerProcess:
-    """A running relay worker. The constructor starts it, and raises OSError."""
+    """A running relay worker. The constructor starts it and raises OSError on failure."""
 
     def __init__(self, env: Env, number: int, on_report: Callable[[Report], None]) -> None:
         self.number = number
@@ -42,29 +42,35 @@ class WorkerProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The worker's process ID."""
         return self._process.pid
 
     def send_listeners(self, listeners: Sequence[tuple[Key, socket.socket]]) -> None:
-        """Pass these sockets on."""
+        """Pass listening sockets to the worker."""
         for start in range(0, len(listeners), SOCKETS_PER_CHUNK):
             part = listeners[start : start + SOCKETS_PER_CHUNK]
             opened = Opened(addresses=tuple(address for address, _ in part))
             self.control.send(opened, [listener for _, listener in part])
 
     async def answer(self, asked: asyncio.Future[Answer | None], within_s: float) -> Applied | None:
-        """Wait for the answer to an Apply; None if the process has ended. Raises TimeoutError."""
-        answer = await self._env.clock.within(within_s, asked)
-        assert answer is None or isinstance(answer, Applied), answer
-        return answer
+        """Wait for the response to an `Apply`, or return None if the process has exited.
+
+        Raises:
+            TimeoutError: The worker did not respond within `timeout_s`.
+        """
+        response = await self._env.clock.within(within_s, asked)
+        assert response is None or isinstance(response, Applied), response
+        return response
 
     def ask(self, change: Apply) -> asyncio.Future[Answer | None]:
-        """Send an Apply; see `answer`."""
+        """Send an `Apply` command, and return a future to pass to `wait_for_response`."""
         return self.control.ask(change)
 
     async def ended(self) -> int:
-        """Wait until the process has ended; returns its exit status. It is killed if it doesn't end
-        soon after its connection is closed."""
+        """Wait for the process to exit, and return its exit status.
+
+        The process is killed if it does not exit soon after its connection closes.
+        """
         await self.control.lost.wait()
         until = self._env.now() + EXIT_S
         while (status := self._process.poll()) is None:
@@ -74,7 +80,7 @@ class WorkerProcess:
         return status
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process."""
         self._process.kill()
 
     def _is_report(self, answer: Answer) -> bool:

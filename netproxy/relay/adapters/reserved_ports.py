@@ -1,4 +1,4 @@
-"""Keeps the ports of other programs free while these are away; see `core.reserved_ports`."""
+"""Reserves other processes' ports while they are not running; see `core.reserved_ports`."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 FILE, FORMAT = "held-ports", 1
-# The netproxy that this one replaces has closed its sockets by then, even if it was killed.
+# By this time the previous netproxy's sockets are closed, even if it was killed.
 REPLACED_S = 10.0
 
 
 class SavedPorts(Struct, frozen=True, kw_only=True):
-    """The file."""
+    """The on-disk format of the reserved ports."""
 
     format: int
     ports: tuple[HeldPort, ...] = ()
@@ -36,15 +36,18 @@ _decode = decoder(SavedPorts)
 
 
 class PortKeeper:
-    """Must be created at the start of a netproxy. Its sockets belong to `owner_uid`, if it may
-    give them away."""
+    """Detects ports that other processes use, and persists their reservations.
+
+    Create it when the netproxy starts. The netproxy's sockets are owned by `owner_uid` if it has
+    permission to change their owner.
+    """
 
     def __init__(self, env: Env, owner_uid: int, file: str = FILE) -> None:
         self._env = env
         self._file = file
         self._began_at = env.now()
         self._owner_uid = owner_uid if _may_give(owner_uid) else None
-        # Without a readable record, programs that hold their ports now are noticed again.
+        # If the file is unreadable, processes that currently hold ports are detected again.
         saved = quarantine.load(env.disk, file, _decode)
         self._held = HeldPorts(() if saved is None else saved.ports)
 
@@ -55,24 +58,24 @@ class PortKeeper:
         self._held.keep(used, given)
 
     def look(self, key: Key) -> str:
-        """Like `obstacle`, for an address at which a program of Skep is about to listen."""
+        """Scan an address that Skep is about to listen on, then return `conflict` for it."""
         self._held.add(key, self._others(key))
         return self.obstacle(key)
 
     def obstacle(self, key: Key) -> str:
-        """Why an address is left to another program; "" if it may be listened on."""
+        """Return why an address is reserved for another process, or "" if it is available."""
         if not self._held.is_held(key):
             return ""
         return PORT_IN_USE if self._others(key) else PORT_KEPT
 
     def failed(self, key: Key, error: OSError) -> str:
-        """An address could not be listened on; returns why, for a person."""
+        """Record a failure to listen on an address, and return a human-readable reason."""
         if error.errno == errno.EADDRINUSE:
             self._held.add(key, self._others(key))
         return self.obstacle(key) or error.strerror or str(error)
 
     async def save(self) -> None:
-        """Write the ports to disk, if they have changed."""
+        """Write the reserved ports to disk if they changed."""
         if self._held.is_saved:
             return
         saved = SavedPorts(format=FORMAT, ports=self._held.ports)
@@ -84,7 +87,7 @@ class PortKeeper:
             self._held.is_saved = True
 
     def _others(self, key: Key) -> list[str]:
-        """Where programs but netproxy listen that may keep others from an address."""
+        """Return the host addresses at which other processes' sockets conflict with `key`."""
         try:
             holders = port_holders(key.port, key.protocol)
         except (OSError, ValueError) as error:
@@ -93,13 +96,13 @@ class PortKeeper:
         own_uid = self._owner_uid
         if own_uid is None and self._env.now() < self._began_at + REPLACED_S:
             own_uid = os.geteuid()
-        hosts = [each.host for each in holders if each.uid != own_uid]
+        hosts = [holder.host for holder in holders if holder.uid != own_uid]
         anywhere = (ANY_HOST, ANY_HOST_6)
         return [host for host in hosts if key.host in anywhere or host in (key.host, *anywhere)]
 
 
 def _may_give(uid: int) -> bool:
-    with socket.socket() as tried, contextlib.suppress(OSError):
-        os.fchown(tried.fileno(), uid, -1)
+    with socket.socket() as sock, contextlib.suppress(OSError):
+        os.fchown(sock.fileno(), uid, -1)
         return True
     return False

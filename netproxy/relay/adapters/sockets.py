@@ -1,12 +1,12 @@
-"""The socket calls of the relay workers.
+"""Low-level socket operations for the relay workers.
 
-Every socket is set to be closed by a reset from the start (accepted ones inherit it), and set back
-only for an orderly end. So when this process is killed, the kernel resets all connections; with a
-FIN, half an answer would look like a complete one.
+Every socket is configured to close with an RST (accepted sockets inherit this), and is switched
+back only for a graceful close. If the process is killed, the kernel therefore resets all
+connections; a FIN would make a partial response look complete.
 
-The sockets are those of `_socket`, without the standard library's wrapper: a connection takes about
-twenty system calls, and each one counts. Accepted sockets are in blocking mode, which saves another
-call; every read and write asks not to wait.
+Sockets are raw `_socket` objects without the standard library's wrapper, because a connection takes
+about twenty system calls and each one counts. Accepted sockets stay in blocking mode, which saves
+another call, and every read and write passes MSG_DONTWAIT.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ import struct
 from skep.domain.address import Address
 
 DONT_WAIT = socket.MSG_DONTWAIT
-# As many as the kernel's own default (net.core.somaxconn); a burst waits there, not in Python.
+# The kernel's default net.core.somaxconn. Bursts queue in the kernel rather than in Python.
 BACKLOG = 4096
 _Socket = socket.SocketType
 _BY_RESET = struct.pack("ii", 1, 0)
-# The standard library's setsockopt takes three times as long for a structure as for a number: a
-# twentieth of what a connection costs. By ctypes, with constant structures, it doesn't.
+# The standard library's setsockopt is three times slower for a struct than for an integer, which
+# adds 5% to the cost of a connection. Using ctypes with preallocated structs avoids that.
 _libc_setsockopt = ctypes.PyDLL(None).setsockopt
 _LINGERS = (ctypes.create_string_buffer(_BY_RESET, 8), ctypes.create_string_buffer(8))
 _RESET_AT, _ORDERLY_AT = (ctypes.c_void_p(ctypes.addressof(each)) for each in _LINGERS)
@@ -36,12 +36,12 @@ _INET, _INET6 = int(socket.AF_INET), int(socket.AF_INET6)
 _TCP, _IP, _SOL = int(socket.IPPROTO_TCP), int(socket.IPPROTO_IP), int(socket.SOL_SOCKET)
 _NODELAY, _LINGER = int(socket.TCP_NODELAY), int(socket.SO_LINGER)
 _QUICKACK = int(socket.TCP_QUICKACK)
-# Linux assigns the port of a bound source address only on connect, so that ports don't run out.
+# Defers choosing the source port until connect, which avoids running out of ephemeral ports.
 _IP_BIND_ADDRESS_NO_PORT = 24
 _IN_PROGRESS, _IS_CONNECTED = errno.EINPROGRESS, errno.EISCONN
 _MAY_CONNECT = frozenset((0, errno.EISCONN, errno.EALREADY, errno.EINPROGRESS))
-# A peer that has vanished is detected within two minutes. Idle peers answer keepalives, so no live
-# connection is closed.
+# Detects a dead peer within two minutes. Idle peers respond to keepalives, so live connections are
+# never closed.
 KEEPALIVE_IDLE_S = 60
 _KEEPALIVE = (
     (_TCP, int(socket.TCP_KEEPIDLE), KEEPALIVE_IDLE_S),
@@ -59,25 +59,29 @@ def set_inherited(listener: socket.SocketType) -> None:
 
 
 def set_keepalive(of: socket.SocketType) -> None:
-    """Detect a peer that has vanished."""
+    """Enable TCP keepalive to detect a dead peer."""
     for level, option, value in _KEEPALIVE:
         of.setsockopt(level, option, value)
 
 
 def accept(listener: socket.SocketType) -> tuple[socket.SocketType, Address]:
-    """Accept a client, in blocking mode. Raises OSError."""
+    """Accept a client and return its blocking socket and address. Raises OSError on failure."""
     fd, peer = listener._accept()  # type: ignore[attr-defined]
     return _Socket(_INET if len(peer) == 2 else _INET6, _STREAM, 0, fd), peer[:2]
 
 
 def begin_connect(address: Address, source: str) -> tuple[socket.SocketType, bool]:
-    """Begin to connect; returns the socket and whether it is connected already. Raises OSError."""
+    """Start connecting, and return the socket and whether it is already connected.
+
+    Raises:
+        OSError: The connection failed immediately.
+    """
     connecting = _fresh()
     try:
         result = _connect(connecting, address, source)
         if result == _IN_PROGRESS:
-            # On one machine it is mostly connected by now. A second call shows that, and saves a
-            # turn of the loop.
+            # A local connection is usually established by now. Checking with a second call saves a
+            # loop iteration.
             result = connecting.connect_ex(address)
         _check(result)
     except BaseException:
@@ -89,9 +93,10 @@ def begin_connect(address: Address, source: str) -> tuple[socket.SocketType, boo
 def connect_with(
     address: Address, source: str, first: bytes
 ) -> tuple[socket.SocketType, int | None]:
-    """Like `begin_connect`, but returns how much of `first` was sent; None if it isn't connected.
+    """Start connecting and try to send `first`, returning the socket and the bytes sent.
 
-    The caller must send `first` then, since the last packet of the handshake waits for data.
+    The count is None if the socket is not connected yet. The caller must then send `first`, because
+    the last packet of the handshake is delayed until there is data.
     """
     connecting = _fresh()
     try:
@@ -107,25 +112,25 @@ def connect_with(
 
 
 def is_connected(connecting: socket.SocketType, address: Address) -> bool:
-    """Whether a pending connect has succeeded. Raises OSError if it has failed."""
+    """Return whether a pending connect has succeeded. Raises OSError if it has failed."""
     result = connecting.connect_ex(address)
     _check(result)
     return result == 0 or result == _IS_CONNECTED
 
 
 def push(connected: socket.SocketType) -> None:
-    """Send data that was held back for more to follow. Errors show at the next use."""
+    """Flush data that MSG_MORE held back. Errors are reported by the next operation."""
     with contextlib.suppress(OSError):
         connected.setsockopt(_TCP, _NODELAY, 1)
 
 
 def close_by_reset(connected: socket.SocketType) -> None:
-    """Close with RST, as all sockets of the relay do by default."""
+    """Close with an RST, which is the default for all relay sockets."""
     connected.close()
 
 
 def close_orderly(connected: socket.SocketType) -> None:
-    """Close with FIN, after everything that was written."""
+    """Close with a FIN after all written data has been sent."""
     _libc_setsockopt(connected.fileno(), _SOL, _LINGER, _ORDERLY_AT, 8)
     connected.close()
 
@@ -138,7 +143,7 @@ def _fresh() -> socket.SocketType:
 
 
 def _connect(connecting: socket.SocketType, address: Address, source: str) -> int:
-    # The kernel chooses 127.0.0.1 by itself, which saves two calls.
+    # The kernel picks 127.0.0.1 by default, so skipping the bind saves two calls.
     if source not in ("", "127.0.0.1"):
         connecting.setsockopt(_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
         connecting.bind((source, 0))

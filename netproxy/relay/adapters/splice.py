@@ -1,7 +1,7 @@
-"""Moves bulk data between two sockets without copying it, through a pipe in the kernel.
+"""Zero-copy transfer of bulk data between two sockets, using splice and a kernel pipe.
 
-On loopback this takes a third less processor time per byte than reading and sending. A pipe takes
-two more files, so only directions that have moved much data in large pieces get one.
+On loopback this uses a third less CPU time per byte than recv and send. A pipe needs two more file
+descriptors, so it is used only for directions that have transferred a lot of data in large chunks.
 """
 
 from __future__ import annotations
@@ -13,33 +13,43 @@ import os
 from skep.netproxy.relay.core.pipe import CHUNK_BYTES
 
 _FLAGS = os.SPLICE_F_NONBLOCK | os.SPLICE_F_MOVE
-# Unused pipes that are kept. Making one costs as much as moving 100 KB.
+# Maximum number of idle pipes in the pool. Creating one costs as much as transferring 100 KB.
 SPARE_LIMIT = 16
 
 
 class Conduit:
-    """One pipe with `held` bytes in it. It is only filled when it is empty, so that a blocked fill
-    means that the socket is empty."""
+    """A kernel pipe that currently contains `held` bytes.
+
+    It is filled only when empty, so a fill that would block means that the socket has no data.
+    """
 
     __slots__ = ("_in", "_out", "held")
 
     def __init__(self) -> None:
-        """Raises OSError where no more files may be open."""
+        """Create the pipe. Raises OSError if the open file limit has been reached."""
         self._out, self._in = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self.held = 0
-        # Users other than root may have few large pipes.
+        # Unprivileged users are limited to a few large pipes.
         with contextlib.suppress(OSError):
             fcntl.fcntl(self._in, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
 
     def fill(self, source: int) -> int:
-        """Read from a socket; returns how much, 0 at its end. Raises OSError, BlockingIOError if
-        nothing has come."""
+        """Splice from a socket into the pipe, and return the byte count (0 at EOF).
+
+        Raises:
+            BlockingIOError: No data is available.
+            OSError: The socket failed.
+        """
         assert not self.held
         self.held = os.splice(source, self._in, CHUNK_BYTES, flags=_FLAGS)
         return self.held
 
     def drain(self, sink: int) -> bool:
-        """Write to a socket; returns whether it took everything. Raises OSError."""
+        """Splice from the pipe into a socket, and return whether the pipe is now empty.
+
+        Raises:
+            OSError: The socket failed.
+        """
         try:
             self.held -= os.splice(self._out, sink, self.held, flags=_FLAGS)
         except BlockingIOError:
@@ -47,19 +57,19 @@ class Conduit:
         return not self.held
 
     def close(self) -> None:
-        """Close the pipe, and drop its data."""
+        """Close the pipe and discard its data."""
         os.close(self._in)
         os.close(self._out)
 
 
 class Conduits:
-    """A process's unused pipes."""
+    """A per-process pool of idle splice pipes."""
 
     def __init__(self) -> None:
         self._spare: list[Conduit] = []
 
     def take(self) -> Conduit | None:
-        """An empty pipe; None if no more files may be open."""
+        """Return an empty pipe, or None if the open file limit has been reached."""
         if self._spare:
             return self._spare.pop()
         try:
@@ -68,7 +78,7 @@ class Conduits:
             return None
 
     def give_back(self, conduit: Conduit) -> None:
-        """Take back a pipe."""
+        """Return a pipe to the pool, or close it if it contains data or the pool is full."""
         if conduit.held or len(self._spare) >= SPARE_LIMIT:
             conduit.close()
         else:

@@ -1,4 +1,4 @@
-"""Non-blocking socket calls for datagrams."""
+"""Non-blocking UDP socket operations."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 from skep.domain.address import Address
 
-# A sockaddr as Python has it: (host, port), for IPv6 also the flow and the scope.
+# A Python socket address: (host, port), plus the flow info and scope ID for IPv6.
 SockAddr = tuple[Any, ...]
 Ancillary = tuple[tuple[int, int, bytes], ...]
 
-# Nothing receives datagrams there, says ICMP or the routing table.
+# Errors from ICMP or the routing table that mean the destination is unreachable.
 GONE = frozenset(
     (errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EPERM)
 )
-# Python has no names for these of Linux.
+# Linux constants that Python does not define.
 _IP_PKTINFO = 8
 _IPV6_RECVPKTINFO, _IPV6_PKTINFO = 49, 50
 _INFO4, _INFO6 = struct.Struct("=i4s4s"), struct.Struct("=16si")
@@ -25,21 +25,24 @@ _ANCILLARY_BYTES = 128
 
 
 class Client(NamedTuple):
-    """The sender of a datagram, and the control data that makes an answer come from the datagram's
-    destination; () if the socket has only one address."""
+    """The sender of a datagram.
+
+    `reply_ancillary` is the control data that sets a response's source to the datagram's
+    destination address. It is empty if the socket is bound to a single address.
+    """
 
     address: SockAddr
     answer_with: Ancillary
 
 
 class ListenerSocket:
-    """A bound socket that answers from the address that was asked. Owns the socket."""
+    """Owns a bound UDP socket and responds from the address that the client sent to."""
 
     def __init__(self, bound: socket.socket) -> None:
         bound.setblocking(False)
         self.socket = bound
-        # A socket for all addresses would answer from the one that the route prefers, which clients
-        # don't accept. So the kernel reports each datagram's destination.
+        # A wildcard socket would respond from the route's preferred source address, which clients
+        # reject. Have the kernel report each datagram's destination instead.
         self._is_for_all = bound.getsockname()[0] in ("0.0.0.0", "::")
         if self._is_for_all:
             if bound.family == socket.AF_INET6:
@@ -48,11 +51,16 @@ class ListenerSocket:
                 bound.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
     def fileno(self) -> int:
-        """Of the socket; -1 once closed."""
+        """Return the socket's file descriptor, or -1 if it is closed."""
         return self.socket.fileno()
 
     def receive_into(self, buffer: memoryview) -> tuple[int, Client]:
-        """The next datagram's size and sender. Raises OSError, BlockingIOError if none has come."""
+        """Receive a datagram into `buffer`, and return its size and sender.
+
+        Raises:
+            BlockingIOError: No datagram is available.
+            OSError: The socket reported an error.
+        """
         if not self._is_for_all:
             count, address = self.socket.recvfrom_into(buffer)
             return count, Client(address, ())
@@ -60,20 +68,25 @@ class ListenerSocket:
         return count, Client(address, _answer_with(ancillary))
 
     def send(self, payload: memoryview, client: Client) -> None:
-        """Raises OSError."""
+        """Send a datagram to a client. Raises OSError on failure."""
         if client.answer_with:
             self.socket.sendmsg((payload,), client.answer_with, 0, client.address)
         else:
             self.socket.sendto(payload, client.address)
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the socket. Idempotent."""
         self.socket.close()
 
 
 def connect(address: Address, source: str) -> socket.socket:
-    """A socket for datagrams from and to a task's `address`, which reports ICMP's refusals. It has
-    this node's address `source`, or one that the kernel chooses. Raises OSError."""
+    """Return a UDP socket connected to a task, so that it reports ICMP errors.
+
+    The socket is bound to `source`, or to an address that the kernel chooses if `source` is empty.
+
+    Raises:
+        OSError: The socket could not be created, bound or connected.
+    """
     connected = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         connected.setblocking(False)
@@ -93,7 +106,7 @@ def _answer_with(ancillary: list[tuple[int, int, bytes]]) -> Ancillary:
             return ((level, kind, _INFO4.pack(0, local, bytes(4))),)
         if (level, kind) == (socket.IPPROTO_IPV6, _IPV6_PKTINFO):
             local, interface = _INFO6.unpack_from(data)
-            # Only link-local addresses need their interface.
+            # Only link-local addresses need an interface index.
             is_link_local = local[0] == 0xFE and local[1] & 0xC0 == 0x80
             return ((level, kind, _INFO6.pack(local, interface if is_link_local else 0)),)
     return ()

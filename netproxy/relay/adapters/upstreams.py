@@ -1,10 +1,10 @@
-"""The datagram flows of one listener, and the socket that each has to its task.
+"""The UDP flows of one listener, each with a socket to its task.
 
-A flow's socket is connected, so that the kernel passes on no stranger's datagrams and reports
-refusals (ICMP). It reports them at the next call on the socket, whatever that is.
+A flow's socket is connected, so the kernel filters out datagrams from other senders and reports
+ICMP errors. An error is reported by the next call on the socket, whichever call that is.
 
-Nothing is queued: what a socket doesn't take at once is dropped, as by a router. Every loss is
-counted by its kind in `Counts.errors`.
+Nothing is queued: like a router, the relay drops any datagram that it cannot send immediately.
+Every drop is counted by kind in `Counts.errors`.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.tables import Tables
 
 WAY = "ingress_udp"
-"""The way in, as a label of metrics."""
-# Read per turn of the loop from one socket, so that a flood to one port starves no other.
+"""Value of the "way" metric label for UDP traffic."""
+# Limit per socket and loop iteration, so that a flood on one port cannot starve the others.
 READS_PER_TURN = 64
-# Attempts to create a socket, which fails without a route, before the datagram is dropped.
+# Attempts to create a socket (which fails if there is no route) before dropping the datagram.
 TRIES = 3
 
 
 class DatagramContext(NamedTuple):
-    """The listeners' common state. Datagrams to tasks come from this node's `task_source`."""
+    """State shared by all UDP listeners. `task_source` is the source address toward tasks."""
 
     loop: Loop
     task_source: str
@@ -54,7 +54,7 @@ class _Upstream(NamedTuple):
 
 
 class Upstreams:
-    """The flows of the listener `key`, whose socket is `bound`. Owns all their sockets."""
+    """The flows of one UDP listener. It owns the `bound` socket and all flow sockets."""
 
     def __init__(self, context: DatagramContext, key: Key, bound: socket.socket) -> None:
         self.socket = bound
@@ -70,26 +70,26 @@ class Upstreams:
 
     def retire(self) -> None:
         entry = self._context.tables.at(self._key)
-        named = frozenset(() if entry is None else entry.balancer.candidates)
-        self._flows.retire(lambda flow: flow.candidate in named)
+        current = frozenset(() if entry is None else entry.balancer.candidates)
+        self._flows.retire(lambda flow: flow.candidate in current)
 
     def next_expiry(self) -> float | None:
         return self._flows.next_expiry()
 
     def end_idle(self) -> None:
-        """End flows that have been idle for too long."""
+        """Close flows that have been idle for too long."""
         for flow in self._flows.expired(self._context.loop.now()):
             self._end(flow)
 
     def close(self) -> None:
-        """Stop listening, and end all flows."""
+        """Stop listening and close all flows."""
         self._context.loop.unwatch(self.socket.fileno())
         self._listening.close()
         for flow in self._flows.all():
             self._end(flow)
 
     def check_invariants(self) -> None:
-        """Called by tests."""
+        """Assert internal consistency. Used by tests."""
         self._flows.check_invariants()
         assert set(self._flows.all()) == set(self._upstreams)
 
@@ -98,7 +98,7 @@ class Upstreams:
             try:
                 count, client = self._listening.receive_into(self._context.buffer)
             except OSError:
-                return  # nothing is left, or an earlier answer has failed
+                return  # No more datagrams, or an error caused by an earlier response.
             self._deliver(client, self._context.buffer[:count])
 
     def _deliver(self, client: Client, payload: memoryview) -> None:
@@ -119,9 +119,9 @@ class Upstreams:
         if flow is None:
             return None
         counts = self._context.counts.of(entry.listener.service_name, WAY)
-        to = flow.candidate.address, entry.listener.target
+        address = flow.candidate.address, entry.listener.target
         try:
-            connected = udp.connect(to, self._context.task_source)
+            connected = udp.connect(address, self._context.task_source)
         except OSError as error:
             return self._not_connected(flow, tried, counts, error)
         self._upstreams[flow] = _Upstream(counts, connected)
@@ -140,7 +140,8 @@ class Upstreams:
             return self._open(flow.key, (*tried, flow.candidate.task_id))
         self._flows.end(flow)
         if len(self._flows):
-            self._evict()  # mostly for want of files, which the next client needs
+            # The usual cause is a lack of file descriptors, so free one for the next client.
+            self._evict()
         return None
 
     def _send(self, flow: Flow[Client], payload: memoryview, is_retried: bool) -> None:
@@ -151,7 +152,7 @@ class Upstreams:
             if error.errno in udp.GONE:
                 if error.errno != errno.ECONNREFUSED:
                     self._context.kept.take(flow)
-                # ICMP refused the datagram before this one, which wasn't sent.
+                # The ICMP error is for the previous datagram; this one was not sent.
                 self._refused(flow)
                 self._send_elsewhere(flow, payload, is_retried)
             else:
@@ -161,25 +162,25 @@ class Upstreams:
         self._context.kept.put(flow, bytes(payload))
 
     def _refused(self, flow: Flow[Client]) -> None:
-        """The task refuses what was sent last."""
-        kept = self._context.kept.take(flow)
+        """Handle the task refusing the last datagram, and resend it to another task."""
+        last_datagram = self._context.kept.take(flow)
         counts = self._upstreams[flow].counts
         counts.failed("task_refused")
         counts.ejections += self._flows.refuse(self._context.loop.now(), flow)
         self._close(flow)
-        if kept is not None:
-            self._send_elsewhere(flow, memoryview(kept), flow.is_retried)
+        if last_datagram is not None:
+            self._send_elsewhere(flow, memoryview(last_datagram), flow.is_retried)
 
     def _send_elsewhere(self, flow: Flow[Client], payload: memoryview, is_retried: bool) -> None:
-        """Send what a flow that has ended was to carry."""
-        other = None
+        """Resend a closed flow's datagram to another task, unless it was already retried."""
+        replacement = None
         if not is_retried:
             now, tried = self._context.loop.now(), (flow.candidate.task_id,)
-            other = self._flows.find(now, flow.key) or self._open(flow.key, tried)
-        if other is None:
+            replacement = self._flows.find(now, flow.key) or self._open(flow.key, tried)
+        if replacement is None:
             self._lose("undeliverable")
         else:
-            self._send(other, payload, is_retried=True)
+            self._send(replacement, payload, is_retried=True)
 
     def _lose(self, kind: str) -> None:
         entry = self._context.tables.at(self._key)
@@ -189,7 +190,7 @@ class Upstreams:
     def _task_readable(self, flow: Flow[Client], _: int) -> None:
         upstream = self._upstreams.get(flow)
         if upstream is None:
-            return  # ended in this turn of the loop
+            return  # The flow was closed in this loop iteration.
         buffer = self._context.buffer
         for _ in range(READS_PER_TURN):
             try:

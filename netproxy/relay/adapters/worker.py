@@ -1,11 +1,11 @@
-"""One relay worker: accepts clients, connects them to tasks, and relays.
+"""A relay worker, which accepts clients, connects them to tasks, and relays their data.
 
-An Apply replaces everything that decides about new connections at once. Pending attempts to removed
-tasks are ended at the same time, and their clients connected to other tasks. So when the Applied is
-sent, no new connection can reach a removed task.
+An `Apply` atomically replaces all state that affects new connections. Pending attempts to removed
+tasks are canceled at the same time, and their clients are connected to other tasks. Once `Applied`
+is sent, no new connection can reach a removed task.
 
-Updates never close open connections, not even those to a removed service: its tasks are asked to
-stop, and finish their answers. The connections end with them.
+Updates never close established connections, even to a removed service. Its tasks are told to stop
+and can finish their responses, and the connections close when the tasks exit.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from skep.netproxy.relay.core.tables import Entry, Tables
 
 log = logging.getLogger("skep.netproxy.relay")
 
-# Per turn of the loop, so that many new clients don't starve open connections.
+# Limit per loop iteration, so that a burst of new clients cannot starve open connections.
 ACCEPTS_PER_TURN = 64
-# After an accept failed for want of files or memory. Clients wait in the kernel meanwhile.
+# Pause after accept fails for lack of descriptors or memory. Clients wait in the kernel's backlog.
 ACCEPT_PAUSE_S = 0.1
-# One log line per service and kind of failure in this time, since a service without tasks may have
-# many clients. Metrics count all failures.
+# Log at most one line per service and failure kind in this period, because a service with no tasks
+# may have many clients. Metrics still count every failure.
 NOTE_PERIOD_S = 1.0
 NOTE_LIMIT = 1024
-# Connections to tasks get their keepalive at about this age, before its first probe would be due.
-# Most have ended by then.
+# Keepalive is enabled on task connections at about this age, before the first probe would be due.
+# Most connections have closed by then.
 KEEPALIVE_PERIOD_S = sockets.KEEPALIVE_IDLE_S / 4
 
 
 class Worker:
-    """See `skep.netproxy.relay.core.protocol` for what it does."""
+    """Executes the commands in `skep.netproxy.relay.core.protocol` and relays connections."""
 
     def __init__(self, loop: Loop, config: Start) -> None:
         self.loop = loop
@@ -65,12 +65,12 @@ class Worker:
     # ---------------------------------------------------------------------------- commands
 
     def opened(self, address: Key, listener: socket.socket) -> None:
-        """Take a listening socket, which is used from the next Apply on."""
+        """Take ownership of a listening socket, which becomes active with the next `Apply`."""
         self._close_listener(address)
         self._opened[address] = listener
 
     def apply(self, wanted: Apply) -> Applied:
-        """Apply a change as a whole."""
+        """Apply a change atomically."""
         self._tables.update(wanted.changed, wanted.removed)
         for address in wanted.removed:
             self._close_listener(address)
@@ -81,20 +81,20 @@ class Worker:
             if address.protocol != UDP and address not in self._watched:
                 self._watched.add(address)
                 self._watch(address, listener)
-        bound = {key: each for key, each in self._opened.items() if key.protocol == UDP}
-        self._datagrams.configure(bound)  # It closes removed ones.
+        bound = {key: sock for key, sock in self._opened.items() if key.protocol == UDP}
+        self._datagrams.configure(bound)  # This also closes removed listeners.
         if wanted.changed or wanted.removed:
             self._datagrams.tables_changed()
         return Applied()
 
     def drain(self) -> None:
-        """Accept no more connections."""
+        """Stop accepting connections."""
         for address in tuple(self._opened):
             self._close_listener(address)
         self._datagrams.close()
 
     def report(self) -> Report:
-        """The counts that have changed since the last report."""
+        """Return a report with the counters that changed since the last one."""
         buffered = self._shared.buffer.nbytes
         buffered += sum(connection.buffered_bytes() for connection in self._connections)
         buffered += self._datagrams.buffered_bytes()
@@ -106,7 +106,7 @@ class Worker:
         )
 
     def cut(self) -> None:
-        """Reset everything."""
+        """Stop accepting and reset all connections."""
         self.drain()
         self._accept_queue.cut()
         for pending in tuple(self.waiting):
@@ -115,7 +115,7 @@ class Worker:
             connection.reset()
 
     def _withdraw(self, pending: PendingConnection) -> None:
-        # An earlier withdrawal may have ended it.
+        # An earlier withdrawal may have already closed it.
         if pending not in self.waiting or not pending.is_dialling():
             return
         candidate = pending.dial.candidate
@@ -126,20 +126,20 @@ class Worker:
 
     def _watch(self, address: Key, listener: socket.socket) -> None:
         accept = partial(self._accept, address, listener)
-        # After the events of the turn, so that open connections come first.
+        # Accept after the iteration's other events, so that open connections take priority.
         self.loop.watch(listener.fileno(), lambda _: self.loop.soon(accept), READABLE)
 
     def _close_listener(self, address: Key) -> None:
         listener = self._opened.pop(address, None)
         if listener is not None and address.protocol != UDP:
             self._watched.discard(address)
-            # netproxy has this file too, so closing it here doesn't remove it from epoll.
+            # The netproxy also holds this socket, so closing it here does not remove it from epoll.
             self.loop.unwatch(listener.fileno())
             listener.close()
 
     def _accept(self, address: Key, listener: socket.socket) -> None:
         if self._opened.get(address) is not listener:
-            return  # closed in this turn
+            return  # The listener was closed in this iteration.
         accept = sockets.accept
         for _ in range(ACCEPTS_PER_TURN):
             try:
@@ -155,11 +155,11 @@ class Worker:
         log.error("listener=%s accepting=paused why=%r", show_address(address.address), str(error))
         self.loop.unwatch(listener.fileno())
 
-        def go_on() -> None:
+        def resume() -> None:
             if self._opened.get(address) is listener:
                 self._watch(address, listener)
 
-        self.loop.call_later(ACCEPT_PAUSE_S, go_on)
+        self.loop.call_later(ACCEPT_PAUSE_S, resume)
 
     def _accepted(self, address: Key, client: socket.SocketType, peer: Address) -> None:
         entry = self._tables.at(address)
@@ -197,23 +197,23 @@ class Worker:
     def _connect(
         self, accepted: AcceptedClient, entry: Entry, counts: Counts, first: bytes
     ) -> None:
-        # The common case has nothing to wait for, and so no PendingConnection: that is a tenth of
-        # the time that a connection takes.
+        # The common case does not need to wait, so skip PendingConnection, which would account for
+        # a tenth of the time per connection.
         client, task = accepted.client, None
         dial = Dial(entry.balancer)
         step, candidate = dial.begin(accepted.accepted_at), dial.candidate
         if candidate is not None:
-            to = candidate.address, entry.listener.target
+            address = candidate.address, entry.listener.target
             try:
-                task, sent = self._begin_connect(to, first)
+                task, sent = self._begin_connect(address, first)
             except OSError as error:
                 step = dial.refused(self.loop.now(), error.strerror or str(error))
             else:
                 if sent is not None:
                     dial.connected()
                     counts.connected(self.loop.now() - accepted.accepted_at)
-                    held = entry.balancer, candidate.task_id
-                    connection = self._relay(client, task, counts, held)
+                    backend = entry.balancer, candidate.task_id
+                    connection = self._relay(client, task, counts, backend)
                     connection.go_on(accepted.events, first[sent:])
                     return
         self.loop.unwatch(client.fileno())
@@ -241,15 +241,15 @@ class Worker:
     def _connection_count(self) -> int:
         return len(self._connections) + len(self.waiting) + len(self._accept_queue)
 
-    # ------------------------------------------------------------------- see `DialContext`
+    # ------------------------------------------------------------ `DialContext` implementation
 
     def relay(self, pending: PendingConnection, first: bytes) -> None:
         candidate, task, counts = pending.dial.candidate, pending.task, pending.counts
         assert candidate is not None
         assert task is not None
         counts.connected(self.loop.now() - pending.accepted_at)
-        held = pending.entry.balancer, candidate.task_id
-        connection = self._relay(pending.client, task, counts, held)
+        backend = pending.entry.balancer, candidate.task_id
+        connection = self._relay(pending.client, task, counts, backend)
         connection.start(first, is_watched=pending.is_task_watched)
 
     def _relay(

@@ -1,1 +1,1 @@
-"""The rules of a relay worker: no I/O, no clock, no event loop."""
+"""Pure relay worker logic, with no I/O, clock or event loop."""

@@ -1,11 +1,11 @@
-"""Which task gets the next connection.
+"""Load balancing of connections across tasks.
 
-Tasks on this node and on others count alike: preferring local ones would overload the tasks of the
-node that gets the most clients.
+Local and remote tasks are treated equally, because preferring local tasks would overload those on
+the node that receives the most clients.
 
-A task that refuses a connection or doesn't answer in time is *ejected*: it gets no connections for
-a while, as long as there are others. The time grows with each further failure. So few clients have
-to wait for a task that is down, and one that is back is found without a health check.
+A task that refuses a connection or times out is *ejected*: it receives no connections for a while,
+as long as other tasks are available. The ejection time grows with each further failure. Few clients
+therefore wait on a dead task, and a recovered task is detected without a health check.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from skep.domain.spec.service import Balance
 from skep.netproxy.relay.core.protocol import Candidate
 from skep.runtime.backoff import next_delay
 
-# Long enough for the end of a task to arrive as an update, short enough for one that only restarts.
+# Long enough for a task's exit to arrive in an update, but short enough for a task that restarts.
 FIRST_EJECTION_S = 2.0
-# After longer failures, health checks remove the task from the endpoints.
+# For longer outages, health checks remove the task from the endpoints.
 LONGEST_EJECTION_S = 30.0
 
 
 class _Ejection:
-    """Its end, and its length."""
+    """The end time and duration of an ejection."""
 
     __slots__ = ("for_s", "until")
 
@@ -51,49 +51,53 @@ class Balancer:
         return self._candidates
 
     def update(self, balance: Balance, candidates: tuple[Candidate, ...]) -> None:
-        """Replace the candidates. Open connections still count."""
+        """Replace the candidates, preserving the counts of open connections."""
         self._balance = balance
         self._candidates = candidates
         if self._ejected:
             present = {candidate.task_id for candidate in candidates}
-            self._ejected = {t: each for t, each in self._ejected.items() if t in present}
+            self._ejected = {t: ejection for t, ejection in self._ejected.items() if t in present}
 
     def pick(self, now: float, tried: Container[TaskId]) -> Candidate | None:
-        """The candidate for a new connection, except for `tried`; None if none is left. An ejected
-        one is picked only if there is no other. The caller releases it in the end, also if it was
-        not connected."""
+        """Pick a candidate that is not in `tried`, or return None if there is none.
+
+        An ejected candidate is picked only as a last resort. The caller must `release` the
+        candidate afterward, even if the connection fails.
+        """
         candidates, active = self._candidates, self._active
         by_load = self._balance is Balance.LEAST_CONNECTIONS
         count = len(candidates)
-        best, chosen, place = (True, -1), None, 0
+        best, chosen, chosen_index = (True, -1), None, 0
         for offset in range(count):
             at = (self._next + offset) % count
             candidate = candidates[at]
             if candidate.task_id in tried:
                 continue
-            # In round robin, the first one that isn't ejected is the best.
+            # With round robin, the first candidate that is not ejected wins.
             load = active.get(candidate.task_id, 0) if by_load else 0
             rank = (bool(self._ejected) and self._is_ejected(now, candidate.task_id), load)
             if chosen is None or rank < best:
-                best, chosen, place = rank, candidate, at
+                best, chosen, chosen_index = rank, candidate, at
                 if rank == (False, 0):
                     break
         if chosen is not None:
-            self._next = place + 1
+            self._next = chosen_index + 1
             active[chosen.task_id] = active.get(chosen.task_id, 0) + 1
         return chosen
 
     def release(self, task_id: TaskId) -> None:
-        """A connection has ended, or was not made."""
-        left = self._active[task_id] - 1
-        if left:
-            self._active[task_id] = left
+        """Release a picked task after its connection has closed or failed."""
+        remaining = self._active[task_id] - 1
+        if remaining:
+            self._active[task_id] = remaining
         else:
             del self._active[task_id]
 
     def refuse(self, now: float, task_id: TaskId) -> bool:
-        """A task has refused a connection, or not answered in time. Returns whether it is ejected,
-        which an only candidate never is."""
+        """Record a refused or timed-out connection, and return whether the task was ejected.
+
+        A listener's only candidate is never ejected.
+        """
         present = [candidate.task_id for candidate in self._candidates]
         if len(present) < 2 or task_id not in present:
             return False
@@ -101,19 +105,19 @@ class Balancer:
         if before is None:
             for_s = FIRST_EJECTION_S
         elif now < before.until:
-            return False  # It was tried for want of another, or earlier.
+            return False  # Already ejected: it was a last resort, or was picked earlier.
         else:
             for_s = next_delay(before.for_s, LONGEST_EJECTION_S)
         self._ejected[task_id] = _Ejection(now + for_s, for_s)
         return True
 
     def succeed(self, task_id: TaskId) -> None:
-        """A task has taken a connection: end its ejection."""
+        """Record a successful connection, which ends the task's ejection."""
         if self._ejected:
             self._ejected.pop(task_id, None)
 
     def active(self, task_id: TaskId) -> int:
-        """Open and pending connections."""
+        """Return the number of open and pending connections to a task."""
         return self._active.get(task_id, 0)
 
     def _is_ejected(self, now: float, task_id: TaskId) -> bool:
@@ -121,7 +125,7 @@ class Balancer:
         return ejection is not None and now < ejection.until
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         present = {candidate.task_id for candidate in self._candidates}
         assert len(present) == len(self._candidates), "a task is listed twice"
         assert set(self._ejected) <= present, (self._ejected, present)

@@ -1,4 +1,4 @@
-"""The counters of a relay worker: plain integers, since they change with every connection."""
+"""Relay worker counters, stored as plain integers because every connection updates them."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from skep.netproxy.relay.core.pipe import CLIENT, TASK
 from skep.netproxy.relay.core.protocol import Count, Report
 
-# Upper bounds of the time from accept to connected, in seconds. A local task answers in tens of
-# microseconds; one that fails costs seconds. The last bucket has no bound.
+# Histogram bucket bounds for the time from accept to connected, in seconds. A local task responds
+# in tens of microseconds, while a failing one takes seconds. The last bucket is unbounded.
 LATENCY_BOUNDS_S = (
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
 
 
 class Counts:
-    """The counters of one service for one way in ("ingress" or "ingress_udp")."""
+    """The counters for one service and entry point (`way`: "ingress" or "ingress_udp")."""
 
     __slots__ = (
         "active", "connect_s", "connections", "ejections", "errors", "latencies", "received",
@@ -40,12 +40,12 @@ class Counts:
         self.errors[kind] = self.errors.get(kind, 0) + 1
 
     def connected(self, after_s: float) -> None:
-        """Count a client that was connected so long after it was accepted."""
+        """Record the time it took to connect an accepted client to a task."""
         self.connect_s += after_s
         self.latencies[bisect_left(LATENCY_BOUNDS_S, after_s)] += 1
 
     def add(self, count: Count) -> None:
-        """Add the counts of a worker."""
+        """Add the counters reported by a worker."""
         self.connections += count.connections
         self.active += count.active
         self.received[CLIENT] += count.from_client
@@ -57,7 +57,7 @@ class Counts:
             self.errors[kind] = self.errors.get(kind, 0) + number
 
     def snapshot(self) -> Count:
-        """A copy to send."""
+        """Return an immutable copy for reporting."""
         return Count(
             service_name=self.service_name,
             way=self.way,
@@ -73,7 +73,7 @@ class Counts:
 
 
 class AllCounts:
-    """All counters, and what was last reported of them."""
+    """All counters of a worker, and the values it last reported."""
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, str], Counts] = {}
@@ -81,7 +81,7 @@ class AllCounts:
         self._forgotten: list[tuple[str, str]] = []
 
     def of(self, service_name: str, way: str) -> Counts:
-        """The counters of one service, which are created if needed."""
+        """Return the counters for a service and entry point, creating them if necessary."""
         key = (service_name, way)
         counts = self._counts.get(key)
         if counts is None:
@@ -89,7 +89,7 @@ class AllCounts:
         return counts
 
     def forget(self, present: Container[str]) -> None:
-        """Drop removed services without connections."""
+        """Drop the counters of removed services that have no connections."""
         for key, counts in tuple(self._counts.items()):
             if key[0] not in present and not counts.active:
                 del self._counts[key]
@@ -97,28 +97,28 @@ class AllCounts:
                     self._forgotten.append(key)
 
     def changed(self) -> tuple[Count, ...]:
-        """The counts that have changed since the last call."""
-        found = []
+        """Return the counters that changed since the last call."""
+        updated = []
         for key, counts in self._counts.items():
             snapshot = counts.snapshot()
             if snapshot != self._reported.get(key):
                 self._reported[key] = snapshot
-                found.append(snapshot)
-        return tuple(found)
+                updated.append(snapshot)
+        return tuple(updated)
 
     def forgotten(self) -> tuple[tuple[str, str], ...]:
-        """The keys that were dropped since the last call."""
+        """Return the keys that were dropped since the last call."""
         keys, self._forgotten = tuple(self._forgotten), []
         return keys
 
 
 Key = tuple[str, str]
-"""A service's name and a way in ("ingress" or "ingress_udp")."""
+"""A service name and an entry point ("ingress" or "ingress_udp")."""
 
 
 @dataclass(slots=True)
 class _Reported:
-    """The last counts of one worker."""
+    """The latest counters reported by one worker."""
 
     counts: dict[Key, Count] = field(default_factory=dict)
     connections: int = 0
@@ -126,8 +126,10 @@ class _Reported:
 
 
 class Totals:
-    """Sums over workers, which are known by number. `services` holds objects that are replaced and
-    never changed, so that another thread may read them."""
+    """Counters summed over all workers.
+
+    Values in `services` are replaced rather than mutated, so another thread can read them safely.
+    """
 
     def __init__(self) -> None:
         self._workers: dict[int, _Reported] = {}
@@ -135,27 +137,27 @@ class Totals:
         self.services: dict[Key, Counts] = {}
 
     def reported(self, worker: int, report: Report) -> None:
-        """Add a worker's report, whose counts are since its start."""
-        held = self._workers.setdefault(worker, _Reported())
-        held.connections, held.buffered_bytes = report.connections, report.buffered_bytes
+        """Record a worker's report. Its counters are cumulative since the worker started."""
+        reported = self._workers.setdefault(worker, _Reported())
+        reported.connections, reported.buffered_bytes = report.connections, report.buffered_bytes
         for key in report.forgotten:
-            gone = held.counts.pop(key, None)
-            if gone is not None:
-                self._keep(gone)
+            dropped = reported.counts.pop(key, None)
+            if dropped is not None:
+                self._keep(dropped)
         for count in report.counts:
             key = (count.service_name, count.way)
-            held.counts[key] = count
+            reported.counts[key] = count
             self._sum(key)
 
     def lost(self, worker: int) -> None:
-        """A worker has ended, and its connections with it."""
-        held = self._workers.pop(worker, _Reported())
-        for key, count in held.counts.items():
+        """Remove an exited worker's connections while preserving its cumulative counters."""
+        reported = self._workers.pop(worker, _Reported())
+        for key, count in reported.counts.items():
             self._keep(count)
             self._sum(key)
 
     def forget(self, present: frozenset[str]) -> None:
-        """Drop services that are gone and have no connection left."""
+        """Drop the totals of removed services that have no connections."""
         for key in tuple(self.services):
             if key[0] not in present and not self.services[key].active:
                 del self.services[key]
@@ -163,13 +165,13 @@ class Totals:
 
     @property
     def connections(self) -> int:
-        """Open and pending connections of all workers."""
-        return sum(held.connections for held in self._workers.values())
+        """The number of open and pending connections across all workers."""
+        return sum(reported.connections for reported in self._workers.values())
 
     @property
     def buffered_bytes(self) -> int:
-        """The bytes of all connections in memory."""
-        return sum(held.buffered_bytes for held in self._workers.values())
+        """The number of bytes buffered across all workers."""
+        return sum(reported.buffered_bytes for reported in self._workers.values())
 
     def _keep(self, count: Count) -> None:
         key = (count.service_name, count.way)
@@ -181,7 +183,7 @@ class Totals:
         total = Counts(*key)
         if key in self._ended:
             total.add(self._ended[key].snapshot())
-        for held in self._workers.values():
-            if key in held.counts:
-                total.add(held.counts[key])
+        for reported in self._workers.values():
+            if key in reported.counts:
+                total.add(reported.counts[key])
         self.services[key] = total

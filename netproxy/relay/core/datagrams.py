@@ -1,13 +1,13 @@
-"""Which task a client's datagrams go to, and for how long.
+"""UDP flow tracking: which task receives a client's datagrams, and for how long.
 
-A flow is the datagrams of one client to one listener, and their answers. The first datagram picks a
-task, and later ones go to the same task, until
+A flow consists of one client's datagrams to one listener, and the responses. The first datagram
+picks a task, and later ones go to the same task until one of the following happens:
 
-- the flow is idle for `FLOW_IDLE_S`;
-- its task is removed: the flow is *retired*, so that the next datagram picks another task, but
-  answers still reach the client;
-- its task refuses a datagram, which is then given to one other task;
-- there are too many flows: the one that was idle for longest is ended.
+- The flow is idle for `FLOW_IDLE_S`.
+- The task is removed. The flow is *retired*: the next datagram picks another task, but responses
+  still reach the client.
+- The task refuses a datagram, which is then retried once on another task.
+- The flow limit is reached, and this is the least recently used flow.
 """
 
 from __future__ import annotations
@@ -20,21 +20,24 @@ from skep.domain.base import TaskId
 from skep.netproxy.relay.core.protocol import Candidate
 from skep.netproxy.relay.core.tables import Entry
 
-# UDP has no end. Protocols that need their flow send something every 15 to 30 s, since conntrack
-# and others forget it after 30 s. Twice that tolerates one lost keepalive; more would keep the
-# sockets of clients that ask only once, as for DNS.
+# UDP has no close. Protocols that depend on a flow send keepalives every 15 to 30 s, because
+# conntrack and similar systems expire flows after 30 s. Twice that tolerates one lost keepalive. A
+# longer timeout would tie up sockets for one-shot clients such as DNS resolvers.
 FLOW_IDLE_S = 60.0
-# Per listener. Each flow takes a file, and a port of this node at its task.
+# Per listener. Each flow uses a file descriptor and a local port toward its task.
 FLOW_LIMIT = 4096
-# For datagrams that may still be refused, which happens within a round trip.
+# Buffer for datagrams that may still be refused, which happens within one round trip.
 KEPT_LIMIT_BYTES = 4 * 1024 * 1024
 
 K = TypeVar("K")
 
 
 class Flow(Generic[K]):
-    """`is_retried`: its last datagram was already refused by another task, and isn't given to a
-    third."""
+    """One client's UDP flow to a task.
+
+    `is_retried` means that another task already refused the last datagram, so it is not retried
+    again.
+    """
 
     __slots__ = ("candidate", "entry", "is_retired", "is_retried", "key", "last_at")
 
@@ -48,13 +51,13 @@ class Flow(Generic[K]):
 
 
 class Flows(Generic[K]):
-    """All flows of one listener, by a key that identifies the client."""
+    """All flows of one listener, keyed by client."""
 
     def __init__(self, limit: int = FLOW_LIMIT, idle_s: float = FLOW_IDLE_S) -> None:
         self._limit = limit
         self._idle_s = idle_s
         self._by_key: dict[K, Flow[K]] = {}
-        # All flows, also retired ones, beginning with the one that was idle for longest.
+        # All flows, including retired ones, with the least recently used first.
         self._by_age: OrderedDict[Flow[K], None] = OrderedDict()
 
     def __len__(self) -> int:
@@ -64,33 +67,33 @@ class Flows(Generic[K]):
         return flow in self._by_age
 
     def find(self, now: float, key: K) -> Flow[K] | None:
-        """The flow of a client's next datagram; None if it has to be opened."""
+        """Return a client's flow and mark it as used, or return None if it has none."""
         flow = self._by_key.get(key)
         if flow is not None:
             self.touch(now, flow)
         return flow
 
     def touch(self, now: float, flow: Flow[K]) -> None:
-        """The flow has carried a datagram."""
+        """Mark a flow as recently used."""
         flow.last_at = now
         self._by_age.move_to_end(flow)
 
     @property
     def is_full(self) -> bool:
-        """Whether a flow must be ended before another one can be opened."""
+        """Whether a flow must be evicted before another can be opened."""
         return len(self._by_age) >= self._limit
 
     def oldest(self) -> Flow[K]:
-        """The flow that was idle for longest. There must be one."""
+        """Return the least recently used flow. There must be at least one flow."""
         return next(iter(self._by_age))
 
     def answered(self, now: float, flow: Flow[K]) -> None:
-        """The task has answered."""
+        """Record a response from the flow's task."""
         self.touch(now, flow)
         flow.entry.balancer.succeed(flow.candidate.task_id)
 
     def open(self, now: float, key: K, entry: Entry, tried: Container[TaskId]) -> Flow[K] | None:
-        """Open a flow to a task, except for `tried`; None if none is left."""
+        """Open a flow to a task that is not in `tried`, or return None if there is none."""
         assert key not in self._by_key, key
         assert not self.is_full, self._limit
         candidate = entry.balancer.pick(now, tried)
@@ -109,7 +112,7 @@ class Flows(Generic[K]):
         flow.entry.balancer.release(flow.candidate.task_id)
 
     def refuse(self, now: float, flow: Flow[K]) -> bool:
-        """Remove a flow whose task has refused. Returns whether that ejects the task."""
+        """Remove a flow that its task refused, and return whether the task was ejected."""
         self.end(flow)
         return flow.entry.balancer.refuse(now, flow.candidate.task_id)
 
@@ -121,35 +124,37 @@ class Flows(Generic[K]):
                 del self._by_key[key]
 
     def expired(self, now: float) -> list[Flow[K]]:
-        """The flows that have been idle for too long."""
-        found = []
+        """Return the flows that have been idle for too long."""
+        idle = []
         for flow in self._by_age:
             if now - flow.last_at < self._idle_s:
                 break
-            found.append(flow)
-        return found
+            idle.append(flow)
+        return idle
 
     def next_expiry(self) -> float | None:
-        """When the first flow expires if it stays idle."""
+        """Return when the oldest flow will expire if it stays idle, or None if there are no
+        flows.
+        """
         first = next(iter(self._by_age), None)
         return None if first is None else first.last_at + self._idle_s
 
     def all(self) -> tuple[Flow[K], ...]:
-        """All flows, also retired ones."""
+        """Return all flows, including retired ones."""
         return tuple(self._by_age)
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert len(self._by_age) <= self._limit
         live = [flow for flow in self._by_age if not flow.is_retired]
         assert {flow.key: flow for flow in live} == self._by_key
-        assert len(live) == len(self._by_key), "two live flows of one client"
+        assert len(live) == len(self._by_key), "client has two active flows"
         ages = [flow.last_at for flow in self._by_age]
         assert ages == sorted(ages), ages
 
 
 class Kept:
-    """The last unanswered datagram of each flow, in case it is refused."""
+    """Holds each flow's last unanswered datagram, so that it can be resent if it is refused."""
 
     def __init__(self, limit_bytes: int = KEPT_LIMIT_BYTES) -> None:
         self._limit_bytes = limit_bytes
@@ -157,8 +162,7 @@ class Kept:
         self.size_bytes = 0
 
     def put(self, flow: object, data: bytes) -> None:
-        """Keep a datagram instead of the flow's last one, and drop the oldest ones of all if
-        needed."""
+        """Store a flow's latest datagram, evicting the oldest entries to stay within the limit."""
         self.take(flow)
         self._data[flow] = data
         self.size_bytes += len(data)
@@ -174,5 +178,5 @@ class Kept:
         return data
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert self.size_bytes == sum(map(len, self._data.values())) <= self._limit_bytes

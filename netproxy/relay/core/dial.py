@@ -1,14 +1,11 @@
-"""One client's way to a task, in limited time.
+"""State machine that connects one client to a task within a time limit.
 
-Clients of an open port should not notice that one task of several is down. Until a task has
-answered, no data of the client was sent, so the next one can be tried. Tasks that gave no answer in
-time are tried again when no other is left, for as long as there is time: on a machine that is too
-busy, all of them are slow.
+Clients should not notice when one of several tasks is down. No client data is sent until a task
+accepts the connection, so it is safe to try the next task. Tasks that timed out are retried if no
+others remain and there is time left, because on an overloaded machine all tasks are slow.
 
-    idle -> connecting -> over
-               ^  each refusal leads to the next candidate, or to giving up
-
-Steps are small integers, since this runs for every connection.
+The states are idle, connecting and over. Each failed attempt moves on to the next candidate or
+gives up. Steps are small integers because this code runs for every connection.
 """
 
 from __future__ import annotations
@@ -19,15 +16,15 @@ from skep.domain.base import TaskId
 from skep.netproxy.relay.core.balance import Balancer
 from skep.netproxy.relay.core.protocol import Candidate
 
-# A lost SYN is repeated after 1 s. A task or node that hasn't answered then comes last.
+# A lost SYN is retransmitted after 1 s. A task that has not responded by this time is tried last.
 ATTEMPT_S = 2.0
-# For all attempts of a client together.
+# Time limit for all of a client's attempts combined.
 TOTAL_S = 8.0
 
-# The next step.
-CONNECT: Final = 1  # to `candidate`, for at most `within_s`
-FLOW: Final = 2  # relay; the caller releases the candidate at the end
-GIVE_UP: Final = 3  # `kind` is for metrics, `why()` for the log
+# Steps that the caller must take next.
+CONNECT: Final = 1  # connect to `candidate`, waiting at most `within_s`
+FLOW: Final = 2  # start relaying; the caller releases the candidate afterward
+GIVE_UP: Final = 3  # `kind` is for metrics, `describe_attempts()` for the log
 
 _IDLE, _CONNECTING, _OVER = range(3)
 _STATES = ("idle", "connecting", "over")
@@ -56,17 +53,17 @@ class Dial:
         self._gives_up_at = 0.0
         self.candidate: Candidate | None = None
         self.within_s = ATTEMPT_S
-        self.ejections = 0  # of tasks that refused this client
+        self.ejections = 0  # number of ejections that this client's attempts caused
         self.kind = ""
 
     def begin(self, now: float) -> int:
-        """Begin. CONNECT or GIVE_UP."""
+        """Pick the first candidate. Returns CONNECT or GIVE_UP."""
         assert self._state == _IDLE, self._story()
         self._gives_up_at = now + TOTAL_S
         return self._try_next(now)
 
     def connected(self) -> int:
-        """The candidate is connected. FLOW."""
+        """Record that the candidate is connected. Returns FLOW."""
         candidate = self.candidate
         assert self._state == _CONNECTING, self._story()
         assert candidate is not None
@@ -75,32 +72,32 @@ class Dial:
         return FLOW
 
     def refused(self, now: float, why: str) -> int:
-        """The attempt has failed. CONNECT or GIVE_UP."""
+        """Record a failed attempt. Returns CONNECT or GIVE_UP."""
         candidate = self._end_attempt(why)
         self.ejections += self._balancer.refuse(now, candidate.task_id)
         return self._try_next(now)
 
     def late(self, now: float) -> int:
-        """The candidate has not answered in time. CONNECT or GIVE_UP."""
+        """Record that the candidate did not respond in time. Returns CONNECT or GIVE_UP."""
         assert self.candidate is not None, self._story()
         self._slow.append(self.candidate.task_id)
-        return self.refused(now, f"no answer in {self.within_s:.1f} s")
+        return self.refused(now, f"timed out after {self.within_s:.1f} s")
 
     def withdrawn(self, now: float) -> int:
-        """The candidate was removed during the attempt. CONNECT or GIVE_UP."""
+        """Record that the candidate was removed during the attempt. Returns CONNECT or GIVE_UP."""
         self._end_attempt("withdrawn")
         return self._try_next(now)
 
     def abandon(self) -> None:
-        """End without a connection. Idempotent."""
+        """Stop dialing without a connection. Idempotent."""
         if self._state == _CONNECTING:
             self._end_attempt("abandoned")
         self._state = _OVER
 
     def why(self) -> str:
-        """The attempts, for the log."""
-        story = ", ".join(f"{task_id} {why}" for task_id, why in self._tried.items())
-        return story or "no healthy task"
+        """Return a summary of the failed attempts for the log."""
+        summary = ", ".join(f"{task_id} {reason}" for task_id, reason in self._tried.items())
+        return summary or "no healthy task"
 
     def _end_attempt(self, why: str) -> Candidate:
         candidate = self.candidate
@@ -113,20 +110,20 @@ class Dial:
         return candidate
 
     def _try_next(self, now: float) -> int:
-        left_s = self._gives_up_at - now
-        if left_s <= 0.0:
+        remaining_s = self._gives_up_at - now
+        if remaining_s <= 0.0:
             return self._give_up("timeout")
-        candidate, most_s = self._balancer.pick(now, self._tried), ATTEMPT_S
+        candidate, max_s = self._balancer.pick(now, self._tried), ATTEMPT_S
         if candidate is None and self._slow:
             for task_id in self._slow:
                 del self._tried[task_id]
             self._slow.clear()
-            candidate, most_s = self._balancer.pick(now, self._tried), TOTAL_S
+            candidate, max_s = self._balancer.pick(now, self._tried), TOTAL_S
         if candidate is None:
             return self._give_up("refused" if self._tried else "no_endpoints")
         self._state = _CONNECTING
         self.candidate = candidate
-        self.within_s = min(left_s, most_s)
+        self.within_s = min(remaining_s, max_s)
         return CONNECT
 
     def _give_up(self, kind: str) -> int:

@@ -1,11 +1,11 @@
-"""The listeners of a node's relay, and the tasks behind each.
+"""Computes a node's relay listeners and the tasks behind each one.
 
-In the relay plane, all nodes are on one machine, and tasks on each are connected to directly. A
-port in host mode is open only on nodes that run a task of the service, and leads only to these
+In the relay plane, all nodes are on one machine, so every task is reached directly. A host-mode
+port is open only on nodes that run a task of the service, and routes only to those local tasks.
+
+Virtual IPs are loopback addresses of the node. Each one listens on the service's published and
+exposed ports and on the ports that the ingress router uses, and routes to all of the service's
 tasks.
-
-Virtual addresses are loopback addresses of the node. Each is listened on at the service's published
-and exposed ports, and at those that the ingress router uses, and leads to all of its tasks.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _PROXY_VERSIONS: Mapping[ProxyProtocol, ProxyVersion] = {
 
 
 class ListenerTable:
-    """Builds a node's listeners, and only those of services that have changed.
+    """Builds a node's listeners incrementally, recomputing only the services that changed.
 
-    Published ports are open on the address `host`. `vip_address` says where this node listens for a
-    virtual address.
+    Published ports listen on `host`. `vip_address` maps a virtual IP to the address that this node
+    listens on.
     """
 
     def __init__(self, node_id: NodeId, host: str, vip_address: Callable[[Vip], str]) -> None:
@@ -43,24 +43,24 @@ class ListenerTable:
         self._services: Mapping[ServiceId, ServiceEndpoints] = {}
         self._wanted: dict[ServiceId, tuple[Listener, ...]] = {}
         self._problems: dict[ServiceId, tuple[str, ...]] = {}
-        # All services that want an address, and the listener of the one that has it.
+        # The services that claim each address, and the listener that currently holds it.
         self._claims: dict[Key, dict[ServiceId, Listener]] = {}
         self._listeners: dict[Key, Listener] = {}
         self._conflicts: dict[Key, tuple[str, ...]] = {}
 
     def build(self, snapshot: ClusterSnapshot) -> tuple[tuple[Listener, ...], tuple[str, ...]]:
-        """The listeners, and for a person what can't be served."""
+        """Return the listeners, and a message for anything that cannot be served."""
         touched, self._services = changed(self._services, snapshot.services), snapshot.services
         keys: set[Key] = set()
         for service_id in touched:
             keys |= self._update(service_id, self._services.get(service_id))
         self._assign(keys)
         by_service, by_key = sorted(self._problems.items()), sorted(self._conflicts.items())
-        problems = (each for _, texts in (*by_service, *by_key) for each in texts)
+        problems = (text for _, texts in (*by_service, *by_key) for text in texts)
         return tuple(self._listeners.values()), tuple(dict.fromkeys(problems))
 
     def _update(self, service_id: ServiceId, service: ServiceEndpoints | None) -> set[Key]:
-        """Replace what a service wants; returns the addresses that it wants or wanted."""
+        """Replace a service's desired listeners, and return their old and new addresses."""
         self._problems.pop(service_id, None)
         before = {listener.key for listener in self._wanted.pop(service_id, ())}
         for key in before:
@@ -68,19 +68,21 @@ class ListenerTable:
         if service is None:
             return before
         problems: dict[str, None] = {}
-        wanted = tuple(self._listeners_of(service, problems))
+        desired = tuple(self._listeners_of(service, problems))
         if problems:
             self._problems[service_id] = tuple(problems)
-        if wanted:
-            self._wanted[service_id] = wanted
-        for listener in wanted:
+        if desired:
+            self._wanted[service_id] = desired
+        for listener in desired:
             self._claims.setdefault(listener.key, {})[service_id] = listener
-        return before | {listener.key for listener in wanted}
+        return before | {listener.key for listener in desired}
 
     def _assign(self, keys: Iterable[Key]) -> None:
-        """Give each address to one service. Two want the same one only for moments, such as
-        between a change of a host port and the end of the old tasks; the service that has it then
-        keeps it, so that no client reaches another one."""
+        """Assign each address to one service.
+
+        Conflicts are brief, such as between a host port change and the exit of the old tasks. The
+        current holder keeps the address so that its clients never reach a different service.
+        """
         has_new = False
         for key in keys:
             self._conflicts.pop(key, None)
@@ -93,14 +95,15 @@ class ListenerTable:
             has_new |= before is None
             holder = claims[0]
             if before is not None:
-                kept = (each for each in claims if each.service_id == before.service_id)
-                holder = next(kept, holder)
+                existing = (claim for claim in claims if claim.service_id == before.service_id)
+                holder = next(existing, holder)
             self._listeners[key] = holder
             if len(claims) > 1:
                 self._conflicts[key] = tuple(
-                    f"{each.service_name}: port {each.port}: {holder.service_name} has it"
-                    for each in claims
-                    if each is not holder
+                    f"{claim.service_name}: port {claim.port}: already in use by service "
+                    f"{holder.service_name}"
+                    for claim in claims
+                    if claim is not holder
                 )
         if has_new:
             self._listeners = dict(sorted(self._listeners.items()))
@@ -110,35 +113,35 @@ class ListenerTable:
     ) -> Iterator[Listener]:
         vips = [self._vip_address(vip) for vip in service.vips]
         candidates = tuple(_candidates(service, problems))
-        here = {each.task_id for each in service.endpoints if each.node_id == self._node_id}
-        local = tuple(each for each in candidates if each.task_id in here)
+        local_ids = {item.task_id for item in service.endpoints if item.node_id == self._node_id}
+        local = tuple(item for item in candidates if item.task_id in local_ids)
         for port in service.ports:
-            behind = candidates if port.mode is PortMode.INGRESS else local
-            # The allocator may not have chosen a number yet.
+            backends = candidates if port.mode is PortMode.INGRESS else local
+            # The allocator may not have assigned a port yet.
             if port.published is None or not (local or port.mode is PortMode.INGRESS):
                 continue
-            yield listener(service, port, (port.host_ip or self._host, port.published), behind)
+            yield listener(service, port, (port.host_ip or self._host, port.published), backends)
         for vip in vips:
             for port in _inner_ports(service):
                 yield listener(service, port, (vip, port.target), candidates)
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         assert list(self._listeners) == sorted(self._claims)
-        assert self._conflicts.keys() == {k for k, each in self._claims.items() if len(each) > 1}
+        assert self._conflicts.keys() == {k for k, item in self._claims.items() if len(item) > 1}
         for key, holder in self._listeners.items():
             assert self._claims[key][holder.service_id] is holder
-        claimed = {id(each) for claims in self._claims.values() for each in claims.values()}
-        assert claimed == {id(each) for wanted in self._wanted.values() for each in wanted}
+        claimed = {id(item) for claims in self._claims.values() for item in claims.values()}
+        assert claimed == {id(item) for desired in self._wanted.values() for item in desired}
         assert self._wanted.keys() | self._problems.keys() <= self._services.keys()
 
 
 def _candidates(service: ServiceEndpoints, problems: dict[str, None]) -> Iterator[Candidate]:
-    for endpoint in sorted(service.endpoints, key=lambda each: each.task_id):
+    for endpoint in sorted(service.endpoints, key=lambda e: e.task_id):
         try:
             address = parse_host(endpoint.address)
         except Rejected as error:
-            problems[f"{service.name}: task {endpoint.task_id} can't be reached: {error}"] = None
+            problems[f"{service.name}: task {endpoint.task_id} is unreachable: {error}"] = None
         else:
             yield Candidate(task_id=endpoint.task_id, address=address)
 
@@ -146,7 +149,7 @@ def _candidates(service: ServiceEndpoints, problems: dict[str, None]) -> Iterato
 def listener(
     service: ServiceEndpoints, port: Port, address: Address, candidates: tuple[Candidate, ...]
 ) -> Listener:
-    """The listener of a service's port at an address."""
+    """Build the listener for a service's port at an address."""
     return Listener(
         host=address[0],
         port=address[1],
@@ -163,15 +166,17 @@ def listener(
 
 
 def _inner_ports(service: ServiceEndpoints) -> Iterable[Port]:
-    """The ports by which other services reach this one, each once. PROXY headers and addresses of
-    nodes are only for clients from outside."""
-    found: dict[tuple[int, Protocol], Port] = {}
+    """Return the unique ports on which other services reach this one.
+
+    PROXY protocol and host IP settings are cleared, because they apply only to external clients.
+    """
+    ports: dict[tuple[int, Protocol], Port] = {}
     for number in service.routed:
-        found[number, Protocol.TCP] = Port(target=number)
+        ports[number, Protocol.TCP] = Port(target=number)
     for port in service.exposed:
-        found[port.target, port.protocol] = Port(target=port.target, protocol=port.protocol)
-    for each in service.ports:
-        found[each.target, each.protocol] = replace(
-            each, proxy_protocol=ProxyProtocol.NONE, accepts_proxy_protocol=False, host_ip=""
+        ports[port.target, port.protocol] = Port(target=port.target, protocol=port.protocol)
+    for published in service.ports:
+        ports[published.target, published.protocol] = replace(
+            published, proxy_protocol=ProxyProtocol.NONE, accepts_proxy_protocol=False, host_ip=""
         )
-    return found.values()
+    return ports.values()

@@ -1,23 +1,23 @@
-"""The state of one relayed connection: who may still send, what is buffered, and when it is over.
+"""State machine for one relayed connection: who may send, what is buffered, and when to close.
 
-Bytes that a socket takes at once don't come here, only changes of the state. At most one chunk per
-direction is buffered, since reading stops then. There is no idle limit.
+Only state changes pass through here; data that a socket accepts immediately does not. At most one
+chunk per direction is buffered, because reading then pauses. There is no idle timeout. Each
+direction alternates between flowing and blocked (a chunk is buffered) until its EOF has been
+propagated.
 
-    each direction:  flowing <-> stuck (a chunk is buffered) -> ended (the end was passed on)
+EOF is propagated per direction (half-close), so a client that has finished sending still gets its
+response. An error on either side is propagated as a reset, because a graceful close would look like
+a complete response.
 
-The end of data is passed on for each direction (half-close), so that a client that has sent
-everything still gets its answer. An error on either side is passed on as a reset, never as an
-orderly end, which would look like a complete answer.
-
-Steps are small integers and nothing is allocated while bytes flow: a relay is measured by new
-connections per second.
+Steps are small integers, and nothing is allocated while data flows, because the relay is optimized
+for new connections per second.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-# Per read. Larger chunks cost fewer system calls per byte, but more memory when stuck.
+# Size of each read. Larger chunks need fewer system calls per byte, but more memory when blocked.
 CHUNK_BYTES = 256 * 1024
 
 # The two ends of a relayed connection.
@@ -25,23 +25,26 @@ CLIENT: Final = 0
 TASK: Final = 1
 SIDE_NAMES = ("client", "task")
 
-# The next step.
+# Steps that the caller must take next.
 NOTHING: Final = 0
-READ: Final = 1  # the other side may be read again
-END_WRITING: Final = 2  # pass on the end of data
-CLOSE: Final = 3  # close both orderly
-RESET: Final = 4  # reset both
+READ: Final = 1  # resume reading from the other side
+END_WRITING: Final = 2  # propagate EOF
+CLOSE: Final = 3  # close both sides gracefully
+RESET: Final = 4  # reset both sides
 
 _BOTH: Final = 3
 
 
 class IllegalEvent(AssertionError):
-    """A bug: this event is impossible in this state."""
+    """An event occurred in a state where it is impossible, which indicates a bug."""
 
 
 class Pipe:
-    """`deaf` has the bit `1 << side` set while that side must not be read: its data is stuck, or it
-    has ended."""
+    """The flow control state of both directions of a connection.
+
+    Bit `1 << side` of `paused` is set while that side must not be read, because its data is blocked
+    or it has reached EOF.
+    """
 
     __slots__ = ("_ended", "_for_client", "_for_task", "_held", "deaf", "is_closed")
 
@@ -54,7 +57,7 @@ class Pipe:
         self._for_task: memoryview | None = None
 
     def stuck(self, to: int, rest: bytes) -> None:
-        """Buffer `rest`, which the socket of `to` did not take."""
+        """Buffer data that the socket of side `to` did not accept."""
         source = 1 << (to ^ 1)
         if not rest or self.is_closed or self.deaf & source:
             raise IllegalEvent(f"{len(rest)} more bytes for {SIDE_NAMES[to]} in {self._story()}")
@@ -62,7 +65,7 @@ class Pipe:
         self._keep(to, memoryview(rest))
 
     def sent(self, to: int, count: int) -> int:
-        """The socket of `to` has taken `count` buffered bytes. NOTHING or READ."""
+        """Record that side `to` accepted `count` buffered bytes. Returns NOTHING or READ."""
         waiting = self.waiting(to)
         if waiting is None or not 0 <= count <= len(waiting):
             raise IllegalEvent(f"{count} bytes sent to {SIDE_NAMES[to]} in {self._story()}")
@@ -74,7 +77,7 @@ class Pipe:
         return READ
 
     def held(self, to: int) -> None:
-        """Data for `to` waits in a pipe in the kernel."""
+        """Record that data for side `to` is waiting in a splice pipe."""
         source = 1 << (to ^ 1)
         if self.is_closed or self.deaf & source:
             raise IllegalEvent(f"more bytes for {SIDE_NAMES[to]} in {self._story()}")
@@ -82,7 +85,7 @@ class Pipe:
         self._held |= 1 << to
 
     def passed(self, to: int) -> int:
-        """`to` has taken everything from its pipe. READ."""
+        """Record that the splice pipe for side `to` is empty. Returns READ."""
         if not self.is_held(to):
             raise IllegalEvent(f"nothing is held for {SIDE_NAMES[to]} in {self._story()}")
         self._held &= ~(1 << to)
@@ -90,12 +93,12 @@ class Pipe:
         return READ
 
     def is_held(self, to: int) -> bool:
-        """Whether data for `to` waits in a pipe."""
+        """Return whether data for side `to` is waiting in a splice pipe."""
         return bool(self._held & 1 << to)
 
     def ended(self, source: int) -> int:
-        """`source` has sent its last data. END_WRITING or CLOSE."""
-        # Reading stops while data is buffered, so the end comes after all data.
+        """Record EOF from `source`. Returns END_WRITING or CLOSE."""
+        # Reading pauses while data is buffered, so EOF always follows all the data.
         if self.is_closed or self.deaf & 1 << source:
             raise IllegalEvent(f"end of data from {SIDE_NAMES[source]} in {self._story()}")
         self._ended |= 1 << source
@@ -106,25 +109,25 @@ class Pipe:
         return END_WRITING
 
     def broken(self) -> int:
-        """A socket failed. RESET."""
+        """Record a socket error. Returns RESET."""
         if self.is_closed:
-            raise IllegalEvent(f"broken in {self._story()}")
+            raise IllegalEvent(f"socket error in {self._story()}")
         self.is_closed = True
         self._for_client = self._for_task = None
         self._held = 0
         return RESET
 
     def has_ended(self, source: int) -> bool:
-        """Whether `source` has sent its last data."""
+        """Return whether `source` has reached EOF."""
         return bool(self._ended & 1 << source)
 
     def waiting(self, to: int) -> memoryview | None:
-        """The buffered bytes for `to`."""
+        """Return the bytes buffered for side `to`, if any."""
         return self._for_task if to else self._for_client
 
     def buffered_bytes(self) -> int:
-        """The number of buffered bytes."""
-        return sum(len(each) for each in (self._for_client, self._for_task) if each is not None)
+        """Return the number of buffered bytes."""
+        return sum(len(chunk) for chunk in (self._for_client, self._for_task) if chunk is not None)
 
     def _keep(self, to: int, rest: memoryview | None) -> None:
         if to:
@@ -138,7 +141,7 @@ class Pipe:
         return f"{waiting} ended={ended} closed={self.is_closed}"
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         for side in (CLIENT, TASK):
             waiting = self.waiting(side ^ 1)
             is_stuck = waiting is not None or self.is_held(side ^ 1)

@@ -1,10 +1,11 @@
-"""The control messages between netproxy and its relay workers; see `skep.netproxy.ipc`.
+"""Control messages between the netproxy and its relay workers; see `skep.netproxy.ipc`.
 
-    netproxy -> worker   Start once, then Opened, Apply and Drain in any order
-    worker -> netproxy   Applied for each Apply, and a Report before it and whenever counts change
+The netproxy sends `Start` once, then `Opened`, `Apply` and `Drain` in any order. A worker responds
+to each `Apply` with `Applied`, and sends a `Report` before that and whenever its counters change.
 
-The sockets that `Opened` names travel with it. An Apply takes effect as a whole before its Applied
-is sent: from then on no new connection reaches a task that the listeners don't name.
+The sockets listed in `Opened` are passed along with the message. An `Apply` takes effect atomically
+before `Applied` is sent; from then on, new connections reach only the tasks in the current
+listeners.
 """
 
 from __future__ import annotations
@@ -30,28 +31,23 @@ class Key(NamedTuple):
 
     @property
     def address(self) -> Address:
-        """Where it listens."""
+        """The host and port to listen on."""
         return self.host, self.port
 
 
 ProxyVersion = Literal["", "v1", "v2"]
-"""The PROXY protocol header that is sent, if any."""
+"""The PROXY protocol version to send, or "" for none."""
 
 
 class Candidate(Struct, frozen=True, kw_only=True):
-    """A task that connections may go to."""
+    """A task that can receive connections."""
 
     task_id: TaskId
     address: str
 
 
 class Listener(Struct, frozen=True, kw_only=True):
-    """An address to listen on, and the tasks behind it, which listen on port `target`.
-
-    `sends_proxy`: the task is first sent a PROXY header with the client's address.
-    `accepts_proxy`: clients must begin with such a header, whose addresses are passed on.
-    `is_shared`: other nodes of this machine listen there too, and the address may not exist yet.
-    """
+    """An address to listen on, and the tasks behind it."""
 
     host: str
     port: int
@@ -59,52 +55,58 @@ class Listener(Struct, frozen=True, kw_only=True):
     service_id: ServiceId
     service_name: str
     target: int
+    """Port that the tasks listen on."""
     balance: Balance = Balance.ROUND_ROBIN
     candidates: tuple[Candidate, ...] = ()
     sends_proxy: ProxyVersion = ""
+    """Version of the PROXY header that passes the client's address to the task, if any."""
     accepts_proxy: bool = False
+    """Whether clients must send a PROXY header, which supplies the addresses to pass on."""
     is_shared: bool = False
+    """Whether other nodes on this machine also listen on the address, which may not exist yet."""
 
     @property
     def key(self) -> Key:
-        """Its address and protocol."""
+        """The address and protocol that identify this listener."""
         return Key(self.host, self.port, self.protocol)
 
 
 class Start(Struct, frozen=True, kw_only=True, tag=True):
-    """The worker's configuration. Connections to tasks come from the address `task_source`; "" lets
-    the kernel choose. `connection_limit` is for this worker alone."""
+    """The worker's configuration."""
 
     task_source: str
+    """Source address for connections to tasks, or "" to let the kernel choose."""
     connection_limit: int
+    """Maximum number of connections for this worker."""
     report_period_s: float
 
 
 class Opened(Struct, frozen=True, kw_only=True, tag=True):
-    """Sockets that are bound to these addresses. They are used from the next Apply on, until one
-    removes them."""
+    """Passes sockets bound to `addresses`. They are active from the next `Apply` until removed."""
 
     addresses: tuple[Key, ...]
 
 
 class Apply(Struct, frozen=True, kw_only=True, tag=True):
-    """New and changed listeners, and removed ones."""
+    """Adds, updates and removes listeners."""
 
     changed: tuple[Listener, ...] = ()
     removed: tuple[Key, ...] = ()
 
 
 class Drain(Struct, frozen=True, tag=True):
-    """Accept no more connections. Open ones continue."""
+    """Tells the worker to stop accepting connections. Existing connections are unaffected."""
 
 
 class Applied(Struct, frozen=True, tag=True):
-    """An Apply has taken effect."""
+    """Confirms that an `Apply` has taken effect."""
 
 
 class Count(Struct, frozen=True, kw_only=True):
-    """The counters of one service by one way in, since the worker's start. `latencies` are buckets;
-    see `skep.netproxy.relay.core.counts`."""
+    """The counters for one service and entry point since the worker started.
+
+    `latencies` holds histogram buckets; see `skep.netproxy.relay.core.counts`.
+    """
 
     service_name: str
     way: str
@@ -119,12 +121,14 @@ class Count(Struct, frozen=True, kw_only=True):
 
 
 class Report(Struct, frozen=True, kw_only=True, tag=True):
-    """The counts that have changed since the last report, the services and ways whose counts were
-    dropped (`forgotten`), and the worker's open and pending connections and buffered bytes."""
+    """A worker's periodic statistics."""
 
     counts: tuple[Count, ...] = ()
+    """Counters that changed since the last report."""
     forgotten: tuple[tuple[str, str], ...] = ()
+    """Service and entry point of each counter that was dropped."""
     connections: int = 0
+    """Number of open and pending connections."""
     buffered_bytes: int = 0
 
 
@@ -136,26 +140,30 @@ ANSWERS: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 
 
 class Plan:
-    """All listeners that the workers have been sent, by address. Not to be changed."""
+    """The listeners that have been sent to the workers, by address. Callers must not modify
+    them.
+    """
 
     def __init__(self) -> None:
         self.listeners: dict[Key, Listener] = {}
 
     def update(self, wanted: Iterable[Listener]) -> Apply:
-        """The difference to what was sent before. If several listeners want one address, the first
-        one has it."""
+        """Replace the listeners, and return the difference as an `Apply` command.
+
+        If several listeners claim the same address, the first one wins.
+        """
         before, self.listeners = self.listeners, {}
         for listener in wanted:
             self.listeners.setdefault(listener.key, listener)
         return Apply(
             changed=tuple(
-                each for key, each in self.listeners.items() if not _is_same(before.get(key), each)
+                item for key, item in self.listeners.items() if not _is_same(before.get(key), item)
             ),
             removed=tuple(key for key in before if key not in self.listeners),
         )
 
     def whole(self) -> Apply:
-        """Everything, for a worker that has just been started."""
+        """Return an `Apply` with all listeners, for a newly started worker."""
         return Apply(changed=tuple(self.listeners.values()))
 
 

@@ -1,13 +1,14 @@
-"""The PROXY protocol: a header with the client's address, before anything else on a connection.
+"""The PROXY protocol, which sends the client's address in a header at the start of a connection.
 
-It is HAProxy's (doc/proxy-protocol.txt, sections 2.1 and 2.2):
+It is specified in HAProxy's doc/proxy-protocol.txt, sections 2.1 and 2.2:
 
-    v1   "PROXY TCP4 <source> <destination> <source port> <destination port>" or "PROXY UNKNOWN",
-         and the end of the line, \\r\\n
-    v2   signature (12 bytes), version and command (1), family and transport (1), length (2), then
-         as many bytes: both addresses, both ports, and TLVs, which are ignored
+- v1 is one line ending in CRLF: "PROXY TCP4 <source> <destination> <source port> <destination
+  port>" or "PROXY UNKNOWN".
+- v2 has a signature (12 bytes), version and command (1), family and transport (1) and length (2),
+  followed by both addresses, both ports, and TLVs, which are ignored.
 
-A receiver must know whether to expect a header. Bytes that are none are refused, never passed on.
+The receiver must be configured to expect a header. Data that is not a valid header is rejected and
+never forwarded.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from skep.netproxy.relay.core.protocol import ProxyVersion
 # The longest line in the specification: UNKNOWN with two full IPv6 addresses.
 V1_LIMIT_BYTES = 107
 V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
-# A header must fit into one segment, and every TCP takes 536 bytes. The fixed part and the longest
-# addresses (of UNIX sockets) take 232 of them, which leaves the rest for TLVs.
+# A header must fit in one segment, and 536 bytes is TCP's minimum. The fixed part and the longest
+# addresses (Unix sockets) take 232 bytes, which leaves the rest for TLVs.
 V2_LIMIT_BYTES = 536
 
 _V1_START = b"PROXY "
 _V1_UNKNOWN = b"PROXY UNKNOWN\r\n"
-# The possible beginnings of a line.
+# Valid prefixes of a v1 line.
 _V1_STARTS = (b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN ", _V1_UNKNOWN)
 _PORT = re.compile(r"0|[1-9][0-9]{0,4}", re.ASCII)
 
@@ -46,13 +47,15 @@ _Ip = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class ProxyHeaderError(Exception):
-    """These bytes are not the beginning of a supported header."""
+    """The data does not start with a supported PROXY header."""
 
 
 class Parsed(Struct, frozen=True, kw_only=True):
-    """A header of `length` bytes, with the addresses of the client and of what it connected to.
-    They are None if it names none (UNKNOWN, LOCAL, a UNIX socket); the connection's own addresses
-    count then."""
+    """A parsed PROXY header of `length` bytes.
+
+    `source` and `destination` are None if the header has no IP addresses (UNKNOWN, LOCAL or a Unix
+    socket). The connection's own addresses apply in that case.
+    """
 
     source: Address | None
     destination: Address | None
@@ -60,11 +63,11 @@ class Parsed(Struct, frozen=True, kw_only=True):
 
 
 def encode(version: ProxyVersion, source: Address, destination: Address) -> bytes:
-    """The header for a connection from `source` to `destination`; b"" for version "".
+    """Encode the header for a connection from `source` to `destination`.
 
-    Addresses of two families, or that are no IP addresses, are left out: UNKNOWN in version 1, and
-    in version 2 LOCAL, which every receiver must accept. IPv4 clients of a socket for both families
-    count as IPv4.
+    Returns b"" if `version` is empty. If the addresses are not IP addresses of the same family,
+    they are omitted, using UNKNOWN in v1 and LOCAL in v2, which every receiver must accept.
+    IPv4-mapped addresses from a dual-stack socket are encoded as IPv4.
     """
     if not version:
         return b""
@@ -79,13 +82,18 @@ def encode(version: ProxyVersion, source: Address, destination: Address) -> byte
 
 
 def parse(data: bytes) -> Parsed | None:
-    """The header at the beginning of `data`, or None if it is incomplete, which `V2_LIMIT_BYTES`
-    bytes never are. Raises ProxyHeaderError as soon as it can't become one."""
+    """Parse the header at the start of `data`, or return None if more data is needed.
+
+    `V2_LIMIT_BYTES` bytes are always enough.
+
+    Raises:
+        ProxyHeaderError: The data cannot be the start of a valid header.
+    """
     if data[: len(V2_SIGNATURE)] == V2_SIGNATURE[: len(data)]:
         return _parse_v2(data)
     if data[: len(_V1_START)] == _V1_START[: len(data)]:
         return _parse_v1(data)
-    raise ProxyHeaderError(f"starts with {data[:16]!r}, which is no PROXY header")
+    raise ProxyHeaderError(f"invalid PROXY header: starts with {data[:16]!r}")
 
 
 def _encode_v1(ips: tuple[_Ip | None, ...], ports: tuple[int, int]) -> bytes:
@@ -104,7 +112,7 @@ def _encode_v2(ips: tuple[_Ip | None, ...], ports: tuple[int, int]) -> bytes:
 
 
 def _ip(text: str) -> _Ip | None:
-    """The address without its zone, which means nothing on other machines."""
+    """Parse an IP address, dropping its zone, which is meaningless on other machines."""
     try:
         ip = ipaddress.ip_address(text.partition("%")[0])
     except ValueError:
@@ -116,19 +124,21 @@ def _ip(text: str) -> _Ip | None:
 
 def _parse_v1(data: bytes) -> Parsed | None:
     if not any(data[: len(start)] == start[: len(data)] for start in _V1_STARTS):
-        raise ProxyHeaderError(f"neither TCP4 nor TCP6 nor UNKNOWN: {data[:V1_LIMIT_BYTES]!r}")
+        raise ProxyHeaderError(f"expected TCP4, TCP6 or UNKNOWN: {data[:V1_LIMIT_BYTES]!r}")
     line, end, _ = data[:V1_LIMIT_BYTES].partition(b"\r\n")
     if not end:
         if len(data) >= V1_LIMIT_BYTES:
-            raise ProxyHeaderError(f"no end of the line within {V1_LIMIT_BYTES} bytes")
+            raise ProxyHeaderError(f"no line ending within {V1_LIMIT_BYTES} bytes")
         return None
     length = len(line) + len(end)
-    words = line.decode("latin-1").split(" ")
-    if words[1] == "UNKNOWN":
+    fields = line.decode("latin-1").split(" ")
+    if fields[1] == "UNKNOWN":
         return Parsed(source=None, destination=None, length=length)
-    if len(words) != 6:
-        raise ProxyHeaderError(f"not two addresses and two ports, one space between: {line!r}")
-    _, family, source, destination, source_port, destination_port = words
+    if len(fields) != 6:
+        raise ProxyHeaderError(
+            f"expected two addresses and two ports separated by single spaces: {line!r}"
+        )
+    _, family, source, destination, source_port, destination_port = fields
     return Parsed(
         source=(_v1_ip(family, source), _v1_port(source_port)),
         destination=(_v1_ip(family, destination), _v1_port(destination_port)),
@@ -144,12 +154,12 @@ def _v1_ip(family: str, text: str) -> str:
             return str(ipaddress.IPv6Address(text))
     except ValueError:
         pass
-    raise ProxyHeaderError(f"{text!r} is not an address of {family}")
+    raise ProxyHeaderError(f"invalid {family} address {text!r}")
 
 
 def _v1_port(text: str) -> int:
     if _PORT.fullmatch(text) is None or int(text) > 65535:
-        raise ProxyHeaderError(f"{text!r} is not a port")
+        raise ProxyHeaderError(f"invalid port {text!r}")
     return int(text)
 
 
@@ -159,7 +169,9 @@ def _parse_v2(data: bytes) -> Parsed | None:
         return None
     _, command, family, following = _V2_FIXED.unpack_from(data)
     if _V2_FIXED.size + following > V2_LIMIT_BYTES:
-        raise ProxyHeaderError(f"{following} more bytes, {V2_LIMIT_BYTES} are the limit in all")
+        raise ProxyHeaderError(
+            f"header too long: {following} more bytes would exceed the limit of {V2_LIMIT_BYTES}"
+        )
     layout = _V2_ADDRESSES.get(family >> 4)
     is_known = command & 0xF == _PROXY and layout is not None and family & 0xF != 0
     needed = 0
@@ -168,7 +180,9 @@ def _parse_v2(data: bytes) -> Parsed | None:
     elif command & 0xF == _PROXY and family >> 4 == _UNIX and family & 0xF != 0:
         needed = _V2_UNIX_BYTES
     if following < needed:
-        raise ProxyHeaderError(f"{following} bytes don't hold the addresses, which take {needed}")
+        raise ProxyHeaderError(
+            f"header too short: the addresses need {needed} bytes, got {following}"
+        )
     length = _V2_FIXED.size + following
     if len(data) < length:
         return None
@@ -183,15 +197,15 @@ def _parse_v2(data: bytes) -> Parsed | None:
 
 
 def _check_v2_start(data: bytes) -> None:
-    """Check the two bytes behind the signature as soon as they have come."""
+    """Validate the two bytes after the signature as soon as they arrive."""
     at = len(V2_SIGNATURE)
     if len(data) <= at:
         return
     version, command = data[at] & 0xF0, data[at] & 0xF
     if version != _V2_VERSION or command not in (_LOCAL, _PROXY):
-        raise ProxyHeaderError(f"version {version >> 4}, command {command}")
-    # The family of LOCAL is to be ignored, whatever it is.
+        raise ProxyHeaderError(f"unsupported version {version >> 4} or command {command}")
+    # The family must be ignored for the LOCAL command.
     if command == _PROXY and len(data) > at + 1:
         family, transport = data[at + 1] >> 4, data[at + 1] & 0xF
         if family > _UNIX or transport > _LAST_TRANSPORT:
-            raise ProxyHeaderError(f"family {family}, transport {transport}")
+            raise ProxyHeaderError(f"unsupported family {family} or transport {transport}")

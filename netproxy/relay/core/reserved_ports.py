@@ -1,8 +1,8 @@
-"""The ports that other programs of this node have, or had before they ended.
+"""Tracks the ports that other processes on this node use or used before exiting.
 
-A program may be away for a moment only: it restarts, is upgraded, or starts after netproxy when the
-machine boots. Its port isn't taken then. Otherwise a service with port 22 would lock people out of
-each machine whose SSH server is upgraded.
+A process may be absent only briefly, while it restarts, is upgraded, or starts after the netproxy
+during boot. The netproxy does not take its port in the meantime. Otherwise, a service that
+publishes port 22 would lock users out of any machine where the SSH server is being upgraded.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from skep.netproxy.core.snapshot import ClusterSnapshot
 from skep.netproxy.relay.core.protocol import Key
 
 ANY_HOST, ANY_HOST_6 = "0.0.0.0", "::"
-# More than any node has. The oldest are forgotten first.
+# More than any node needs. The oldest reservations are dropped first.
 HELD_LIMIT = 1000
 
 
 class HeldPort(Struct, frozen=True, kw_only=True):
-    """Where a program listens; `host` "" stands for all addresses, of IPv4 and IPv6."""
+    """An address that another process listens on. An empty `host` means all IPv4 and IPv6
+    addresses.
+    """
 
     host: str
     port: int
@@ -28,56 +30,58 @@ class HeldPort(Struct, frozen=True, kw_only=True):
 
 
 class HeldPorts:
-    """`is_saved` says that `ports` are on disk."""
+    """The ports reserved for other processes. `is_saved` is true if they match the file on disk."""
 
     def __init__(self, ports: Iterable[HeldPort] = ()) -> None:
         self._ports = dict.fromkeys(ports)
-        # Those that services may take, whatever other programs do.
+        # Ports that services may take regardless of other processes.
         self._given: frozenset[int] = frozenset()
         self.is_saved = True
 
     @property
     def ports(self) -> tuple[HeldPort, ...]:
-        """The oldest first."""
+        """The reserved ports, oldest first."""
         return tuple(self._ports)
 
     def update(self, snapshot: ClusterSnapshot, node_id: NodeId) -> None:
-        """Forget ports that no service has any more, so that a later service gets them if they are
-        free, and those that an operator has given to services."""
-        own = snapshot.nodes.get(node_id)
-        used = (port for each in snapshot.services.values() for port in _numbers(each))
-        self.keep(used, () if own is None else own.service_ports)
+        """Drop reservations for ports that no service uses or that the operator granted to
+        services.
+
+        A later service can then take such a port if it is free.
+        """
+        node = snapshot.nodes.get(node_id)
+        used = (port for service in snapshot.services.values() for port in _numbers(service))
+        self.keep(used, () if node is None else node.service_ports)
 
     def keep(self, used: Iterable[int], given: Iterable[int]) -> None:
-        """Forget all ports but those that are `used`, and not `given` to services."""
+        """Keep only the reservations for ports that are `used` and not `granted` to services."""
         self._given = frozenset(given)
         if self._ports:
-            kept = set(used) - self._given
-            self._forget(each for each in self._ports if each.port not in kept)
+            retained = set(used) - self._given
+            self._forget(entry for entry in self._ports if entry.port not in retained)
 
     def is_held(self, key: Key) -> bool:
-        """Whether another program has this address, or had it."""
-        return any(_meets(each, key) for each in self._ports)
+        """Return whether another process uses or has used this address."""
+        return any(_meets(entry, key) for entry in self._ports)
 
     def add(self, key: Key, hosts: Iterable[str]) -> None:
-        """Remember the programs that keep netproxy from listening at an address: they listen on the
-        same port, at these `hosts`."""
+        """Reserve the port of `key` at each of the `hosts` that conflicts with it."""
         if key.port in self._given:
             return
-        there = [HeldPort(host=host, port=key.port, protocol=key.protocol) for host in hosts]
-        found = [each for each in there if _meets(each, key)]
-        if not found and any(each.host == ANY_HOST_6 for each in there):
-            # Sockets for IPv6 may take IPv4 as well.
-            found = [replace(there[0], host="")]
-        for each in found:
-            if each not in self._ports:
-                self._ports[each] = None
+        listening = [HeldPort(host=host, port=key.port, protocol=key.protocol) for host in hosts]
+        conflicts = [entry for entry in listening if _meets(entry, key)]
+        if not conflicts and any(entry.host == ANY_HOST_6 for entry in listening):
+            # An IPv6 socket may also accept IPv4 connections.
+            conflicts = [replace(listening[0], host="")]
+        for entry in conflicts:
+            if entry not in self._ports:
+                self._ports[entry] = None
                 self.is_saved = False
         self._forget(self.ports[:-HELD_LIMIT])
 
     def _forget(self, ports: Iterable[HeldPort]) -> None:
-        for each in tuple(ports):
-            del self._ports[each]
+        for entry in tuple(ports):
+            del self._ports[entry]
             self.is_saved = False
 
 
@@ -91,8 +95,10 @@ def _meets(held: HeldPort, key: Key) -> bool:
 
 
 def _numbers(service: ServiceEndpoints) -> Iterator[int]:
-    """The ports at which netproxy may listen for a service: published ones, and in the relay plane
-    those of its virtual addresses."""
+    """Yield the ports that the netproxy may listen on for a service.
+
+    These are its published ports and, in the relay plane, the ports of its virtual IPs.
+    """
     yield from service.routed
     for port in service.ports:
         yield port.target

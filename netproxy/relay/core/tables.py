@@ -1,4 +1,4 @@
-"""The tasks behind a new connection, by the address it came to."""
+"""Maps each listening address to the tasks that serve its connections."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from skep.netproxy.relay.core.protocol import Key, Listener
 
 
 class Entry:
-    """A listener and its balancer. `is_plain`: without PROXY headers."""
+    """A listener and its balancer. `is_plain` is true if it does not use the PROXY protocol."""
 
     __slots__ = ("balancer", "is_plain", "listener")
 
@@ -20,14 +20,18 @@ class Entry:
 
 
 class Tables:
-    """All listeners. A balancer is kept when its listener changes, unless the service does."""
+    """All listeners of a worker. An updated listener keeps its balancer unless its service
+    changes.
+    """
 
     def __init__(self) -> None:
         self._by_key: dict[Key, Entry] = {}
 
     def update(self, changed: Iterable[Listener], removed: Iterable[Key]) -> None:
-        """Apply changes. The balancers of removed listeners are emptied, so that pending clients
-        find no candidate there."""
+        """Add, update and remove listeners.
+
+        Balancers of removed listeners are emptied so that pending clients find no candidates.
+        """
         for key in removed:
             self._remove(key)
         for listener in changed:
@@ -41,11 +45,11 @@ class Tables:
             self._by_key[listener.key] = Entry(listener, balancer)
 
     def service_names(self) -> frozenset[str]:
-        """The services of all listeners."""
+        """Return the names of the services that have listeners."""
         return frozenset(entry.listener.service_name for entry in self._by_key.values())
 
     def at(self, key: Key) -> Entry | None:
-        """The listener at an address."""
+        """Return the entry for an address, if any."""
         return self._by_key.get(key)
 
     def _remove(self, key: Key) -> None:
@@ -54,7 +58,7 @@ class Tables:
             entry.balancer.update(entry.listener.balance, ())
 
     def check_invariants(self) -> None:
-        """Called by tests after every step."""
+        """Assert internal consistency. Tests call this after every step."""
         for key, entry in self._by_key.items():
             assert entry.listener.key == key
             entry.balancer.check_invariants()

@@ -1,1 +1,1 @@
-"""See `skep.netproxy.router`."""
+"""Network and file I/O for the ingress router's configuration."""

@@ -1,7 +1,7 @@
-"""Answers the node's ingress router, on a socket in its folder, and certificate authorities, whose
-requests the router passes on.
+"""Serves configuration to the node's ingress router, and responds to ACME challenges.
 
-The router asks for services again and again, and gets its answer as soon as there is something new.
+The router connects to a socket in its directory and long-polls for services, receiving a response
+as soon as anything changes. It also forwards challenge requests from certificate authorities.
 """
 
 from __future__ import annotations
@@ -40,20 +40,24 @@ from skep.runtime.backoff import next_delay
 
 log = logging.getLogger(__name__)
 
-# For the next request on a connection, and for an answer without news.
+# Timeouts for an idle connection, and for a long poll with no changes.
 IDLE_S, HOLD_S = 60.0, 30.0
-# Until the router has applied a change, which takes milliseconds. One that hangs sends no requests.
+# How long to wait for the router to apply a change, which normally takes milliseconds. A hung
+# router does not forward requests anyway.
 APPLIED_S, FIRST_LOOK_S, LOOK_LATER = 3.0, 0.002, 1.5
 OK = 200
-# Until a new router has its certificates and listens.
+# How long to wait for a new router to load its certificates and start listening.
 STARTED_S, START_LOOK_S = 60.0, 0.05
 METRICS_PATH, METRICS_S = "/metrics", 2.0
-# A router that has ended is replaced within seconds.
+# Delay before removing certificates. A router that exits is replaced within seconds.
 REMOVED_S = 60.0
 
 
 class RouterServer:
-    """See the module. `folder` is the router's, and `host` this node's address."""
+    """Serves the Docker API subset and certificates that the ingress router reads.
+
+    `directory` is the router's directory, and `host` is this node's address.
+    """
 
     def __init__(self, folder: Path, addressing: Addressing, host: str) -> None:
         self._folder = folder
@@ -61,29 +65,29 @@ class RouterServer:
         self._hosts = (host, LOOPBACK)
         self._snapshot = ClusterSnapshot()
         self._listing = NO_LISTING
-        self._is_current = False  # it is made when it is needed
-        self._news = asyncio.Event()  # another one each time
+        self._is_current = False  # The listing is rebuilt lazily.
+        self._news = asyncio.Event()  # Replaced after each change.
         self._routers: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
         self._is_silent = False
         self._challenges: Mapping[str, str] = {}
         self._servers: list[asyncio.Server] = []
-        self._closed = socket.socket()  # bound, but doesn't listen
+        self._closed = socket.socket()  # Bound but not listening, so it refuses connections.
         self._ports = OwnPorts(0, 0)
         self._entry_ports: tuple[int, ...] = ()
         self._default: tuple[str, str] | None = None
         self._removal: asyncio.TimerHandle | None = None
         self.counted: tuple[TrafficCount, ...] = ()
-        """The last answer of `requests`."""
+        """The latest result of `requests`."""
 
     async def start(self) -> None:
-        """Listen. Raises OSError."""
+        """Write the router's files and start listening. Raises OSError on failure."""
         self._folder.mkdir(mode=0o700, exist_ok=True)
         for name, text in headertimeout.FILES.items():
             (self._folder / name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             (self._folder / name).write_text(text)
         certificates = self._folder / ROUTER_FILE
         if not certificates.exists():
-            # Traefik ends if it is missing.
+            # Traefik exits if this file is missing.
             _replace(certificates, certificates_file(()))
         listening = unixsocket.bind(self._folder / ROUTER_SOCKET)
         self._servers.append(
@@ -94,21 +98,23 @@ class RouterServer:
         responder = await asyncio.start_server(self._serve_authority, LOOPBACK, 0)
         self._servers.append(responder)
         self._closed.bind((LOOPBACK, 0))
-        own = (responder.sockets[0], self._closed)
-        self._ports = OwnPorts(*(each.getsockname()[1] for each in own))
+        sockets = (responder.sockets[0], self._closed)
+        self._ports = OwnPorts(*(sock.getsockname()[1] for sock in sockets))
 
     async def update(self, snapshot: ClusterSnapshot) -> None:
-        """Have the router use the tasks of this snapshot, which must be reachable already. When
-        this returns, it begins no request to others, unless it hangs."""
+        """Switch the router to the tasks in a snapshot, which must already be reachable.
+
+        After this returns, the router sends no new requests to removed tasks, unless it is hung.
+        """
         before, self._snapshot = self._snapshot, snapshot
         both = (before.services, snapshot.services)
         touched = (services.get(key) for key in changed(*both) for services in both)
         if before.networks != snapshot.networks or any(
-            each and each.router_labels for each in touched
+            service and service.router_labels for service in touched
         ):
             old = self._listing if self._is_current else None
             self._renew()
-            # Additional tasks have time.
+            # Wait only if tasks were removed; additions are not urgent.
             if self._has_router() and (old is None or old.ids - self._current().ids):
                 await self._wait_for_router()
 
@@ -135,10 +141,10 @@ class RouterServer:
                     pause_s = next_delay(pause_s, APPLIED_S, factor=LOOK_LATER)
         except TimeoutError:
             self._is_silent = True
-            log.warning("router=silent after=%g s, and isn't waited for any more", APPLIED_S)
+            log.warning("router=unresponsive after=%g s; no longer waiting for it", APPLIED_S)
 
     async def requests(self) -> tuple[TrafficCount, ...]:
-        """The requests that the router has answered, as far as it counts them."""
+        """Return the router's request counts, or an empty tuple if they are unavailable."""
         if not self._has_router():
             return ()
         for host in self._hosts:
@@ -148,8 +154,11 @@ class RouterServer:
         return ()
 
     def take(self, files: RouterFiles) -> None:
-        """Give the router these certificates, and authorities these answers. If no router is
-        here (any more), certificates are removed after a while: it may just be starting again."""
+        """Update the router's certificates and the ACME challenge responses.
+
+        If this node no longer runs a router, the certificates are removed after a delay, because
+        the router may only be restarting.
+        """
         if self._removal is not None:
             self._removal.cancel()
             self._removal = None
@@ -162,7 +171,7 @@ class RouterServer:
             self._renew()
         self._entry_ports = files.ports
         self._default = self._default or self_signed()
-        certificates = ((each.chain, each.key) for each in files.certificates)
+        certificates = ((cert.chain, cert.key) for cert in files.certificates)
         has_plugin = bool(files.ports)
         self._write(certificates_file(certificates, self._default, has_plugin=has_plugin))
 
@@ -175,7 +184,7 @@ class RouterServer:
             log.error("router=%s certificates=unsaved why=%r", path, str(error))
 
     def close(self) -> None:
-        """Take no more requests."""
+        """Stop serving requests."""
         self._closed.close()
         for server in self._servers:
             server.close()
@@ -185,31 +194,31 @@ class RouterServer:
 
     def _current(self) -> Listing:
         if not self._is_current:
-            found = targets(self._snapshot, self._addressing)
-            self._listing = listing(found, self._ports, self._challenges, self._listing)
+            router_targets = targets(self._snapshot, self._addressing)
+            self._listing = listing(router_targets, self._ports, self._challenges, self._listing)
             self._is_current = True
         return self._listing
 
     async def _challenge(self, path: str) -> bytes | None:
-        answer = self._challenges.get(path.rpartition("/")[2])
-        return None if answer is None else answer.encode()
+        response = self._challenges.get(path.rpartition("/")[2])
+        return None if response is None else response.encode()
 
     async def _serve_router(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        known = ""
+        last_sent = ""
 
         async def find(path: str) -> bytes | None:
-            """Docker's API; paths may begin with a version."""
-            nonlocal known
+            """Handle a Docker API request. The path may have a version prefix."""
+            nonlocal last_sent
             name = f"/{path.rpartition('/')[2]}"
             if name == "/services":
                 self._is_silent = False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(HOLD_S):
-                        while self._current().applied_path == known and not writer.is_closing():
+                        while self._current().applied_path == last_sent and not writer.is_closing():
                             await self._news.wait()
-                known = self._current().applied_path
+                last_sent = self._current().applied_path
             return b"OK" if name == "/_ping" else self._current().answers.get(name)
 
         self._routers[reader] = writer
@@ -219,7 +228,7 @@ class RouterServer:
             del self._routers[reader]
 
     async def _limit_headers(self, router: asyncio.StreamReader) -> None:
-        """Have a new router no longer limit how long a request's body takes."""
+        """Wait for a new router, and make its read timeout apply only to request headers."""
         try:
             async with asyncio.timeout(STARTED_S):
                 while not router.at_eof():
@@ -227,10 +236,13 @@ class RouterServer:
                         return
                     await asyncio.sleep(START_LOOK_S)
         except TimeoutError:
-            log.warning("uploads=limited why='run skep ingress enable again for a newer router'")
+            log.warning(
+                "uploads=limited why='router is outdated; run skep ingress enable again to "
+                "upgrade it'"
+            )
 
     async def has_limited_headers(self) -> bool:
-        """Whether the router runs, and limits the time for headers alone."""
+        """Return whether the router is running and applies its read timeout only to headers."""
         if not self._entry_ports:
             return False
         http, https = ((self._hosts[0], port) for port in self._entry_ports)
@@ -246,7 +258,7 @@ class RouterServer:
 
 
 def _replace(path: Path, data: bytes) -> None:
-    """Write a file that Traefik watches, and that only the owner can read."""
+    """Atomically replace a file that Traefik watches, making it readable only by its owner."""
     temporary = path.with_suffix(".new")
     temporary.unlink(missing_ok=True)
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -259,15 +271,15 @@ async def _serve(
     writer: asyncio.StreamWriter,
     find: Callable[[str], Awaitable[bytes | None]],
 ) -> None:
-    """Answer the requests of one connection, none of which has a body."""
+    """Serve HTTP requests on one connection. Request bodies are not supported."""
     try:
         while True:
             async with asyncio.timeout(IDLE_S):
                 head = await reader.readuntil(b"\r\n\r\n")
             method, target, _ = head.decode("latin-1").split(" ", 2)
-            found = await find(target.partition("?")[0])
-            body = b"not found" if found is None else found
-            status = "404 Not Found" if found is None else "200 OK"
+            content = await find(target.partition("?")[0])
+            body = b"not found" if content is None else content
+            status = "404 Not Found" if content is None else "200 OK"
             lines = (
                 f"HTTP/1.1 {status}",
                 f"Api-Version: {API_VERSION}",
@@ -278,14 +290,14 @@ async def _serve(
             writer.write(b"" if method == "HEAD" else body)
             await writer.drain()
     except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ValueError, OSError):
-        # The peer has gone, was idle for long (TimeoutError is an OSError), or speaks no HTTP.
+        # The peer disconnected, timed out (TimeoutError is an OSError), or sent invalid HTTP.
         pass
     finally:
         writer.close()
 
 
 async def _status(address: tuple[str, int], path: str, tls: ssl.SSLContext | None = None) -> int:
-    """The status with which an HTTP server answers; 0 if there is no answer."""
+    """Send a GET request and return the response status, or 0 if there is no response."""
     try:
         reader, writer = await asyncio.open_connection(*address, ssl=tls)
         try:
@@ -298,12 +310,12 @@ async def _status(address: tuple[str, int], path: str, tls: ssl.SSLContext | Non
 
 
 async def _body(address: tuple[str, int], path: str) -> str:
-    """The body of an HTTP server's answer; "" if there is none."""
+    """Send a GET request and return the response body, or "" on failure."""
     try:
         async with asyncio.timeout(METRICS_S):
             reader, writer = await asyncio.open_connection(*address)
             try:
-                # Answers of this version have no other form than plain text.
+                # Use HTTP/1.0 so that the response is not chunked.
                 writer.write(f"GET {path} HTTP/1.0\r\nHost: skep\r\n\r\n".encode())
                 head, _, body = (await reader.read(-1)).partition(b"\r\n\r\n")
                 return body.decode() if head.split()[1:2] == [b"200"] else ""
@@ -314,24 +326,26 @@ async def _body(address: tuple[str, int], path: str) -> str:
 
 
 def _any_server() -> ssl.SSLContext:
-    """For the node's own router, whose certificates are for other names."""
+    """Return a TLS context that skips verification, for requests to the local router.
+
+    The router's certificates are issued for other hostnames.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-# The certificate for names that have none.
-#
-# Traefik would make one whenever it starts, which takes so long that it answers 404 meanwhile.
+# The default certificate, for hostnames that have none. Traefik would otherwise generate one on
+# every start, and respond with 404 until it is done.
 
 SELF_SIGNED_LIFETIME = datetime.timedelta(days=3650)
 SELF_SIGNED_NAME = "no certificate for this name"
 
 
 def self_signed() -> tuple[str, str]:
-    """A certificate that no client trusts, and its private key (PEM)."""
-    # Only nodes with a router need it, and it takes 7 MB.
+    """Generate a self-signed certificate, and return it and its private key in PEM format."""
+    # Imported lazily because it uses 7 MB and only nodes with a router need it.
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec

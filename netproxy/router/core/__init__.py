@@ -1,1 +1,1 @@
-"""See `skep.netproxy.router`."""
+"""Pure logic for configuring the ingress router and reading its metrics."""

@@ -1,9 +1,9 @@
-"""A plugin for Traefik that limits the time for a request's headers, and not for its body.
+"""A Traefik plugin that applies the read timeout to request headers but not to the body.
 
-Traefik has one limit for both. Uploads may take hours, but connections on which no request is ever
-completed would add up. Go's HTTP server, on which Traefik is built, has a limit for headers of its
-own. The plugin moves Traefik's limit there, in the server of the request that it handles: one
-request to each entry point is enough, which netproxy sends when a router starts.
+Traefik has a single timeout for both. Uploads may take hours, but with no timeout, connections that
+never complete a request would accumulate. Go's HTTP server, which Traefik is built on, has a
+separate header timeout, and the plugin moves Traefik's value there on the server that handles the
+request. One request per entry point is enough, and the netproxy sends it when a router starts.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from skep.domain.spec.routing import HTTP, HTTPS
 
 PATH = "/.well-known/skep-header-timeout"
 DONE = 204
-"""The status that the plugin answers with."""
+"""The status code that the plugin responds with."""
 _NAME = ROUTER_PLUGIN.rpartition("/")[2]
-# Above all routers of services.
+# A higher priority than any service's router.
 _FIRST = 1_000_000_000
 
 _GO = f"""\
@@ -63,11 +63,11 @@ FILES: Mapping[str, str] = {
         (f"{_NAME}.go", _GO),
     )
 }
-"""The plugin, by paths in Traefik's working folder."""
+"""The plugin's files, by path relative to Traefik's working directory."""
 
 
 def configuration() -> dict[str, object]:
-    """Traefik's dynamic configuration for HTTP by which the plugin answers at `PATH`."""
+    """Return the Traefik dynamic HTTP configuration that serves the plugin at `PATH`."""
     router = {
         "rule": f"Path(`{PATH}`)",
         "priority": _FIRST,

@@ -1,4 +1,4 @@
-"""Counts the requests that the node's ingress router has answered, from its metrics."""
+"""Extracts per-service request counts from the ingress router's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ _INFINITE = "+Inf"
 
 
 def requests(text: str, services: Iterable[ServiceEndpoints]) -> Iterator[TrafficCount]:
-    """The requests of each service by host names, in the order of `MEASURES`."""
+    """Yield request counts by service and hostname, with values in `MEASURES` order."""
     counts: dict[str, list[float]] = {}
     for name, pairs, value in _LINE.findall(text):
         labels = dict(_LABEL.findall(pairs))
-        found = counts.setdefault(
+        row = counts.setdefault(
             labels.get("router", "").partition("@")[0], [0.0] * (3 + len(LATENCY_BOUNDS_S))
         )
         if name == "requests_total":
-            found[0] += float(value)
-            found[1] += float(value) if labels.get("code", "").startswith("5") else 0.0
-        elif (place := _PLACES.get(labels.get("le", ""))) is not None:
-            found[2 + place] += float(value)
+            row[0] += float(value)
+            row[1] += float(value) if labels.get("code", "").startswith("5") else 0.0
+        elif (index := _PLACES.get(labels.get("le", ""))) is not None:
+            row[2 + index] += float(value)
     sums: dict[tuple[str, str], list[float]] = {}
     for router, (service, host) in hosts(services).items():
         if router in counts:
@@ -47,20 +47,22 @@ _PLACES = {
 
 
 def _apart(counts: list[float]) -> list[float]:
-    """Prometheus counts in each step also what took less time."""
-    steps = counts[2:]
-    return [*counts[:2], *(b - a for a, b in zip([0.0, *steps], steps, strict=False))]
+    """Convert cumulative Prometheus buckets to per-bucket counts."""
+    buckets = counts[2:]
+    return [*counts[:2], *(b - a for a, b in zip([0.0, *buckets], buckets, strict=False))]
 
 
 def hosts(services: Iterable[ServiceEndpoints]) -> Mapping[str, tuple[str, str]]:
-    """The service of each of Traefik's routers, and the first host name of its rule, "*" if it is
-    for all."""
-    found = {}
+    """Map each Traefik router to its service and the first hostname in its rule.
+
+    The hostname is "*" if the rule matches all hosts.
+    """
+    by_router = {}
     for service in services:
         for label, rule in service.router_labels:
             if (router := _RULE.fullmatch(label)) is not None:
                 host = _HOST.search(rule)
-                # Its full name, as in `skep.domain.claims`.
+                # The router's full name, as in `skep.domain.claims`.
                 name = f"{router[1]}-{service.service_id}"
-                found[name] = service.name, "*" if host is None else host[1]
-    return found
+                by_router[name] = service.name, "*" if host is None else host[1]
+    return by_router

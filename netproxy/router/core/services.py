@@ -1,8 +1,8 @@
-"""The services of the ingress router, in the form of Docker's API.
+"""Presents services to the ingress router in the format of the Docker API.
 
-Traefik has a provider that reads a Swarm's services and their labels. Here, each healthy task is
-listed as a service at the task's address, with its service's labels: Traefik combines equal ones to
-one service with several servers. Thereby one answer holds everything.
+Traefik's Swarm provider reads services and their labels. Each healthy task is listed as a separate
+service with the task's address and its service's labels, and Traefik merges identical entries into
+one service with several servers. A single response therefore contains the whole configuration.
 """
 
 from __future__ import annotations
@@ -24,40 +24,44 @@ API_VERSION = "1.44"
 CHALLENGES = "/.well-known/acme-challenge/"
 LOOPBACK = "127.0.0.1"
 _NETWORK = "skep"
-# Stack files that are written for a Traefik of their own often use this name without defining it.
+# Stack files written for a standalone Traefik often use this middleware without defining it.
 _COMMON_REDIRECT = "https-redirect"
 _MIDDLEWARES = "traefik.http.middlewares."
 _ROUTERS = "traefik.http.routers."
 _SERVICES = "traefik.http.services."
 _PORT = ".loadbalancer.server.port"
 _OWN, _APPLIED, _RETRY = "skep", "skep-applied", "skep-retry"
-# Of a request of which no task has received anything yet. Others choose tasks at the same time, so
-# that it may be given the same one again.
+# Retry limit for a request that has not reached any task yet. Concurrent requests also advance the
+# load balancer, so a retry may pick the same task again.
 _ATTEMPTS = 10
-# Traefik keeps the highest numbers for itself.
+# Traefik reserves the highest priorities for itself.
 _FIRST = 1_000_000_000
 
 
 class OwnPorts(NamedTuple):
-    """Ports of netproxy on the node's loopback address: one that answers certificate authorities,
-    and one that refuses connections."""
+    """The netproxy's loopback ports for the router.
+
+    `responder` serves ACME challenges, and `closed` refuses all connections.
+    """
 
     responder: int
     closed: int
 
 
 class Listing(NamedTuple):
-    """The router's configuration, with the ids of all entries. `number` counts listings, since the
-    same may come again. Once the router has applied this one, it answers at `applied_path`."""
+    """A version of the router's configuration."""
 
     answers: Mapping[str, bytes] = {}
+    """Docker API response bodies, by path."""
     ids: frozenset[str] = frozenset()
+    """IDs of all listed entries."""
     digest: str = ""
     number: int = 0
+    """Sequence number, needed because the same configuration may recur."""
 
     @property
     def applied_path(self) -> str:
-        """See the class."""
+        """The path that the router serves once it has applied this listing."""
         return f"{APPLIED_PATH}{self.number}-{self.digest}"
 
 
@@ -70,8 +74,10 @@ def listing(
     challenges: Iterable[str] = (),
     before: Listing = NO_LISTING,
 ) -> Listing:
-    """The bodies of Docker's API by path. `challenges` are those of certificate authorities. It is
-    the listing `before` if nothing has changed."""
+    """Build the Docker API responses for the targets and ACME challenge tokens.
+
+    Returns `before` if nothing has changed.
+    """
     listed = []
     targets = tuple(targets)
     labels_of = settled([_claimant(service) for service, _ in targets])
@@ -81,28 +87,29 @@ def listing(
             if len(addresses) > 1:
                 labels |= _retries(labels)
             elif not addresses:
-                # Traefik answers 502. It would answer 404 if it didn't know the service.
+                # Make Traefik respond with 502. It would respond with 404 for an unknown service.
                 addresses, labels = (LOOPBACK,), labels | _ports(labels, own_ports.closed)
             for address in addresses:
                 listed.append(_service(service.service_id, service.name, labels, address))
         elif middlewares := dict(_middlewares(labels.items())):
-            # They are for others. Traefik reads them only beside a router and a port.
+            # Other services use these middlewares. Traefik reads them only if the service also has
+            # a router and a port.
             middlewares |= _router(service.service_id, f"Path(`/{service.service_id}`)")
             middlewares[f"{_SERVICES}{service.service_id}{_PORT}"] = str(own_ports.closed)
             listed.append(_service(service.service_id, service.name, middlewares, LOOPBACK))
-    own = _own_labels(own_ports.responder, sorted(challenges))
-    digest = hashlib.sha256(_encoded([listed, own])).hexdigest()[:16]
+    builtin = _own_labels(own_ports.responder, sorted(challenges))
+    digest = hashlib.sha256(_encoded([listed, builtin])).hexdigest()[:16]
     if digest == before.digest:
         return before
-    made = Listing({}, frozenset(each["ID"] for each in listed), digest, before.number + 1)
-    own |= _router(_APPLIED, f"Path(`{made.applied_path}`)")
-    listed.append(_service(_OWN, _OWN, own, LOOPBACK))
-    answers = {
+    result = Listing({}, frozenset(entry["ID"] for entry in listed), digest, before.number + 1)
+    builtin |= _router(_APPLIED, f"Path(`{result.applied_path}`)")
+    listed.append(_service(_OWN, _OWN, builtin, LOOPBACK))
+    responses = {
         "/version": _encoded({"ApiVersion": API_VERSION, "MinAPIVersion": API_VERSION}),
         "/services": _encoded(listed),
         "/networks": _encoded([{"Id": _NETWORK, "Name": _NETWORK, "Scope": "swarm"}]),
     }
-    return made._replace(answers=answers)
+    return result._replace(answers=responses)
 
 
 def _claimant(service: ServiceEndpoints) -> Claimant:
@@ -122,14 +129,19 @@ def certificates_file(
     *,
     has_plugin: bool = False,
 ) -> bytes:
-    """Traefik's file with these certificates: chains and private keys (PEM). The `default` one is
-    for names without any. `has_plugin`: Traefik was started with `headertimeout`."""
+    """Return the contents of Traefik's certificates file.
+
+    Args:
+        certificates: Pairs of certificate chain and private key, in PEM format.
+        default: The certificate for hostnames that have none.
+        has_plugin: Whether Traefik was started with the `headertimeout` plugin.
+    """
     tls: dict[str, Any] = {"options": {"default": {"minVersion": "VersionTLS12"}}}
-    if found := [{"certFile": chain, "keyFile": key} for chain, key in certificates]:
-        tls["certificates"] = found
+    if entries := [{"certFile": chain, "keyFile": key} for chain, key in certificates]:
+        tls["certificates"] = entries
     if default is not None:
-        own = {"certFile": default[0], "keyFile": default[1]}
-        tls["stores"] = {"default": {"defaultCertificate": own}}
+        default_entry = {"certFile": default[0], "keyFile": default[1]}
+        tls["stores"] = {"default": {"defaultCertificate": default_entry}}
     file = {"tls": tls}
     if has_plugin:
         file["http"] = headertimeout.configuration()
@@ -153,23 +165,23 @@ def _service(service_id: str, name: str, labels: Mapping[str, str], address: str
 
 
 def _ports(labels: Mapping[str, str], port: int) -> dict[str, str]:
-    """The labels by which all requests to a service go to this port."""
+    """Return labels that redirect all of a service's requests to `port`."""
     return {label: str(port) for label in labels if label.endswith(_PORT)}
 
 
 def _retries(labels: Mapping[str, str]) -> dict[str, str]:
-    """The labels by which a service's routers try another task if one refuses a connection."""
-    found = {}
+    """Return labels that make a service's routers retry another task if a connection is refused."""
+    retry_labels = {}
     for label in labels:
         router, _, field = label.rpartition(".")
         if router.startswith(_ROUTERS) and field == "entrypoints":
             name = f"{router}.middlewares"
-            found[name] = ",".join(filter(None, (labels.get(name), _RETRY)))
-    return found
+            retry_labels[name] = ",".join(filter(None, (labels.get(name), _RETRY)))
+    return retry_labels
 
 
 def _router(name: str, rule: str) -> dict[str, str]:
-    """The labels of a router that answers on the node itself."""
+    """Return the labels for a router that Traefik serves itself, on the ping entry point."""
     router = f"{_ROUTERS}{name}"
     return {
         f"{router}.rule": rule,
@@ -183,26 +195,25 @@ def _middlewares(labels: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]
 
 
 def _own_labels(port: int, tokens: list[str]) -> dict[str, str]:
-    """The router's own middlewares, and its way to the answers for certificate authorities."""
-    found: dict[str, str] = {}
+    """Return the labels for the built-in middlewares and the ACME challenge route."""
+    labels: dict[str, str] = {}
     for name in (TO_HTTPS, _COMMON_REDIRECT):
         redirect = f"{_MIDDLEWARES}{name}.redirectscheme"
-        found |= {f"{redirect}.scheme": "https", f"{redirect}.permanent": "true"}
-    found[f"{_MIDDLEWARES}{_RETRY}.retry.attempts"] = str(_ATTEMPTS)
+        labels |= {f"{redirect}.scheme": "https", f"{redirect}.permanent": "true"}
+    labels[f"{_MIDDLEWARES}{_RETRY}.retry.attempts"] = str(_ATTEMPTS)
     router = f"{_ROUTERS}{_OWN}"
     rule = " || ".join(f"Path(`{CHALLENGES}{token}`)" for token in tokens)
-    return found | {
+    return labels | {
         f"{router}.rule": rule or f"Path(`{CHALLENGES}`)",
-        # Authorities follow an application's redirect to HTTPS.
+        # Certificate authorities follow an application's redirect to HTTPS.
         f"{router}.entrypoints": f"{HTTP},{HTTPS}",
         f"{router}.priority": str(_FIRST),
         f"{_SERVICES}{_OWN}{_PORT}": str(port),
     }
 
 
-# Where a node's ingress router reaches the tasks of a service.
-#
-# It connects to the healthy tasks themselves, on the ingress network, and keeps connections.
+# The ingress router connects directly to a service's healthy tasks over the ingress network, and
+# reuses its connections.
 class Target(NamedTuple):
     """A service and the addresses of its healthy tasks."""
 
@@ -211,9 +222,11 @@ class Target(NamedTuple):
 
 
 def targets(snapshot: ClusterSnapshot, addressing: Addressing) -> Iterator[Target]:
-    """The services with labels for the router, as programs of this node reach them."""
-    ingress = {each.network_id for each in snapshot.networks.values() if each.is_ingress}
+    """Yield the services that have router labels, with their task addresses as seen from this
+    node.
+    """
+    ingress = {item.network_id for item in snapshot.networks.values() if item.is_ingress}
     for service in snapshot.services.values():
         if service.router_labels:
-            found = (addressing.task(each, i) for each in service.endpoints for i in ingress)
-            yield Target(service, tuple(filter(None, found)))
+            addresses = (addressing.task(item, i) for item in service.endpoints for i in ingress)
+            yield Target(service, tuple(filter(None, addresses)))
