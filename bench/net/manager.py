@@ -279,7 +279,7 @@ class Bench:
         for answer in answers:
             found += [f"{answer.node_id}: {e}" for e in answer.problems + answer.differences]
         # Most of the plan's tasks are only rows.
-        return tuple(each for each in found if "can't be reached at" not in each)
+        return tuple(each for each in found if "a firewall blocks UDP port" not in each)
 
 
 def _pids(marks: Sequence[str]) -> list[int]:

@@ -203,11 +203,14 @@ def test_terminated_it_ends_at_once_and_started_again_it_serves_without_managers
 @pytest.mark.parametrize(
     ("changes", "output"),
     [
-        ([], "--identity is missing"),
+        ([], "--identity is required"),
         (["--identity", "/nowhere"], "this node has no identity yet"),
         (["--metrics", "localhost:7946"], "'localhost' is not an IP address"),
-        (["--managers", ""], "--managers is missing"),
-        (["--identity", "x", "--address", "192.0.2.1"], "--plane relay serves nodes that share a"),
+        (["--managers", ""], "--managers is required"),
+        (
+            ["--identity", "x", "--address", "192.0.2.1"],
+            "--plane relay requires a loopback address",
+        ),
         (["--config", "/nowhere"], "--config /nowhere"),
     ],
 )
@@ -236,6 +239,6 @@ def test_two_netproxies_never_share_a_folder(tmp_path: Path) -> None:
             await second.start()
             assert second._process is not None
             assert await second._process.wait() == 2
-            assert any("a netproxy of this node runs already" in line for line in a.log_lines())
+            assert any("another netproxy is already running" in line for line in a.log_lines())
 
     play(scene())

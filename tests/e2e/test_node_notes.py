@@ -33,6 +33,6 @@ def test_a_node_that_is_in_use_is_not_cleaned_up(cluster: LocalCluster) -> None:
         assert f"{others} run" in refused.stderr
         refused = cluster.run("local", "clean", used, "--yes")
         assert refused.returncode == 5
-        assert "tasks of this node run" in refused.stderr
+        assert "tasks are still running on this node" in refused.stderr
     finally:
         cluster.start(f"{used}.netproxy")

@@ -47,7 +47,7 @@ class Machine:
             if self.refusal and not flags:
                 results.append((node, Done([], 2, "", f"a line\nnetproxy: {self.refusal}\n")))
                 continue
-            word = "there is" if flags == ("--dry-run",) else "removed"
+            word = "would remove" if flags == ("--dry-run",) else "removed"
             text = "".join(f"{word}: {thing}\n" for thing in self.left[node.name])
             if word == "removed":
                 self.left[node.name] = []
@@ -74,7 +74,7 @@ def test_it_says_what_there_is_and_removes_it_when_told_to(
 ) -> None:
     assert run(capsys, "w1") == (
         0,
-        "w1: there is: interface skep-ing\nnothing was removed; --yes removes it\n",
+        "w1: would remove: interface skep-ing\nnothing was removed; --yes removes it\n",
         "",
     )
     assert machine.left["w1"]
@@ -99,10 +99,10 @@ def test_a_netproxy_that_runs_is_told_by_name(
 
 
 def test_tasks_that_run_are_told(machine: Machine, capsys: pytest.CaptureFixture[str]) -> None:
-    machine.refusal = "tasks of this node run: t1 (pid 7)"
+    machine.refusal = "tasks are still running on this node: t1 (pid 7)"
     code, _, err = run(capsys, "w1", "--yes")
     assert code == Exit.REFUSED
-    assert "w1: tasks of this node run: t1 (pid 7)" in err
+    assert "w1: tasks are still running on this node: t1 (pid 7)" in err
 
 
 @pytest.mark.parametrize(

@@ -108,7 +108,7 @@ def test_all_leftovers_of_a_node_are_removed_once_it_is_idle(node: Node) -> None
     process = node.start()
     refused = node.clean("--force")
     assert refused.returncode == 2
-    assert "a netproxy of this node runs already" in refused.stderr
+    assert "another netproxy is already running" in refused.stderr
     # Nor may a second one run with another state folder.
     elsewhere = node.clean("--force", state_dir=f"{node.state}-2")
     assert elsewhere.returncode == 2
@@ -120,20 +120,20 @@ def test_all_leftovers_of_a_node_are_removed_once_it_is_idle(node: Node) -> None
     try:
         refused = node.clean()
         assert refused.returncode == 2
-        assert f"tasks of this node run: {TASK} (pid {inside.pid})" in refused.stderr
+        assert f"tasks are still running on this node: {TASK} (pid {inside.pid})" in refused.stderr
     finally:
         inside.kill()
         inside.wait()
 
     looked = node.clean("--dry-run")
     assert looked.returncode == 0
-    assert f"there is: network namespace of task {TASK}" in looked.stdout
+    assert f"would remove: network namespace of task {TASK}" in looked.stdout
     assert Path(node.attached.namespace).exists()
 
     done = node.clean()
     assert done.returncode == 0, done.stderr
     said = done.stdout.splitlines()
-    assert "removed: the process that answers names" in said
+    assert "removed: DNS process" in said
     assert f"removed: network namespace of task {TASK}" in said
     assert any(line.startswith("removed: network namespace /run/skep/") for line in said)
     assert not Path("/run/skep", node.node_id).exists()
@@ -164,7 +164,7 @@ def test_running_task_without_namespace_is_found_by_its_environment(quiet: Node)
     try:
         refused = quiet.clean()
         assert refused.returncode == 2
-        assert f"tasks of this node run: skt-t7 (pid {task.pid})" in refused.stderr
+        assert f"tasks are still running on this node: skt-t7 (pid {task.pid})" in refused.stderr
         assert quiet.clean("--force").returncode == 0
         assert not (quiet.state / "attachments").exists()
     finally:
@@ -176,4 +176,4 @@ def test_cleaning_options_require_clean(quiet: Node) -> None:
     words = quiet.arguments("--dry-run")
     done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=60)
     assert done.returncode == 2
-    assert "--dry-run and --force are for --clean" in done.stderr
+    assert "--dry-run and --force can only be used with --clean" in done.stderr

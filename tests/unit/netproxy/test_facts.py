@@ -17,7 +17,10 @@ def test_planes_report_missing_features(monkeypatch: pytest.MonkeyPatch) -> None
     assert all("root" in note for note in notes.values())
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     notes = dict(workercalls.relay_notes())
-    assert notes["network.encryption"] == "none: it is in user space; start with --plane kernel"
+    assert (
+        notes["network.encryption"]
+        == "none: the data plane runs in user space; start with --plane kernel"
+    )
     assert notes["network.plane"].endswith("start with --plane kernel")
     assert not can_encrypt(workercalls.relay_notes())
 

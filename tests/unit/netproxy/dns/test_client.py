@@ -260,7 +260,7 @@ def test_hanging_process_is_killed_and_replaced(
             await client.apply([NET], [at(scope("s", "net"))])
             pid = (await client.status()).pid
             suspend(pid)
-            with pytest.raises(Retryable, match="silent"):
+            with pytest.raises(Retryable, match="did not respond"):
                 await client.apply([LATER], [at(scope("s", "net"))])
 
             async def is_replaced() -> bool:
@@ -312,10 +312,10 @@ def test_invalid_configuration_is_rejected_and_changes_nothing(run_on_loop: RunO
             await client.apply([NET], [at(scope("s", "net"))])
             version = (await client.status()).version
             for zones, scopes, text in (
-                ([zone("net", record("web", "10.0.0"))], [], "record 'web': '10.0.0' is no IPv4"),
-                ([zone("net", subnets=("10/8/8",))], [], "'10/8/8' is no IPv4 subnet"),
-                ([NET, NET], [], "one id"),
-                ([NET], [at(scope("s")), at(scope("s"))], "one id"),
+                ([zone("net", record("web", "10.0.0"))], [], "record 'web': invalid IPv4"),
+                ([zone("net", subnets=("10/8/8",))], [], "invalid IPv4 subnet '10/8/8'"),
+                ([NET, NET], [], "duplicate network ID or scope ID"),
+                ([NET], [at(scope("s")), at(scope("s"))], "duplicate network ID or scope ID"),
             ):
                 with pytest.raises(Rejected, match=text):
                     await client.apply(zones, scopes)
@@ -411,7 +411,9 @@ def test_failed_start_reports_the_reason(run_on_loop: RunOnLoop) -> None:
             client = DnsClient(
                 make_env(), Path(path) / "dns.sock", state_dir=Path(path) / "file" / "x"
             )
-            with pytest.raises(Retryable, match=r"did not start: .*Not a directory"):
+            with pytest.raises(
+                Retryable, match=r"failed to start the DNS process: .*Not a directory"
+            ):
                 await client.start()
             await client.close()
 

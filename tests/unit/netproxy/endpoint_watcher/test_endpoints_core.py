@@ -137,10 +137,10 @@ def test_keepalive_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("update", "why"),
     [
-        (step(8, 9, web("t2")), "a step from 8, but 7 is held"),
-        (step(6, 9, web("t2")), "a step from 6, but 7 is held"),
-        (step(8, 9), "a step from 8, but 7 is held"),
-        (step(7, 6), "a step back, from 7 to 6"),
+        (step(8, 9, web("t2")), "update starts at version 8, but the local version is 7"),
+        (step(6, 9, web("t2")), "update starts at version 6, but the local version is 7"),
+        (step(8, 9), "update starts at version 8, but the local version is 7"),
+        (step(7, 6), "update goes backward, from version 7 to 6"),
     ],
 )
 def test_gap_requests_a_full_snapshot(update: EndpointUpdate, why: str) -> None:
@@ -186,7 +186,9 @@ def test_incomplete_version_is_dropped() -> None:
 def test_frame_of_another_version_in_between_is_refused() -> None:
     driver = following()
     driver(received(whole(7, web("t1"), is_partial=True)))
-    assert driver(received(whole(8, web("t2")))) == [Cut("a frame of version 8 amid another step")]
+    assert driver(received(whole(8, web("t2")))) == [
+        Cut("received a frame of version 8 in the middle of another update")
+    ]
 
 
 def test_version_with_too_many_frames_is_refused() -> None:
@@ -194,7 +196,7 @@ def test_version_with_too_many_frames_is_refused() -> None:
     part = whole(7, web("t1"), is_partial=True)
     assert driver(received(part, size_bytes=UPDATE_LIMIT_BYTES)) == []
     assert driver(received(part, size_bytes=1)) == [
-        Cut(f"version 7 is over {UPDATE_LIMIT_BYTES} bytes")
+        Cut(f"update to version 7 exceeds {UPDATE_LIMIT_BYTES} bytes")
     ]
 
 
@@ -254,10 +256,14 @@ def test_new_manager_gets_the_current_errors() -> None:
 def test_lagging_manager_is_left_at_first_and_then_accepted() -> None:
     driver = following(web("t1"), version=7)
     old = whole(5, web("t0"))
-    assert driver(received(old, now=100.0)) == [Cut("the manager is at 5, behind 7")]
+    assert driver(received(old, now=100.0)) == [
+        Cut("manager is at version 5, behind local version 7")
+    ]
     driver(StreamOpened())
     late = 100.0 + BEHIND_LIMIT_S
-    assert driver(received(old, now=late - 0.1)) == [Cut("the manager is at 5, behind 7")]
+    assert driver(received(old, now=late - 0.1)) == [
+        Cut("manager is at version 5, behind local version 7")
+    ]
     driver(StreamOpened())
     assert driver(received(old, now=late)) == [apply(5, web("t0")), Save()]
     assert driver(PlaneApplied(late, 5)) == [SendApplied(5)]
@@ -268,7 +274,9 @@ def test_up_to_date_manager_resets_the_lag_check() -> None:
     driver(received(whole(5), now=100.0))
     driver(StreamOpened())
     driver(received(whole(8, web("t1")), now=101.0))
-    assert driver(received(whole(6), now=200.0)) == [Cut("the manager is at 6, behind 8")]
+    assert driver(received(whole(6), now=200.0)) == [
+        Cut("manager is at version 6, behind local version 8")
+    ]
 
 
 HISTORY = {version: (web(f"t{version // 2}"),) for version in range(1, 20)}

@@ -77,7 +77,7 @@ def test_silent_stream_is_closed_unless_a_frame_came_before_the_deadline() -> No
     driver(FrameReceived(4.0, 1))
     assert driver(DeadlineReached(6.0)) == [SetDeadline(10.0)]
     [left, wait] = driver(DeadlineReached(10.0))
-    assert left == Leave(1, "silent for 6.0 s")
+    assert left == Leave(1, "no frame received for 6.0 s")
     assert isinstance(wait, SetDeadline)
 
 

@@ -282,7 +282,10 @@ def test_a_task_gets_the_service_of_its_own_stack(tmp_path: Path, has_namespaces
         found = (await process.network.diagnose(question)).answer
         assert found is not None
         assert (found.service, found.network, found.addresses) == ("zeta_db", "app", (second,))
-        assert found.why == "the task's own stack comes first; alpha_db has this name, too"
+        assert (
+            found.why
+            == "the task's own stack takes precedence over alpha_db, which also has this name"
+        )
         assert len(found.probes) == 1
 
     run(tmp_path, steps, has_namespaces=has_namespaces)
@@ -310,7 +313,7 @@ def test_a_name_of_several_services_is_explained_with_all(tmp_path: Path) -> Non
         assert found is not None
         assert (found.service, found.sharing) == ("alpha_db", ("zeta_db",))
         assert [probe.address for probe in found.probes] == ["10.0.1.1", "10.0.1.2"]
-        assert "ask for one by its full name" in found.why
+        assert "use a full service name to select one" in found.why
 
     run(tmp_path, steps)
 
@@ -337,11 +340,11 @@ def test_task_waits_for_networks_that_are_not_known_yet(tmp_path: Path) -> None:
             await process.network.attach(request("t1", APP))
         assert caught.value.code is Code.UNAVAILABLE
         await process.know()
-        with pytest.raises(CallError, match="no service 'db' on the networks of this task"):
+        with pytest.raises(CallError, match="service 'db' not found on the task's networks"):
             await process.network.attach(request("t1", APP, names=("db",)))
         assert process.plane.there == set()
         await process.know(replace(DB, vips=()))
-        with pytest.raises(CallError, match="no service 'db'"):
+        with pytest.raises(CallError, match="service 'db' not found"):
             await process.network.attach(request("t1", APP, names=("db",)))
         await process.know(DB)
         await process.network.attach(request("t1", APP, names=("db",)))
@@ -366,7 +369,7 @@ def test_next_process_knows_the_attachments(tmp_path: Path) -> None:
     async def third(process: Process) -> None:
         process.plane.trouble = "no memory"
         problems = await process.know(DB)
-        assert problems == ("web: task t2 can't be attached: no memory",)
+        assert problems == ("web: failed to attach task t2: no memory",)
         process.plane.trouble = None
         assert await process.know(DB, version=2) == ()
         assert set(process.server.listens) == {"t2"}
@@ -388,7 +391,7 @@ def test_running_tasks_keep_their_networks_when_the_attachments_can_not_be_read(
 
     async def second(process: Process) -> None:
         process.plane.there = {t1, t2}
-        with pytest.raises(Retryable, match="has yet to attach"):
+        with pytest.raises(Retryable, match="waiting for the worker to reattach"):
             await process.know(DB)
         await process.network._detach_left_over()
         assert process.plane.there == {t1, t2}
@@ -398,7 +401,7 @@ def test_running_tasks_keep_their_networks_when_the_attachments_can_not_be_read(
 
     async def third(process: Process) -> None:
         process.plane.there = {t1}
-        with pytest.raises(Retryable, match="has yet to attach"):
+        with pytest.raises(Retryable, match="waiting for the worker to reattach"):
             await process.know(DB)
         assert await process.network.hold((t1, apart)) == (apart,)
         assert await process.network.hold((t1, apart)) == ()
@@ -515,11 +518,11 @@ def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
         assert (probe.address, probe.latency_ns, probe.error) == ("10.0.1.9", 1000, "")
         process.plane.trouble = "down"
         [probe] = (await ask("tasks.db", "t1")).probes
-        assert (probe.latency_ns, probe.error) == (None, "Connection refused at port 5432")
+        assert (probe.latency_ns, probe.error) == (None, "Connection refused on port 5432")
         other = await ask("db", "t2")
         assert other.kind == "unknown"
-        assert other.why == "no service has this name on the task's networks"
-        assert "on no network" in (await ask("db", "t9")).why
+        assert other.why == "no service with this name exists on the task's networks"
+        assert "has no networks" in (await ask("db", "t9")).why
         process.plane.wrong = ("a bridge is missing",)
         look = await process.network.diagnose(NetworkQuestion(id="q"))
         assert look.differences == ("a bridge is missing",)
@@ -548,7 +551,7 @@ def test_a_firewall_between_two_nodes_is_found(tmp_path: Path) -> None:
         assert not (await process.network.diagnose(NetworkQuestion(id="q"))).differences
         process.plane.blocked = {address}
         [found] = (await process.network.diagnose(NetworkQuestion(id="q"))).differences
-        assert "on w2 can't be reached" in found
+        assert "cannot reach db.1 on w2" in found
         assert "a firewall blocks UDP port 4789" in found
 
     run(tmp_path, steps)

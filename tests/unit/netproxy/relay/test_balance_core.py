@@ -135,7 +135,7 @@ def test_slow_tasks_are_tried_again_for_as_long_as_there_is_time() -> None:
     assert (dial.refused(3.0, "refused"), dial.candidate) == (CONNECT, third)
     assert (dial.late(5.0), dial.candidate, dial.within_s) == (CONNECT, first, TOTAL_S - 5.0)
     assert dial.late(TOTAL_S) == GIVE_UP
-    assert (dial.kind, dial.why()) == ("timeout", "t2 refused, t1 no answer in 3.0 s")
+    assert (dial.kind, dial.why()) == ("timeout", "t2 refused, t1 timed out after 3.0 s")
 
 
 def test_dial_without_endpoints_fails_at_once() -> None:

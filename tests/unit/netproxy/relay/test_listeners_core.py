@@ -69,12 +69,15 @@ def test_task_without_a_valid_address_is_a_problem_and_no_candidate() -> None:
         replace(service, endpoints=(replace(lost, address="somewhere"), reached))
     )
     assert built == (listener(t2="there"),)
-    assert problem.startswith("web: task t1 can't be reached")
+    assert problem.startswith("web: task t1 is unreachable")
 
 
 def test_port_without_a_number_has_no_listener_and_a_conflict_is_a_problem() -> None:
     services = (web("b", t1="here"), web("a", t2="here"), web("c", published=None))
-    assert Node().build(*services) == ((listener("a", t2="here"),), ("b: port 80: a has it",))
+    assert Node().build(*services) == (
+        (listener("a", t2="here"),),
+        ("b: port 80: already in use by service a",),
+    )
 
 
 def test_virtual_address_has_the_published_and_the_exposed_ports() -> None:
@@ -105,7 +108,7 @@ def test_unreachable_task_opens_no_host_port() -> None:
     endpoints = (replace(endpoint, address="somewhere"),)
     listeners, [problem] = Node().build(replace(web(), ports=(HOST_PORT,), endpoints=endpoints))
     assert listeners == ()
-    assert problem.startswith("web: task t1 can't be reached")
+    assert problem.startswith("web: task t1 is unreachable")
 
 
 def test_ingress_port_next_to_a_host_port_leads_to_all_nodes() -> None:
@@ -130,7 +133,7 @@ def test_host_port_conflict_on_a_node_is_a_problem_until_one_service_leaves() ->
     node = Node()
     leaves = replace(web("a", ta="here"), ports=(HOST_PORT,))
     comes = replace(web("b", tb="here"), ports=(HOST_PORT,))
-    assert node.build(leaves, comes)[1] == ("b: port 80: a has it",)
+    assert node.build(leaves, comes)[1] == ("b: port 80: already in use by service a",)
     assert node.build(replace(leaves, endpoints=()), comes) == ((listener("b", tb="here"),), ())
 
 
@@ -141,7 +144,7 @@ def test_service_keeps_its_port_when_another_requests_it() -> None:
     node.build(holder)
     for _ in range(2):
         both = node.build(holder, comes)
-        assert both == ((listener("b", tb="here"),), ("a: port 80: b has it",))
+        assert both == ((listener("b", tb="here"),), ("a: port 80: already in use by service b",))
     assert node.build(comes) == ((listener("a", ta="here"),), ())
 
 
@@ -180,7 +183,7 @@ def test_incrementally_built_listeners_equal_those_of_a_new_table(
         of_new, problems_of_new = Node().build(*services.values())
         assert [each.key for each in listeners] == [each.key for each in of_new]
         assert len(problems) == len(problems_of_new)
-        if not any("has it" in each for each in problems):
+        if not any("already in use" in each for each in problems):
             # Which of several services has a port also depends on which one had it.
             assert (listeners, problems) == (of_new, problems_of_new)
 

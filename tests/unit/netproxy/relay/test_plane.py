@@ -39,5 +39,5 @@ def test_task_on_an_encrypted_network_is_refused(is_encrypted: bool) -> None:
     if not is_encrypted:
         assert asyncio.run(attaching) == AttachResult()
         return
-    with pytest.raises(Retryable, match=r"back is encrypted, .* it is in user space"):
+    with pytest.raises(Retryable, match=r"back is encrypted, .* the data plane runs in user space"):
         asyncio.run(attaching)

@@ -68,7 +68,7 @@ def test_answers_round_trip() -> None:
 
 
 def test_invalid_frame_is_refused() -> None:
-    with pytest.raises(FrameError, match="a frame of"):
+    with pytest.raises(FrameError, match="exceeds the limit"):
         list(unpack(bytearray((FRAME_LIMIT_BYTES + 1).to_bytes(4, "big")), COMMANDS))
     with pytest.raises(FrameError):
         list(unpack(bytearray(b"\0\0\0\1\xc1"), ANSWERS))

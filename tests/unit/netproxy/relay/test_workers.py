@@ -129,7 +129,7 @@ def test_hanging_worker_is_reported_killed_and_replaced(monkeypatch: pytest.Monk
             [pid] = of.worker_pids
             suspend(pid)
             errors = await serve(of, web(new))
-            assert errors == ("relay worker 0 gave no answer in 0.3 s, and is restarted",)
+            assert errors == ("relay worker 0 did not respond within 0.3 s; restarting it",)
             # It may not have received the last update, so it must be gone when apply returns.
             assert not is_running(pid)
             assert await request_name(ingress(of)) == "t2"
