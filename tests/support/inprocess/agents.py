@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,7 +13,13 @@ from skep.api import codec
 from skep.domain.base import NodeId, Struct, TaskId, replace
 from skep.domain.messages import endpoints, session
 from skep.domain.messages.logs import LogLine, LogStream
-from skep.domain.rows.nodes import NodeDescription, NodeRole
+from skep.domain.rows.nodes import (
+    ENCRYPTION_NOTE,
+    SUBNETS_LIMIT,
+    SUBNETS_NOTE,
+    NodeDescription,
+    NodeRole,
+)
 from skep.domain.rows.objects import TaskStatus
 from skep.domain.rows.states import TERMINAL, DesiredState, TaskState, order
 from skep.domain.spec.service import ENGINES
@@ -92,6 +99,8 @@ class Agents:
         """Log lines by task ID."""
         self.holds_shutdown = False
         """Whether tasks keep running after the manager tells them to stop."""
+        self.registry_error = ""
+        """The error of every image lookup. If empty, each image resolves to a digest."""
         self.is_frozen = False
         """Whether agents ignore their assignments. They still send heartbeats."""
         self._rules: list[_Rule] = []
@@ -150,6 +159,7 @@ class Agent:
             memory_bytes=8 << 30,
             engines=ENGINES,
             plane="relay",
+            notes=((ENCRYPTION_NOTE, "wireguard"), (SUBNETS_NOTE, str(SUBNETS_LIMIT))),
         )
         self.changed = asyncio.Event()
         self._agents = agents
@@ -218,8 +228,10 @@ class Agent:
         if message.logs is not None:
             self._env.spawn("logs", self._publish_logs(message.logs, address))
         if message.image is not None:
+            error = self._agents.registry_error
+            digest = f"sha256:{hashlib.sha256(message.image.image.encode()).hexdigest()}"
             response = session.ImageResponse(
-                request_id=message.image.request_id, error="no registry", is_local=True
+                request_id=message.image.request_id, digest="" if error else digest, error=error
             )
             await _send(stream, session.WorkerMessage(image=response))
         for volume in message.directive.removed_volumes if message.directive else ():
@@ -264,7 +276,7 @@ class Agent:
         if behavior.output:
             self._agents.output[task.id] = behavior.output
         match behavior:
-            case Reject(error):
+            case Reject(error) if order(status.state) < order(TaskState.STARTING):
                 advance(TaskState.REJECTED, error=error, cause=cause_of(error, is_started=False))
             case Hold(state, message) if order(state) < order(TaskState.READY):
                 advance(state, message=message)

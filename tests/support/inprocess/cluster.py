@@ -12,23 +12,26 @@ from typing import Any, TypeVar
 
 from skep.api import codec
 from skep.domain.base import SECOND_NS, NodeId, Struct, replace
+from skep.domain.identity import Caller, Identity
 from skep.domain.rows.authority import Authority
 from skep.domain.rows.nodes import Node, NodeState
 from skep.domain.rows.objects import Network, Object, Service, Task
+from skep.domain.rows.people import User
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import TaskState
 from skep.identity import authority
 from skep.manager.leader.bootstrap import ManagerConfig
 from skep.manager.raft.core.members import Member, in_order
-from skep.manager.raft.core.model import Settings
+from skep.manager.raft.core.model import RemovedFromCluster, Settings
 from skep.manager.server.node import ManagerNode
 from skep.manager.store.core.tables import Tables
 from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import Channel, Env, RandomIds
-from tests.sim.environment.identities import CLUSTER
+from tests.sim.environment.identities import CLUSTER, FAR_NS
 from tests.sim.environment.loop import START_S, SimulatedLoop
 from tests.sim.environment.network import EPOCH_NS
 from tests.sim.environment.world import World
+from tests.sim.scenarios.history import MemoryDisk
 from tests.support.inprocess.agents import Agent, Agents
 from tests.support.inprocess.transport import FaultyTransport, InProcessEnv, VirtualClock
 
@@ -38,9 +41,11 @@ Row = TypeVar("Row", bound=Object)
 
 M1, M2, M3 = ADDRESSES = ("127.32.0.1:4000", "127.32.0.2:4000", "127.32.0.3:4000")
 WORKERS = ("w1", "w2", "w3")
+RELEASE = "1.2"
 SEED = 0
-# Long enough for a write to reach the agents and for their status updates to be stored.
-SETTLE_S = 0.1
+# The cluster has settled when nothing was written for this long. Crash loops never do.
+QUIET_S = 0.06
+SETTLE_ROUNDS = 15
 CALL_DEADLINE_S = 10.0
 # Idle virtual time costs CPU mostly in Raft's timers, so they are slower than in production.
 SLOW_RAFT = Settings(heartbeat_s=1.0, election_min_s=5.0, election_max_s=6.0, leader_fallback_s=9.0)
@@ -69,6 +74,7 @@ class InProcessCluster:
         self._thread = ThreadPoolExecutor(1, "in-process-cluster")
         self._world: World
         self._client: Env
+        self._addresses: tuple[str, ...] = ()
         self._frozen: list[str] = []
 
     # Lifecycle
@@ -89,7 +95,7 @@ class InProcessCluster:
 
     async def _boot(self, count: int) -> None:
         world = self._world = World(SEED)
-        addresses = ADDRESSES[:count]
+        addresses = self._addresses = ADDRESSES[:count]
         members = in_order(
             Member(n, f"127.32.0.{n}:4001", True, f"m{n}-id", f"m{n}", address)
             for n, address in enumerate(addresses, start=1)
@@ -102,6 +108,7 @@ class InProcessCluster:
                 member.raft_id,
                 members,
                 authority=_authority(),
+                release=RELEASE,
                 is_local=True,
             )
             # The shorter election timeout makes m1 the first leader.
@@ -117,7 +124,7 @@ class InProcessCluster:
             self._boot_node(name, agent.run)
             await self._poll(functools.partial(self._is_ready, agent.node_id))
         self._client = world.node("client").boot()
-        await asyncio.sleep(SETTLE_S)
+        await self._settle()
 
     def _boot_node(self, name: str, main: Callable[[Env], Coroutine[Any, Any, None]]) -> None:
         node = self._world.node(name, main)
@@ -130,10 +137,20 @@ class InProcessCluster:
         self, address: str, config: ManagerConfig, settings: Settings, env: Env
     ) -> None:
         fatal: asyncio.Future[BaseException] = asyncio.Future()
-        node = ManagerNode(env, env.transport, config, settings=settings, on_fatal=fatal.set_result)
+        node = ManagerNode(
+            env,
+            env.transport,
+            config,
+            settings=settings,
+            history=MemoryDisk(),
+            on_fatal=fatal.set_result,
+        )
         await node.start()
         self.managers[address] = node
-        raise await fatal
+        error = await fatal
+        del self.managers[address]
+        if not isinstance(error, RemovedFromCluster):
+            raise error
 
     def _is_ready(self, node_id: NodeId) -> bool:
         node = self.tables.get(Node, node_id)
@@ -166,7 +183,14 @@ class InProcessCluster:
 
     def settle(self) -> None:
         """Let the cluster finish everything that does not wait for a delay or a monitor period."""
-        self.advance(SETTLE_S)
+        self.run(self._settle())
+
+    async def _settle(self) -> None:
+        for _ in range(SETTLE_ROUNDS):
+            version = self.version
+            await asyncio.sleep(QUIET_S)
+            if self.version == version:
+                return
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float = 120.0) -> None:
         """Run the cluster until a condition holds. The condition must only read state."""
@@ -184,29 +208,43 @@ class InProcessCluster:
     def channel(self, address: str) -> Channel:
         """Return a fault-free channel to a manager, for use on the cluster's loop."""
         self._ensure_started()
-        return self._client.transport.channel(address if address in self.managers else M1)
+        return self._client.transport.channel(address if address in self._addresses else M1)
 
     def call(
         self, method: str, request: Struct, response_type: type[R], service: str = "Control"
     ) -> R:
-        """Call the API as an administrator, bypassing `transport`. Raises CallError."""
+        """Call the API, bypassing `transport`. Raises CallError."""
         name, data = f"skep.v1.{service}/{method}", codec.encode(request)
         response = self.run(self.channel(M1).call(name, data, deadline_s=CALL_DEADLINE_S))
         return codec.decode(response_type, response)
+
+    def act_as(self, name: str) -> None:
+        """Make all further calls as an existing user, instead of as the first administrator."""
+        user = self.tables.get(User, name)
+        assert user is not None, f"no such user: {name}"
+        identity = Identity(cluster_id=CLUSTER, role=user.role.certified, name=name)
+        caller = Caller(identity=identity, serial=user.serials[-1], expires_ns=FAR_NS)
+        credentials = self._world.network.identity("client")
+        credentials.caller = lambda method, wall_ns: caller  # type: ignore[method-assign]
 
     # Reading the store
 
     @property
     def leader(self) -> ManagerNode:
-        """The manager that is the leader, or m1 if there is none."""
+        """The manager that is the leader, or any manager if there is none."""
         self._ensure_started()
         leaders = (node for node in self.managers.values() if node.raft.is_leader)
-        return next(leaders, self.managers[M1])
+        return next(leaders, None) or next(iter(self.managers.values()))
 
     @property
     def tables(self) -> Tables:
         """The leader's committed state."""
         return self.leader.store.tables
+
+    @property
+    def version(self) -> int:
+        """The version of the leader's store."""
+        return self.leader.store.version
 
     def all(self, kind: type[Row]) -> list[Row]:
         """Return all rows of a kind."""
@@ -253,11 +291,14 @@ class InProcessCluster:
         self.settle()
         return self.tables.get(Task, task.id) or task
 
-    def kill_node(self, name: str) -> None:
-        """Kill a worker's agent, and wait until the manager marks the node as down."""
+    def kill_node(self, name: str, *, wait: bool = True) -> None:
+        """Kill a worker or a manager. With `wait`, run until its node is marked as down."""
         self._ensure_started()
         self._world.nodes[name].crash()
-        self.wait_until(lambda: self.node(name).state is NodeState.DOWN)
+        self.managers.pop(self.node(name).control_address, None)
+        self.settle()
+        if wait:
+            self.wait_until(lambda: self.node(name).state is NodeState.DOWN)
 
     # Writing to the store
 

@@ -1,7 +1,8 @@
 """The client's side of an in-process cluster: its clock, and a transport with fault injection.
 
 The client runs on an ordinary event loop. The cluster runs only while the client calls it or
-sleeps, so its state does not change between two statements of a test.
+sleeps, so its state does not change between two statements of a test. It settles after each write,
+so that what the client reads next does not depend on a race.
 """
 
 from __future__ import annotations
@@ -145,13 +146,13 @@ class FaultyTransport:
         """Addresses that fail calls that need a leader, with the error message."""
         self.needs_identity: set[str] = set()
         """Addresses that require a client certificate."""
-        self.stubbed: set[str] = set()
-        """Streaming methods that are not connected to the manager; the test injects the frames."""
         self.calls: list[tuple[str, str, bytes]] = []
         """Every attempted call, as (address, full method name, request)."""
         self.streams: list[ClientStream] = []
         self._cluster = cluster
         self._hooks: dict[str, Callable[[bytes], Struct | None]] = {}
+        self._editors: dict[str, Callable[[bytes], Struct]] = {}
+        self._stubs: dict[str, tuple[Struct, ...]] = {}
 
     def intercept(self, method: str, hook: Callable[[Any], Struct | None]) -> None:
         """Pass each request of a method to `hook`, decoded as the type of its parameter.
@@ -181,9 +182,24 @@ class FaultyTransport:
 
         self._hooks[method] = hook
 
+    def edit(self, method: str, response_type: type[R], change: Callable[[R], R]) -> None:
+        """Modify each of the manager's responses to a method."""
+        self._editors[method] = lambda data: change(codec.decode(response_type, data))
+
+    def stub(self, method: str, *messages: Struct) -> None:
+        """Detach new streams of a method from the manager; they get only injected messages."""
+        self._stubs[method] = messages
+
     def restore(self, method: str) -> None:
-        """Remove the hook of a method."""
-        self._hooks.pop(method, None)
+        """Remove the hook, the editor and the stub of a method."""
+        for by_method in (self._hooks, self._editors, self._stubs):
+            by_method.pop(method, None)
+
+    async def stream(self, number: int) -> ClientStream:
+        """Wait until the client has sent its request on the stream with this index."""
+        while len(self.streams) <= number or not self.streams[number].sent:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        return self.streams[number]
 
     def methods(self) -> list[str]:
         """Return the short method names of all attempted calls, in order."""
@@ -216,17 +232,23 @@ class FaultyTransport:
         if hook is not None and (injected := hook(request)) is not None:
             return codec.encode(injected)
         channel = self._cluster.channel(address)
+        version = self._cluster.version
         response = self._cluster.run(channel.call(method, request, deadline_s=deadline_s))
+        if self._cluster.version != version:
+            self._cluster.settle()
         if address in self.losing:
             raise CallError(Code.UNKNOWN, f"{address}: connection lost")
-        return response
+        editor = self._editors.get(_short_name(method))
+        return response if editor is None else codec.encode(editor(response))
 
     def open(self, address: str, method: str, deadline_s: float) -> ClientStream:
         """Open one stream, subject to the faults."""
         self._check_up(address)
         cluster = self._cluster
-        if _short_name(method) in self.stubbed:
+        if _short_name(method) in self._stubs:
             stream = ClientStream(cluster, None)
+            for message in self._stubs[_short_name(method)]:
+                stream.inject(message)
         else:
             upstream = cluster.run(cluster.channel(address).open(method, deadline_s=deadline_s))
             stream = ClientStream(cluster, upstream)

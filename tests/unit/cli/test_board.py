@@ -22,7 +22,8 @@ from skep.cli.views.board import State, render
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
-from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.control import ServiceView
+from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -32,9 +33,10 @@ from skep.explain import text
 from skep.explain.changes import Change
 from skep.manager.resources.core.status import with_phase
 from tests.sim.environment import loop
+from tests.support.inprocess import ADDRESSES, Hold, InProcessCluster
+from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.usage import constant_usage
 from tests.support.problems import problem
-from tests.unit.cli.shell import Shell
-from tests.unit.client import fake
 
 NOON_NS = 12 * 3600 * 10**9
 
@@ -298,6 +300,10 @@ def test_spans(seconds: float, words: str) -> None:
 
 
 def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
+    def usage(request: GetHistoryRequest) -> GetHistoryResponse:
+        return constant_usage(request, "web", 1.5)
+
+    shell.cluster.transport.intercept("GetHistory", usage)
     shell.skep("service create -q --name web --replicas 2 -- serve")
     assert shell.skep("top") == 0
     assert shell.out.startswith("skep: cluster   leader m1   3 of 3 nodes ready   1 of 1 service")
@@ -306,7 +312,7 @@ def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
 
 
 def test_up_stays_with_the_board_and_says_that_the_cluster_goes_on(shell: Shell) -> None:
-    plan = core.plan_cluster("lab", core.Wanted(1, 1), 32, shell.control.ids)
+    plan = core.plan_cluster("lab", core.Wanted(1, 1), 32, shell.cluster.env.ids)
     up._watch(Home("lab"), plan)
     out, err = shell.capsys.readouterr()
     assert out.startswith("skep: lab   leader m1")
@@ -414,12 +420,14 @@ async def sight_of(terminal: Terminal, words: str) -> None:
         await asyncio.sleep(0)
 
 
-def show(terminal: Terminal, world: fake.FakeEnv, *acts: str | bytes | signal.Signals) -> None:
+def show(
+    terminal: Terminal, cluster: InProcessCluster, *acts: str | bytes | signal.Signals
+) -> None:
     """The board, and what its user waits to see, types, and sends."""
 
     async def go() -> None:
-        async with client.connect(fake.ADDRESSES, env=world, deadline_s=5) as cluster:
-            board = asyncio.create_task(top.live(cluster, "lab", "q ends this"))
+        async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
+            board = asyncio.create_task(top.live(sdk, "lab", "q ends this"))
             for act in acts:
                 if isinstance(act, str):
                     await asyncio.wait_for(sight_of(terminal, act), 60)
@@ -433,18 +441,18 @@ def show(terminal: Terminal, world: fake.FakeEnv, *acts: str | bytes | signal.Si
         asyncio.run(go())
 
 
-def test_q_ends_the_board(terminal: Terminal) -> None:
-    show(terminal, fake.env(), "leader m1", b"xq")
+def test_q_ends_the_board(cluster: InProcessCluster, terminal: Terminal) -> None:
+    show(terminal, cluster, "leader m1", b"xq")
     terminal.check_given_back()
 
 
-def test_control_c_ends_it_as_well(terminal: Terminal) -> None:
-    show(terminal, fake.env(), "leader m1", signal.SIGINT)
+def test_control_c_ends_it_as_well(cluster: InProcessCluster, terminal: Terminal) -> None:
+    show(terminal, cluster, "leader m1", signal.SIGINT)
     terminal.check_given_back()
 
 
 def test_a_signal_ends_the_process_once_the_terminal_is_given_back(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sent: list[tuple[int, int, bool]] = []
 
@@ -454,7 +462,7 @@ def test_a_signal_ends_the_process_once_the_terminal_is_given_back(
 
     before = signal.getsignal(signal.SIGTERM)
     monkeypatch.setattr(os, "kill", kill)
-    show(terminal, fake.env(), "leader m1", signal.SIGTERM)
+    show(terminal, cluster, "leader m1", signal.SIGTERM)
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     signal.signal(signal.SIGTERM, before)
     assert sent == [(os.getpid(), signal.SIGTERM, True)]
@@ -462,19 +470,19 @@ def test_a_signal_ends_the_process_once_the_terminal_is_given_back(
 
 
 def test_a_fault_gives_the_terminal_back(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(*_: object, **__: object) -> list[str]:
         raise ZeroDivisionError
 
     monkeypatch.setattr(top, "render", broken)
     with pytest.raises(ZeroDivisionError):
-        show(terminal, fake.env())
+        show(terminal, cluster)
     terminal.check_given_back()
 
 
 def test_suspended_it_gives_the_terminal_back_and_takes_it_again(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asleep: list[bool] = []
 
@@ -484,23 +492,22 @@ def test_suspended_it_gives_the_terminal_back_and_takes_it_again(
 
     monkeypatch.setattr(os, "kill", kill)
     again = "\x1b[?1049l\x1b[?1049h"
-    show(terminal, fake.env(), "leader m1", signal.SIGTSTP, again, signal.SIGWINCH, b"q")
+    show(terminal, cluster, "leader m1", signal.SIGTSTP, again, signal.SIGWINCH, b"q")
     assert asleep == [True]
     terminal.check_given_back()
 
 
 def test_managers_that_do_not_answer_are_told_of_and_asked_again(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(top, "RETRY_DELAY_S", 0.0)
-    world = fake.env()
-    world.transport.down = set(fake.ADDRESSES)
+    cluster.transport.down = set(ADDRESSES)
 
     async def go() -> None:
-        async with client.connect(fake.ADDRESSES, env=world, deadline_s=5) as cluster:
-            board = asyncio.create_task(top.live(cluster, "lab", ""))
+        async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
+            board = asyncio.create_task(top.live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "no manager at"), 60)
-            world.transport.down = set()
+            cluster.transport.down = set()
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
             terminal.press(b"q")
             await asyncio.wait_for(board, 60)
@@ -510,23 +517,19 @@ def test_managers_that_do_not_answer_are_told_of_and_asked_again(
     terminal.check_given_back()
 
 
-def test_changes_are_shown_as_they_come(terminal: Terminal) -> None:
-    world = fake.env()
-    control = world.transport.control
-    down = replace(control.nodes["w2-id"], state=NodeState.DOWN, version=11, message="gone")
+def test_changes_are_shown_as_they_come(cluster: InProcessCluster, terminal: Terminal) -> None:
 
     async def go() -> None:
-        async with client.connect(fake.ADDRESSES, env=world, deadline_s=5) as cluster:
-            board = asyncio.create_task(top.live(cluster, "lab", ""))
-            while not control.streams:  # noqa: ASYNC110
-                await asyncio.sleep(0)
-            for number, state in ((9, TaskState.STARTING), (10, TaskState.RUNNING)):
-                row = task("web", 1, state, version=number)
-                step = WatchEvent(version=number, action=WatchAction.UPDATE, task=row)
-                control.send(control.streams[0], step)
-            event = WatchEvent(version=11, action=WatchAction.UPDATE, node=down)
-            control.send(control.streams[0], event)
-            await asyncio.wait_for(sight_of(terminal, "node w2: ready -> down: gone"), 60)
+        async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
+            board = asyncio.create_task(top.live(sdk, "lab", ""))
+            await cluster.transport.stream(0)
+            cluster.agents.script("web", Hold())
+            await sdk.services.run("web", command=["serve"])
+            cluster.settle()
+            cluster.agents.reset()
+            cluster.settle()
+            cluster.kill_node("w2")
+            await asyncio.wait_for(sight_of(terminal, "node w2: ready -> down: "), 60)
             terminal.press(b"q")
             await asyncio.wait_for(board, 60)
 
@@ -540,13 +543,13 @@ def test_changes_are_shown_as_they_come(terminal: Terminal) -> None:
 
 
 def test_another_size_is_followed_at_once(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(top, "QUIET_PERIOD_S", 1000.0)
 
     async def go() -> None:
-        async with client.connect(fake.ADDRESSES, env=fake.env(), deadline_s=5) as cluster:
-            board = asyncio.create_task(top.live(cluster, "lab", ""))
+        async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
+            board = asyncio.create_task(top.live(sdk, "lab", ""))
             await asyncio.wait_for(sight_of(terminal, "3 of 3 nodes ready"), 60)
             termios.tcsetwinsize(terminal.slave, (10, 30))
             signal.raise_signal(signal.SIGWINCH)
@@ -558,7 +561,9 @@ def test_another_size_is_followed_at_once(
         asyncio.run(go())
 
 
-def test_many_changes_are_drawn_four_times_a_second() -> None:
+def test_many_changes_are_drawn_four_times_a_second(
+    cluster: InProcessCluster,
+) -> None:
     async def go() -> int:
         drawn = 0
 
@@ -566,8 +571,8 @@ def test_many_changes_are_drawn_four_times_a_second() -> None:
             nonlocal drawn
             drawn += 1
 
-        async with client.connect(fake.ADDRESSES, env=fake.env(), deadline_s=5) as cluster:
-            look = top._Look(cluster, "lab", "")
+        async with client.connect(ADDRESSES, env=cluster.env, deadline_s=5) as sdk:
+            look = top._Look(sdk, "lab", "")
             painting = asyncio.create_task(look.paint(draw))
             for _ in range(1000):
                 await asyncio.sleep(0.01)
@@ -581,8 +586,8 @@ def test_many_changes_are_drawn_four_times_a_second() -> None:
 
 
 def test_without_colours_where_they_are_not_wanted(
-    terminal: Terminal, monkeypatch: pytest.MonkeyPatch
+    cluster: InProcessCluster, terminal: Terminal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
-    show(terminal, fake.env(), "leader m1", b"q")
+    show(terminal, cluster, "leader m1", b"q")
     assert "\x1b[1m" not in terminal.read()

@@ -1,36 +1,31 @@
-"""The command as its users call it, against a control API in memory."""
+"""The command as its users call it, against an in-process manager."""
 
 from __future__ import annotations
 
 import json
 import re
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
 import yaml
 
-from skep.api import codec
-from skep.domain.base import NodeId, replace
+from skep.domain.base import replace
 from skep.domain.messages.control import (
-    ListRevisionsRequest,
-    ListRevisionsResponse,
-    ListTasksRequest,
-    ListTasksResponse,
     RestartTaskRequest,
 )
-from skep.domain.rows.nodes import NodeState
-from skep.domain.rows.objects import Task, TaskStatus
-from skep.domain.rows.states import DesiredState, TaskState
+from skep.domain.rows.objects import Service, Task
+from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
 from skep.domain.spec.hooks import Hook
 from skep.errors import CallError, Code
-from tests.unit.cli.shell import STACK, Shell, columns
+from tests.support.inprocess import Exit, Hold, Reject, Run
+from tests.support.inprocess.shell import STACK, Shell, columns
 
 # ------------------------------------------------------------------------------- nodes
 
 
 def test_nodes_are_listed(shell: Shell) -> None:
+    shell.cluster.start(managers=3)
     assert shell.skep("node ls") == 0
     lines = shell.out.splitlines()
     assert columns(lines[0])[1:4] == ["NAME", "ADDRESS", "ROLE"]
@@ -68,7 +63,7 @@ def test_nodes_are_changed(shell: Shell) -> None:
     line = "node update w1 w2 --availability drain --label-add disk=ssd"
     assert shell.skep(line) == 0
     assert shell.out == "w1\nw2\n"
-    assert shell.control.nodes["w2-id"].labels == (("disk", "ssd"),)
+    assert shell.cluster.node("w2").labels == (("disk", "ssd"),)
     assert shell.skep("node update w1") == 2
     assert shell.skep("node update w1 --label-add disk") == 2
     assert "write KEY=VALUE" in shell.err
@@ -80,43 +75,29 @@ def test_a_label_that_is_not_there_changes_no_node(shell: Shell) -> None:
     shell.skep("node update w1 --label-add disk=ssd")
     assert shell.skep("node update w1 w2 --label-rm disk --availability pause") == 2
     assert shell.err == "skep: error: --label-rm: there is no 'disk'; w2 has none\n"
-    assert shell.control.nodes["w1-id"].labels == (("disk", "ssd"),)
+    assert shell.cluster.node("w1").labels == (("disk", "ssd"),)
     assert shell.skep("node update w1 --label-rm disk") == 0
-    assert not dict(shell.control.nodes["w1-id"].labels)
+    assert not dict(shell.cluster.node("w1").labels)
 
 
-def test_draining_waits_until_nothing_is_left(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_draining_waits_until_nothing_is_left(shell: Shell) -> None:
     shell.skep("service create --name web --replicas 2 -- serve")
-    control = shell.control
-    row = next(iter(control.services.values()))
-    plan: Iterator[Callable[[], object]] = iter(
-        [
-            lambda: None,
-            lambda: place(control.add_task(row, 1, TaskState.STARTING)),
-            lambda: control.end_task(old(), TaskState.SHUTDOWN),
-        ]
-    )
+    cluster = shell.cluster
+    cluster.agents.holds_shutdown = True
+    cluster.agents.script("web", Hold(TaskState.PREPARING))
+    cluster.freeze()
 
-    def old() -> Task:
-        return next(task for task in control.tasks.values() if task.node_id == "w1-id")
+    def release() -> None:
+        cluster.agents.reset()
+        cluster.advance(1.0)
 
-    def place(task: Task) -> None:
-        control.tasks[task.id] = replace(task, node_id=NodeId("w2-id"))
-
-    listed = control.on_ListTasks
-
-    def list_tasks(q: ListTasksRequest) -> ListTasksResponse:
-        next(plan, lambda: None)()
-        return listed(q)
-
-    monkeypatch.setattr(control, "on_ListTasks", list_tasks)
+    steps: Iterator[Callable[[], object]] = iter([lambda: None, cluster.thaw, release])
+    cluster.transport.before("ListTasks", lambda: next(steps, lambda: None)())
     assert shell.skep("node update w1 --availability drain --wait") == 0
     assert shell.out == "w1\n"
     assert shell.err.splitlines() == [
         "w1: 1 task left: web.1 has no replacement yet",
-        "w1: 1 task left: web.1 waits for its replacement (starting)",
+        "w1: 1 task left: web.1 waits for its replacement (preparing)",
         "w1: no tasks left",
         "verify: w1 drained",
     ]
@@ -124,6 +105,7 @@ def test_draining_waits_until_nothing_is_left(
 
 def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
     shell.skep("service create --name web --replicas 4 -- serve")
+    shell.cluster.freeze()
     assert shell.skep("node update w1 --availability drain --wait --timeout 2s") == 3
     assert shell.err.splitlines() == [
         "w1: 2 tasks left: web.1 has no replacement yet; web.4 has no replacement yet",
@@ -144,9 +126,8 @@ def test_draining_has_an_end_that_names_what_is_left(shell: Shell) -> None:
 
 def test_a_node_is_forgotten_only_when_it_is_down(shell: Shell) -> None:
     assert shell.skep("node rm w1") == 5
-    assert shell.err == "skep: error: node 'w1' is not down; stop it\n"
-    node = shell.control.nodes["w1-id"]
-    shell.control.nodes["w1-id"] = replace(node, state=NodeState.DOWN)
+    assert shell.err.startswith("skep: error: node 'w1' is ready; run 'skep leave' on it, or")
+    shell.cluster.kill_node("w1")
     assert shell.skep("node rm w1") == 0
     assert shell.out == "w1\n"
 
@@ -192,14 +173,14 @@ def test_a_service_on_each_node_is_shown_as_docker_does_and_not_scaled(shell: Sh
     assert shell.skep("service create -q --name a --mode global -- x") == 0
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service ls") == 0
-    assert re.search(r" a +global +1/1 ", shell.out)
+    assert re.search(r" a +global +3/3 ", shell.out)
     assert shell.skep("service scale b=2 a=3") == 2
     assert "a can't be scaled: it is in mode 'global'" in shell.err
-    assert [row["desired"] for row in shell.rows("service ls")] == [1, 1]
+    assert [row["desired"] for row in shell.rows("service ls")] == [3, 1]
     assert shell.skep("service inspect a --format", "{{.Spec.Mode}}") == 0, shell.err
     assert shell.out == '{"Global": {}}\n'
     assert shell.skep("service inspect a --pretty") == 0
-    assert re.search(r"Service Mode: +Global\n Nodes: +1 \(1 running\)\n", shell.out)
+    assert re.search(r"Service Mode: +Global\n Nodes: +3 \(3 running\)\n", shell.out)
     # A process has no settings of containers.
     assert "Container:" not in shell.out
 
@@ -226,47 +207,33 @@ def test_services_and_single_tasks_are_restarted(shell: Shell) -> None:
     shell.skep("service create -q --name b -- x")
     assert shell.skep("service restart a nope") == 1
     assert "there is no service or task 'nope'" in shell.err
-    assert {service.revision for service in shell.control.services.values()} == {1}
+    assert {service.revision for service in shell.cluster.all(Service)} == {1}
+    task = shell.cluster.task("b.1")
     assert shell.skep("service restart a b.1") == 0
     assert shell.out == "a\nb.1\n"
     assert shell.err.endswith("verify: 2 services converged: a 2/2, b 1/1\n")
-    assert [service.revision for service in shell.control.services.values()] == [2, 1]
-    calls = [data for _, name, data in shell.world.transport.calls if name.endswith("RestartTask")]
-    [task] = [task for task in shell.control.tasks.values() if task.name == "b.1"]
-    assert [codec.decode(RestartTaskRequest, data).ref for data in calls] == [task.id]
+    assert [shell.cluster.service(name).revision for name in "ab"] == [2, 1]
+    requests = shell.cluster.transport.requests("RestartTask", RestartTaskRequest)
+    assert [request.ref for request in requests] == [task.id]
 
 
 def test_a_task_whose_successor_cannot_get_ready_is_not_restarted(shell: Shell) -> None:
     shell.skep("service create -q --name web -- x")
-    [service] = shell.control.services.values()
-
-    def fail(q: RestartTaskRequest) -> Task:
-        new = shell.control.add_task(service, 1, TaskState.REJECTED)
-        status = replace(new.status, error="web:1 is gone")
-        new = replace(new, desired_state=DesiredState.SHUTDOWN, status=status)
-        shell.control.tasks[new.id] = new
-        return new
-
-    shell.control.on_RestartTask = fail  # type: ignore[method-assign]
+    shell.cluster.transport.before(
+        "RestartTask", lambda: shell.cluster.agents.script("web", Reject("web:1 is gone"))
+    )
     assert shell.skep("service restart web.1") == 1
     why = "its new task could not get ready: web:1 is gone"
     assert f"skep: error: web.1 was not replaced, and continues: {why}" in shell.err
 
 
 def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.started_at_ns -= 5 * 3600 * 10**9 + 10**12
     shell.skep("service create --engine process --name web --replicas 2 --image v1 -- serve")
-    control = shell.control
-    row = next(iter(control.services.values()))
-    first = control.add_task(row, 1, TaskState.FAILED)
-    ended = TaskStatus(
-        state=TaskState.FAILED,
-        since_ns=time.time_ns() - 5 * 3600 * 10**9 - 10**12,
-        error="task: non-zero exit (137)\x1b[2J",
-        exit_code=137,
-    )
-    control.tasks[first.id] = replace(
-        first, status=ended, version=1, desired_state=DesiredState.SHUTDOWN
-    )
+    error = "task: non-zero exit (137)\x1b[2J"
+    cluster.report(cluster.task("web.1"), TaskState.FAILED, error=error, exit_code=137, pid=None)
+    cluster.wait_until(lambda: cluster.task("web.1").status.state is TaskState.RUNNING)
     assert shell.skep("service ps web") == 0
     head, one, old, two = shell.out.splitlines()
     assert columns(head) == [
@@ -293,9 +260,9 @@ def test_history_is_shown_newest_first_with_how_it_ended(shell: Shell) -> None:
 
 def test_a_long_error_is_cut_unless_it_is_wanted_whole(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
-    (task,) = shell.control.tasks.values()
+    (task,) = shell.cluster.all(Task)
     error = f"unhealthy: {'x' * 90}"
-    shell.control.tasks[task.id] = replace(task, status=replace(task.status, error=error))
+    shell.cluster.report(task, error=error)
     assert shell.skep("service ps web") == 0
     assert shell.out.splitlines()[1].endswith(f"   {error[:59]}…")
     assert shell.skep("service ps --no-trunc web") == 0
@@ -315,31 +282,30 @@ def test_a_long_error_is_cut_unless_it_is_wanted_whole(shell: Shell) -> None:
 def test_what_holds_a_task_up_is_shown(
     shell: Shell, state: TaskState, message: str, is_shown: bool
 ) -> None:
-    shell.skep("service create --name web -- serve")
-    (task,) = shell.control.tasks.values()
+    shell.cluster.agents.script("web", Hold(TaskState.ACCEPTED))
+    shell.skep("service create -d --name web -- serve")
+    shell.cluster.freeze()
+    (task,) = shell.cluster.all(Task)
     code = 137 if message.startswith("killed") else None
-    status = replace(task.status, state=state, message=message, exit_code=code)
-    shell.control.tasks[task.id] = replace(task, status=status)
+    shell.cluster.report(task, state, message=message, exit_code=code)
     assert shell.skep("service ps web") == 0
     assert shell.out.splitlines()[1].endswith(f"   {message}") is is_shown
 
 
 def test_a_task_is_shown_with_the_port_that_managers_chose(shell: Shell) -> None:
     shell.skep("service create --name web --publish target=80,mode=host -- serve")
-    (row,) = shell.control.services.values()
-    shell.control.store(replace(row, ports=(replace(row.spec.ports[0], published=30001),)))
+    (port,) = shell.cluster.service("web").ports or ()
+    assert port.published
     assert shell.skep("service ps web") == 0
-    assert "*:30001->80/tcp (host)" in shell.out
+    assert f"*:{port.published}->80/tcp (host)" in shell.out
 
 
-def test_a_task_is_shown_with_its_own_release_and_its_ports_on_the_node(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_task_is_shown_with_its_own_release_and_its_ports_on_the_node(shell: Shell) -> None:
     shell.skep(
         "service create --engine process --name web --image v1 "
         "--publish published=80,target=8080,mode=host -- serve"
     )
-    shell.skep("service update web --image v2 -d")
+    shell.skep("service update web --image v2")
     assert shell.skep("service ps web") == 0
     head, new, old = shell.out.splitlines()
     assert columns(head)[6:] == ["PORTS", "ADDRESS", "PID", "ERROR"]
@@ -349,55 +315,54 @@ def test_a_task_is_shown_with_its_own_release_and_its_ports_on_the_node(
     assert "(host)" not in old
     assert [row["image"] for row in shell.rows("service ps web")] == ["v2", "v1"]
     # A cluster that keeps no revisions has no releases to show, and everything else.
-
-    def unknown(q: ListRevisionsRequest) -> ListRevisionsResponse:
-        raise CallError(Code.UNIMPLEMENTED, "no such call")
-
-    monkeypatch.setattr(shell.control, "on_ListRevisions", unknown)
-    assert [row["image"] for row in shell.rows("node ps w1")] == [""]
+    shell.cluster.transport.respond("ListRevisions", CallError(Code.UNIMPLEMENTED, "no such call"))
+    assert [row["image"] for row in shell.rows("node ps w1 w2 w3")] == [""]
     assert shell.skep(f"stack deploy -c {shell.file('services: {a: {command: x}}')}") == 0
 
 
 def test_waiting_has_an_end_and_detaching_has_none(shell: Shell) -> None:
-    shell.control.is_quick = False
-    shell.control.problems["web"] = ("no suitable node",)
+    for node in ("w1", "w2", "w3"):
+        shell.skep(f"node update {node} --availability pause")
     assert shell.skep("service create --name web --timeout 3s -- serve") == 3
+    problem = "web.1: no suitable node (3 nodes not available for new tasks)"
     assert shell.err.splitlines() == [
-        "web 0/1: waiting for nodes (no suitable node)",
-        "skep: error: not converged after 3 s: web 0/1 (no suitable node)",
+        f"web 0/1: waiting for nodes ({problem})",
+        f"skep: error: not converged after 3 s: web 0/1 ({problem})",
         "what next:",
+        "  skep node ls           shows which nodes are down, drained or paused",
         "  skep service why web   explains it, slot by slot",
         "  skep service ps web    lists its tasks",
     ]
     assert shell.skep("service update web --replicas 2 -d") == 0
+    shell.skep("node update w1 --availability active")
+    shell.cluster.agents.holds_shutdown = True
     assert shell.skep("service rm web --timeout 2") == 3
     assert "not removed after 2 s: web" in shell.err
 
 
 @pytest.mark.parametrize(
-    ("problem", "step"),
+    ("flags", "availability", "step"),
     [
+        ("", "active", "skep service update web -- COMMAND   gives it a program"),
         (
-            'web.1: "nope" is no program on this node in PATH (/bin)',
-            "skep service update web -- COMMAND   gives it a program",
-        ),
-        (
-            "no suitable node (scheduling constraints not satisfied on 2 nodes)",
+            "--constraint node.labels.disk==ssd",
+            "active",
             "skep service update web --constraint-rm node.labels.disk==ssd   lets it run",
         ),
         (
-            "no suitable node (insufficient resources on 2 nodes)",
+            "--reserve-cpu 64",
+            "active",
             "skep service update web --reserve-cpu CPUS --reserve-memory SIZE   reserves less",
         ),
-        ("no suitable node (2 nodes not available for new tasks)", "skep node ls "),
+        ("", "pause", "skep node ls "),
     ],
 )
-def test_what_can_not_run_is_to_be_changed(shell: Shell, problem: str, step: str) -> None:
-    shell.control.is_quick = False
-    shell.control.problems["web"] = (problem,)
-    assert shell.skep(
-        "service create --name web --timeout 3s --constraint node.labels.disk==ssd -- nope"
-    )
+def test_what_can_not_run_is_to_be_changed(
+    shell: Shell, flags: str, availability: str, step: str
+) -> None:
+    shell.cluster.agents.script("web", Reject('"nope" is no program on this node in PATH (/bin)'))
+    assert shell.skep(f"node update w1 w2 w3 --availability {availability}") == 0
+    assert shell.skep(f"service create --name web --timeout 3s {flags} -- nope")
     lines = shell.err.splitlines()
     assert lines[lines.index("what next:") + 1].startswith(f"  {step}")
     assert "service logs" not in shell.err
@@ -413,7 +378,7 @@ def test_a_stack_is_deployed_without_progress(shell: Shell) -> None:
 
 def test_new_services_must_run_for_a_second(shell: Shell) -> None:
     """Many programs that don't work end within that time."""
-    path, clock = shell.file("services: {a: {command: x}}"), shell.world.clock
+    path, clock = shell.file("services: {a: {command: x}}"), shell.cluster.clock
     began = clock.now()
     assert shell.skep(f"stack deploy -c {path} new") == 0
     created = clock.now()
@@ -423,8 +388,6 @@ def test_new_services_must_run_for_a_second(shell: Shell) -> None:
 
 
 def test_one_of_several_constraints_is_not_guessed(shell: Shell) -> None:
-    shell.control.is_quick = False
-    shell.control.problems["web"] = ("no suitable node (scheduling constraints not satisfied)",)
     both = "--constraint node.role==worker --constraint node.labels.disk==ssd"
     assert shell.skep(f"service create --name web --timeout 3s {both} -- nope")
     lines = shell.err.splitlines()
@@ -432,46 +395,56 @@ def test_one_of_several_constraints_is_not_guessed(shell: Shell) -> None:
 
 
 def test_what_was_given_up_is_not_waited_for(shell: Shell) -> None:
-    shell.control.is_quick = False
-    shell.control.problems["crash"] = ("crash.1: non-zero exit (1)",)
-    shell.control.given_up["crash"] = 1
-    began = shell.world.clock.time
-    assert shell.skep("service create --name crash -- false") == 1
+    shell.cluster.agents.script("crash", Exit(1, error="non-zero exit (1)"))
+    began = shell.cluster.now()
+    assert shell.skep("service create --name crash --restart-condition none -- false") == 1
     assert (
         "skep: error: crash: gave up after its last restart: crash.1: non-zero exit (1)\n"
     ) in shell.err
     assert "skep service restart crash   tries again" in shell.err
-    assert shell.world.clock.time - began < 3
+    assert shell.cluster.now() - began < 3
     assert shell.skep("service ls") == 0
     assert shell.out.splitlines()[1].endswith("Failed: crash.1: non-zero exit (1)")
     assert shell.rows("service ls")[0]["failed"] is True
 
 
 def test_how_far_a_change_is_is_marked_in_the_list(shell: Shell) -> None:
-    shell.skep("service create --name web -- serve")
-    shell.control.is_quick = False
+    cluster = shell.cluster
+    shell.skep("service create --name web --replicas 2 --restart-delay 1h -- serve")
+    cluster.agents.script("web", Hold(), command="other")
     shell.skep("service update web -d -- other")
 
     def status() -> str:
         assert shell.skep("service ls") == 0
-        return columns(shell.out.splitlines()[1])[-1]
+        return re.sub(r" \(\w{12}\)", "", columns(shell.out.splitlines()[1])[-1])
+
+    def wait_for(state: UpdateState) -> None:
+        cluster.wait_until(
+            lambda: (update := cluster.service("web").update) and update.state is state
+        )
 
     assert status() == "Updating"
-    shell.control.set_update("web", UpdateState.PAUSED, "update paused due to web.1")
-    assert status() == "Update paused: web.1"
-    shell.control.problems["web"] = ("web.2: exit code 1",)
-    shell.control.set_update("web", UpdateState.ROLLBACK_PAUSED, "why")
-    assert status() == "Rollback paused: why; web.2: exit code 1"
-    assert shell.rows("service ls")[0]["update"] == "rollback_paused"
-    shell.control.problems.clear()
-    shell.control.roll_back("web", 1, "update rolled back due to web.1")
-    assert status() == "Rolling back: web.1"
-    shell.control.converge()
-    assert status() == "Converged, rolled back: web.1"
-    # Whoever has changed it since has had the last word.
-    shell.control.is_quick = True
-    shell.skep("service scale web=2")
+    cluster.agents.script("web", Exit(1, error="exit code 1"), command="other")
+    wait_for(UpdateState.PAUSED)
+    failure = "failure or early termination of task web.1: exit code 1"
+    assert status() == f"Update paused: {failure}; web.1: exit code 1"
+    shell.skep("service rollback web")
+    cluster.agents.script("web", Hold(), command="serve")
+    shell.skep("service update web -d --update-failure-action rollback -- other")
+    wait_for(UpdateState.ROLLBACK_STARTED)
+    assert status() == f"Rolling back: {failure}"
+    cluster.agents.script("web", Run(), command="serve")
+    wait_for(UpdateState.ROLLBACK_COMPLETED)
+    assert status() == f"Converged, rolled back: {failure}"
+    # A later change supersedes the rollback.
+    shell.skep("service scale web=3")
     assert status() == "Converged"
+    shell.skep("service update web -- third")
+    cluster.agents.script("web", Exit(2, error="exit code 2"), command="serve")
+    shell.skep("service rollback web")
+    assert status().startswith("Rollback paused: ")
+    assert status().endswith("exit code 2")
+    assert shell.rows("service ls")[0]["update"] == "rollback_paused"
 
 
 def test_a_rollback_by_hand_is_as_asked(shell: Shell) -> None:
@@ -488,10 +461,10 @@ def test_a_rollback_by_hand_is_as_asked(shell: Shell) -> None:
 
 def test_an_update_without_the_steps_before_a_release_says_so(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
-    (service,) = shell.control.services.values()
+    (service,) = shell.cluster.all(Service)
     run = replace(service.spec.task.run, pre_start=(Hook(command=("migrate",)),))
     spec = replace(service.spec, task=replace(service.spec.task, run=run))
-    shell.control.services[service.id] = replace(service, spec=spec)
+    shell.cluster.put(service, spec=spec)
     assert shell.skep("service update web --replicas 2 -d") == 0
     assert "pre_start" not in shell.err
     assert shell.skep("service update web --env-add A=1 -d") == 0
@@ -535,7 +508,7 @@ def test_a_stack_from_birth_to_death(shell: Shell) -> None:
 
 def asked(shell: Shell) -> list[str]:
     """The calls that reached a manager, by method."""
-    return [method.rpartition("/")[2] for _, method, _ in shell.world.transport.calls]
+    return shell.cluster.transport.methods()
 
 
 def test_a_wrong_stack_file_changes_nothing(shell: Shell) -> None:
@@ -578,7 +551,7 @@ def test_variables_come_from_files_and_from_the_line(
     second = shell.file("A=2\nC=2\n", "second")
     line = f"--env-file {first} --env-file {second} -e C=3"
     assert shell.skep(f"service create -d --name web {line} -- serve") == 0, shell.err
-    (service,) = shell.control.services.values()
+    (service,) = shell.cluster.all(Service)
     assert service.spec.task.run.env == (
         ("A", "2"),
         ("B", "'as it $stands'"),
@@ -590,10 +563,12 @@ def test_variables_come_from_files_and_from_the_line(
 
 
 def test_taking_away_what_is_not_there_is_told_and_no_failure(shell: Shell) -> None:
-    assert shell.skep("service create -d --name web -e A=1 -- serve") == 0
+    assert (
+        shell.skep("service create -d --name web --update-order start-first -e A=1 -- serve") == 0
+    )
     assert shell.skep("service update -d web --env-rm B --env-add C=2") == 0
     assert shell.err == "--env-rm: there is no 'B'; it has A\n"
-    (service,) = shell.control.services.values()
+    (service,) = shell.cluster.all(Service)
     assert service.spec.task.run.env == (("A", "1"), ("C", "2"))
 
 

@@ -11,7 +11,6 @@ import sys
 import threading
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from skep.cli.cluster import session
@@ -22,8 +21,8 @@ from skep.cli.errors import Failure
 from skep.cli.main import main
 from skep.cli.options import NameQueryOptions
 from skep.cli.parser import command_line
-from tests.unit.cli.shell import STACK, Shell
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES
+from tests.support.inprocess.shell import STACK, Shell
 
 FILES = "(files)"
 
@@ -234,11 +233,11 @@ def test_the_names_themselves(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {shell.file(STACK)} shop") == 0
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     assert names(shell, "scale") == ["shop_clock=", "shop_web="]
-    assert names(shell, "nodes")[:2] == ["m1", "m2"]
+    assert names(shell, "nodes") == ["m1", "w1", "w2", "w3"]
     assert names(shell, "stacks") == ["shop"]
     tasks = ["shop_clock.1", "shop_web.1", "shop_web.2", "shop_web.3"]
     assert names(shell, "tasks") == tasks
-    assert names(shell, "networks") == ["shop_default"]
+    assert names(shell, "networks") == ["ingress", "shop_default"]
     for task in tasks:
         assert shell.skep(f"service logs {task}") == 0
     assert shell.skep("service update shop_web --env-add A=1") == 0
@@ -250,9 +249,8 @@ def test_the_names_themselves(shell: Shell) -> None:
 
 
 def test_a_name_that_a_shell_would_run_is_not_offered(shell: Shell) -> None:
-    node = shell.control.nodes.pop("w1-id")
-    shell.control.nodes = {"x": msgspec.structs.replace(node, name="$(reboot)")}
-    assert names(shell, "nodes") == []
+    shell.cluster.put(shell.cluster.node("w1"), name="$(reboot)")
+    assert names(shell, "nodes") == ["m1", "w2", "w3"]
 
 
 @pytest.mark.parametrize(
@@ -298,7 +296,7 @@ def test_names_from_before_are_offered_where_no_manager_answers(
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     # So long ago that a manager is asked first.
     monkeypatch.setattr(completion, "FRESH_S", -1.0)
-    shell.world.transport.down.update(fake.ADDRESSES)
+    shell.cluster.transport.down.update(ADDRESSES)
     assert names(shell, "services") == ["shop_clock", "shop_web"]
     assert names(shell, "scale") == []
     # What hangs is given up.

@@ -13,9 +13,9 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
 from skep.explain.text import json_file
+from tests.support.inprocess import ADDRESSES
+from tests.support.inprocess.shell import Shell, columns
 from tests.unit.cli.parsing import parse_as
-from tests.unit.cli.shell import Shell, columns
-from tests.unit.client import fake
 
 PROD = Context(managers=("10.0.0.1:7410", "10.0.0.2:7410"))
 LAB = Context(managers=("10.9.0.1:7410",))
@@ -140,7 +140,7 @@ def config(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
-    there = ",".join(fake.ADDRESSES)
+    there = ",".join(ADDRESSES)
     assert shell.skep(f"context create prod --managers-address {there}") == 0
     assert shell.out == "prod\n"
     assert stat.S_IMODE(config.stat().st_mode) == 0o600
@@ -155,7 +155,7 @@ def test_a_context_from_birth_to_death(shell: Shell, config: Path) -> None:
     assert rows == [
         ["NAME", "MANAGERS"],
         ["default", "(the local cluster)"],
-        ["prod *", ", ".join(fake.ADDRESSES)],
+        ["prod *", ", ".join(ADDRESSES)],
     ]
     assert shell.skep("context show") == 0
     assert shell.out.startswith("context prod (from the context in use)\n  127.32.0.1:4000\n")
@@ -194,8 +194,8 @@ def test_what_is_refused(shell: Shell, config: Path, line: str, code: int, says:
 
 
 def test_unreachable_managers_are_named_with_their_context(shell: Shell, config: Path) -> None:
-    shell.skep(f"context create prod --managers-address {','.join(fake.ADDRESSES)}")
-    shell.world.transport.down = set(fake.ADDRESSES)
+    shell.skep(f"context create prod --managers-address {','.join(ADDRESSES)}")
+    shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls --context prod") == 4
     assert shell.err.startswith("skep: error: context 'prod': no manager at ")
     assert "'skep context show' prints its addresses" in shell.err

@@ -15,8 +15,8 @@ from skep.cli.parser import options
 from skep.discovery.local import core, home
 from skep.domain.messages.joining import JoinToken
 from skep.localcluster import cluster as local
-from tests.unit.cli.shell import STACK, Shell
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES, M3, Reject
+from tests.support.inprocess.shell import STACK, Shell
 
 # ------------------------------------------------------------------------------ errors
 
@@ -24,7 +24,7 @@ from tests.unit.client import fake
 @pytest.mark.parametrize(
     ("line", "code", "says"),
     [
-        ("service ps nope", 1, "no service 'nope'; see `skep service ls`"),
+        ("service ps nope", 1, "there is no service 'nope'"),
         ("service frob", 2, "there is no command 'service frob'; there are ls, inspect, ps, why"),
         ("servce ls", 2, "there is no command 'servce'; did you mean 'skep service'; see 'skep -"),
         ("service sacle web=2", 2, "did you mean 'skep service scale'; see 'skep service --help'"),
@@ -92,16 +92,15 @@ def test_a_revision_that_is_not_there_is_no_bad_usage(shell: Shell) -> None:
 def test_an_image_as_the_command_is_told_from_a_program(
     shell: Shell, words: str, is_told: bool
 ) -> None:
-    problem = f'web.1: "{words}" is no program on this node in PATH (/bin)'
-    shell.control.is_quick = False
-    shell.control.problems["web"] = (problem,)
+    error = f'"{words}" is no program on this node in PATH (/bin)'
+    shell.cluster.agents.script("web", Reject(error))
     assert shell.skep(f"service create --name web --timeout 2s -- {words}") == 3
     line = (
         f"if '{words}' is an image: the process engine runs a command on the node, not an image, "
         "as in: skep service update web -- python3 -m http.server\n"
     )
     assert (line in shell.err) == is_told
-    shell.control.problems["web"] = ("no suitable node",)
+    shell.skep("node update w1 w2 w3 --availability pause")
     assert shell.skep("service update web --env-add A=1 --timeout 2s") == 3
     assert "is an image" not in shell.err
 
@@ -113,7 +112,7 @@ def test_the_same_name_twice_is_refused(shell: Shell) -> None:
 
 
 def test_no_manager_is_unreachable(shell: Shell) -> None:
-    shell.world.transport.down = set(fake.ADDRESSES)
+    shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("node ls") == 4
     assert "see whether its managers run: skep local ls" in shell.err
     assert "systemctl status skep-manager" in shell.err
@@ -121,13 +120,13 @@ def test_no_manager_is_unreachable(shell: Shell) -> None:
 
 def test_managers_that_answer_need_no_start(shell: Shell) -> None:
     full = "the disk of manager m1 is nearly full"
-    shell.world.transport.leaderless = dict.fromkeys(fake.ADDRESSES, full)
+    shell.cluster.transport.leaderless = dict.fromkeys(ADDRESSES, full)
     assert shell.skep("service rm web") == 4
     assert f"{full}; see the state of its managers: skep cluster status" in shell.err
 
 
 def test_a_stack_file_that_is_missing_is_told_before_managers_that_are(shell: Shell) -> None:
-    shell.world.transport.down = set(fake.ADDRESSES)
+    shell.cluster.transport.down = set(ADDRESSES)
     assert shell.skep("stack deploy -c no-such.yml") == 2
     assert "no-such.yml: No such file or directory" in shell.err
 
@@ -136,11 +135,11 @@ def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None
     shell.skep("service create --name web -- serve")
     shell.skep(f"stack deploy -d -c {shell.file(STACK)}")
     no_leader = "no manager leads at the moment; try again"
-    shell.world.transport.down = set(fake.ADDRESSES[:2])
-    shell.world.transport.leaderless = {fake.M3: no_leader}
+    shell.cluster.transport.down = set(ADDRESSES[:2])
+    shell.cluster.transport.leaderless = {M3: no_leader}
     for line in ("node ls", "service ls", "service ps web", "stack ls"):
         assert shell.skep(line) == 4
-        assert f"{fake.M3} answers, but no manager leads at the moment; 2 of 3" in shell.err
+        assert f"{M3} answers, but no manager leads at the moment; 2 of 3" in shell.err
         assert shell.err.endswith("; --stale shows what it has\n")
         assert shell.skep(f"{line} --stale") == 0
         assert len(shell.out.splitlines()) > 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Sequence
 
@@ -10,7 +9,12 @@ import pytest
 
 from skep.cli.commands.events import line
 from skep.domain.base import NodeId, ServiceId, StackId, TaskId, replace
-from skep.domain.messages.control import WatchAction, WatchEvent
+from skep.domain.messages.control import (
+    GetClusterResponse,
+    ListTasksResponse,
+    WatchAction,
+    WatchEvent,
+)
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.stacks import Stack
@@ -18,8 +22,8 @@ from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import UpdateState, UpdateStatus
 from skep.domain.spec.service import Port, RunSpec, ServiceSpec, StackSpec, TaskSpec, UpdatePolicy
 from skep.explain.changes import Change, Sight, fits
-from tests.unit.cli.shell import Shell
-from tests.unit.client.fake import FakeStream
+from tests.support.inprocess.shell import Shell
+from tests.support.inprocess.transport import ClientStream
 
 SPEC = ServiceSpec(name="shop_web", task=TaskSpec(run=RunSpec(command=("serve",), image="v1")))
 WEB = Service(
@@ -345,32 +349,25 @@ def test_what_a_program_wrote_can_not_move_the_cursor() -> None:
 # ------------------------------------------------------------------------- the commands
 
 
-class Script:
-    """A control API that sends a few events to its watchers."""
-
-    def __init__(
-        self, shell: Shell, monkeypatch: pytest.MonkeyPatch, events: list[WatchEvent]
-    ) -> None:
-        control = shell.control
-        control.services[WEB.id], control.tasks[TASK.id] = WEB, TASK
-        self.asked: list[bytes] = []
-        sent = FakeStream.send
-
-        async def send(stream: FakeStream, frame: bytes) -> None:
-            await sent(stream, frame)
-            self.asked.append(frame)
-            for each in events:
-                control.send(stream, each)
-            await asyncio.sleep(0)
-
-        monkeypatch.setattr(FakeStream, "send", send)
+def send_events(shell: Shell, events: list[WatchEvent]) -> None:
+    """Send these events to every watcher, as if the store were at version 10."""
+    cluster = shell.cluster
+    cluster.freeze()
+    cluster.put(WEB)
+    cluster.put(TASK)
+    transport = cluster.transport
+    transport.stub("Watch", *events)
+    transport.edit("GetCluster", GetClusterResponse, lambda response: replace(response, version=10))
+    transport.edit(
+        "ListTasks", ListTasksResponse, lambda response: replace(response, tasks=(TASK,))
+    )
 
 
 MARK = WatchEvent(version=12)
 
 
-def test_events_end_by_themselves(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    Script(shell, monkeypatch, [event(11, FAILED), event(12, W1), MARK, event(13, TASK)])
+def test_events_end_by_themselves(shell: Shell) -> None:
+    send_events(shell, [event(11, FAILED), event(12, W1), MARK, event(13, TASK)])
     assert shell.skep("events --until 12") == 0
     assert [each[21:] for each in shell.out.splitlines()] == [
         "task shop_web.2 (abcdefghijkl) on w1: running -> failed: task: non-zero exit (1)",
@@ -385,27 +382,24 @@ def test_events_end_by_themselves(shell: Shell, monkeypatch: pytest.MonkeyPatch)
     assert shell.out == ""
 
 
-def test_a_change_beyond_the_end_is_not_shown(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    Script(shell, monkeypatch, [event(11, FAILED), event(13, TASK)])
+def test_a_change_beyond_the_end_is_not_shown(shell: Shell) -> None:
+    send_events(shell, [event(11, FAILED), event(13, TASK)])
     assert shell.skep("events --until 12 --for 10s") == 0
     assert len(shell.out.splitlines()) == 1
     assert "the last version is 12;" in shell.err
 
 
-def test_a_part_of_a_commit_is_not_all_of_it(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    Script(shell, monkeypatch, [event(11, W1), event(12, FAILED)])
+def test_a_part_of_a_commit_is_not_all_of_it(shell: Shell) -> None:
+    version = shell.cluster.version + 10
+    send_events(shell, [event(version + 1, W1), event(version + 2, FAILED)])
     assert shell.skep("events --for 0.2s") == 0
-    assert "the last version is 11;" in shell.err
+    assert f"the last version is {version + 1};" in shell.err
 
 
-def test_watch_shows_objects_that_a_script_can_resume_from(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_watch_shows_objects_that_a_script_can_resume_from(shell: Shell) -> None:
     lost = WatchEvent(version=11, is_resync=True)
     mark = WatchEvent(version=10)
-    Script(shell, monkeypatch, [mark, lost, event(12, FAILED), MARK, WatchEvent(version=14)])
+    send_events(shell, [mark, lost, event(12, FAILED), MARK, WatchEvent(version=14)])
     assert shell.skep("events --format objects --until 14") == 0
     resync, change, end = map(json.loads, shell.out.splitlines())
     assert resync == {"version": 11, "resync": True, "lost": "11-11"}
@@ -417,10 +411,10 @@ def test_watch_shows_objects_that_a_script_can_resume_from(
 def test_a_stream_that_its_user_ends_is_no_failure(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def interrupted(stream: FakeStream, frame: bytes) -> None:
+    async def interrupted(stream: ClientStream, frame: bytes) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(FakeStream, "send", interrupted)
+    monkeypatch.setattr(ClientStream, "send", interrupted)
     assert shell.skep("events --format objects") == 0
     assert shell.skep("events") == 0
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.unit.cli.shell import STACK, Shell
+from tests.support.inprocess.shell import STACK, Shell
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 from skep.cli.parser import command_line, examples
 from skep.cli.parser.service import ServiceRemoveOptions
 from skep.explain import typos
+from tests.support.inprocess.shell import STACK, Shell
 from tests.unit.cli.parsing import handler_path, parse_as
-from tests.unit.cli.shell import STACK, Shell
 
 
 def commands(of: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from skep.domain.base import replace
 from skep.domain.messages.control import (
     CreateServiceRequest,
     DeployStackRequest,
-    DeployStackResponse,
     ResolveImage,
     UpdateServiceRequest,
 )
-from skep.domain.rows.objects import Service
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.explain.images import warnings
-from tests.unit.cli.shell import STACK, Shell
+from tests.support.inprocess.shell import STACK, Shell
 
 WHY = 'image "web:1": registry docker.io has no such image'
 WARNING = (
@@ -27,36 +24,28 @@ ALWAYS, CHANGED, NEVER = ResolveImage.ALWAYS, ResolveImage.CHANGED, ResolveImage
 
 
 @pytest.fixture
-def asked(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[ResolveImage]:
-    """How each write wants images resolved. No registry knows any."""
-    found: list[ResolveImage] = []
-    control = shell.control
-    create, update, deploy = (
-        control.on_CreateService,
-        control.on_UpdateService,
-        control.on_DeployStack,
-    )
+def asked(shell: Shell) -> list[ResolveImage]:
+    """The resolution mode of each write. No registry knows any image."""
+    modes: list[ResolveImage] = []
+    shell.cluster.agents.registry_error = WHY
 
-    def on_create(q: CreateServiceRequest) -> Service:
-        found.append(q.resolve_image)
-        return replace(create(q), image_problem="" if q.resolve_image is NEVER else WHY)
+    def on_create(request: CreateServiceRequest) -> None:
+        modes.append(request.resolve_image)
 
-    def on_update(q: UpdateServiceRequest) -> Service:
-        found.append(q.resolve_image)
-        return replace(update(q), image_problem=WHY)
+    def on_update(request: UpdateServiceRequest) -> None:
+        modes.append(request.resolve_image)
 
-    def on_deploy(q: DeployStackRequest) -> DeployStackResponse:
-        found.append(q.resolve_image)
-        return replace(deploy(q), image_problems=(("shop_clock", WHY), ("shop_web", WHY)))
+    def on_deploy(request: DeployStackRequest) -> None:
+        modes.append(request.resolve_image)
 
-    monkeypatch.setattr(control, "on_CreateService", on_create)
-    monkeypatch.setattr(control, "on_UpdateService", on_update)
-    monkeypatch.setattr(control, "on_DeployStack", on_deploy)
-    return found
+    shell.cluster.transport.intercept("CreateService", on_create)
+    shell.cluster.transport.intercept("UpdateService", on_update)
+    shell.cluster.transport.intercept("DeployStack", on_deploy)
+    return modes
 
 
 def test_creating_asks_unless_told_not_to(shell: Shell, asked: list[ResolveImage]) -> None:
-    create = "service create -d --engine process --image web:1"
+    create = "service create -d --engine docker --image web:1"
     assert shell.skep(f"{create} --name a serve") == 0
     assert shell.err == f"{WARNING}\n"
     assert shell.skep(f"{create} --name b --no-resolve-image serve") == 0
@@ -65,7 +54,8 @@ def test_creating_asks_unless_told_not_to(shell: Shell, asked: list[ResolveImage
 
 
 def test_an_update_asks_for_an_image_that_is_named(shell: Shell, asked: list[ResolveImage]) -> None:
-    assert shell.skep("service create -d --engine process --name web --image web:1 serve") == 0
+    create = "service create -d --engine docker --update-order start-first"
+    assert shell.skep(f"{create} --name web --image web:1 serve") == 0
     asked.clear()
     assert shell.skep("service update -d web --env-add A=1") == 0
     assert shell.err == ""
@@ -80,7 +70,8 @@ def test_an_update_asks_for_an_image_that_is_named(shell: Shell, asked: list[Res
 
 
 def test_a_deploy_asks_always_or_as_it_is_told(shell: Shell, asked: list[ResolveImage]) -> None:
-    line = f"stack deploy -d -c {shell.file(STACK)}"
+    stack = STACK.replace("{command:", "{image: 'web:1', command:")
+    line = f"stack deploy -d -c {shell.file(stack)}"
     assert shell.skep(line) == 0
     assert shell.err.count(WARNING) == 1
     assert shell.skep(f"{line} --resolve-image changed") == 0
@@ -103,13 +94,13 @@ def test_a_warning_says_what_becomes_of_the_service() -> None:
 
 
 def test_a_digest_is_shown_where_docker_shows_it(shell: Shell) -> None:
-    of = replace(spec("web", DIGEST).task, run=replace(spec("web", DIGEST).task.run, args=("x",)))
-    row = shell.control.create(ServiceSpec(name="web", task=of))
-    shell.control.add_task(row, 1)
+    assert shell.skep("service create -d --engine docker --name web --image web:1 x") == 0
+    digest = shell.cluster.service("web").spec.task.run.image_digest
+    assert digest.startswith("sha256:")
     line = "service inspect web -f {{.Spec.TaskTemplate.ContainerSpec.Image}}"
     assert shell.skep(line) == 0
-    assert shell.out == f"web:1@{DIGEST}\n"
+    assert shell.out == f"web:1@{digest}\n"
     assert shell.skep("service inspect web --pretty") == 0
-    assert f"web:1@{DIGEST}" in shell.out
+    assert f"web:1@{digest}" in shell.out
     for command in ("service ls", "service ps web"):
         assert {each["image"] for each in shell.rows(command)} == {"web:1"}

@@ -22,7 +22,7 @@ from skep.domain.spec.service import (
     ServiceSpec,
     TaskSpec,
 )
-from tests.unit.cli.shell import Shell
+from tests.support.inprocess.shell import Shell
 from tests.unit.manager.build import node
 
 YEAR_2027_NS = 1_798_761_600 * 10**9
@@ -104,7 +104,7 @@ def test_a_users_own_certificate_may_be_for_a_whole_domain() -> None:
 
 
 def test_a_host_that_another_service_has_is_named_everywhere(shell: Shell) -> None:
-    """In this order also by name: the times of the fake manager are equal."""
+    """In this order also by name."""
     assert shell.skep("service create --name a --http shop.org -- serve") == 0
     assert "shop.org" not in shell.err
     assert shell.skep("service create --name b --http Shop.org -- serve") == 0

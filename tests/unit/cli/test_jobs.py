@@ -7,15 +7,18 @@ from collections.abc import Iterator
 
 import pytest
 
+from skep.client import cluster as waits
 from skep.domain.base import SECOND_NS, replace
-from skep.domain.messages.control import ListTasksRequest, ListTasksResponse
 from skep.domain.rows.objects import Service
-from skep.domain.rows.states import TaskState
 from skep.domain.spec.jobs import Gap, GapReason, JobStatus, Overlap, Run, RunState, Schedule
 from skep.domain.spec.service import ServiceMode
-from tests.unit.cli.shell import Shell, columns
+from tests.support import inprocess
+from tests.support.inprocess import Exit
+from tests.support.inprocess.shell import Shell, columns
 
 NIGHTLY = "service create --name backup --schedule @daily --schedule-zone Europe/Berlin -- backup"
+# 2027-01-14 08:00:00 UTC
+START_NS = 1_799_913_600 * SECOND_NS
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +31,7 @@ def zone() -> Iterator[None]:
 
 
 def only(of: Shell) -> Service:
-    (service,) = of.control.services.values()
+    (service,) = of.cluster.all(Service)
     return service
 
 
@@ -42,34 +45,37 @@ def test_a_job_is_created_and_waited_for(shell: Shell) -> None:
     row = columns(shell.out.splitlines()[1])
     assert row[2:4] == ["replicated job", "0/2 (4/4 completed)"]
     assert row[-1] == "Complete"
-    shell.control.jobs.exit_code = None
+    shell.cluster.agents.script(None, inprocess.Run())
     assert shell.skep("job run sums") == 0
     assert shell.skep("service ps sums") == 0
     assert "Complete" in shell.out.splitlines()[1]
 
 
 def test_a_job_that_fails_is_a_failure(shell: Shell) -> None:
-    shell.control.jobs.exit_code = 3
-    assert shell.skep("service create --name sums --mode global-job -- sum") == 1
+    shell.cluster.agents.script(None, Exit(3, error="exit code 3"))
+    flags = "--mode global-job --restart-condition none --constraint node.hostname==w1"
+    assert shell.skep(f"service create --name sums {flags} -- sum") == 1
     assert "error: sums: run 1: slot 0 has failed: exit code 3" in shell.err
     assert shell.skep("service ls") == 0
     assert shell.out.splitlines()[1].endswith("Failed: run 1: slot 0 has failed: exit code 3")
 
 
 def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: Shell) -> None:
-    shell.control.jobs.exit_code = None
+    shell.cluster.started_at_ns = START_NS
+    shell.cluster.agents.script(None, inprocess.Run())
     shell.skep("service create -d --name sums --mode replicated-job -- sum")
-    waits = "w1 waits for jobs until 1970-01-01 02:00:00: sums.0"
     end = "skep node update w1 --availability drain --job-deadline 0"
     assert shell.skep("node update w1 --availability drain --job-deadline 2h") == 0
+    until = f"2027-01-14 10:00:{(shell.cluster.node('w1').jobs_end_ns or 0) // SECOND_NS % 60:02}"
+    waits = f"w1 waits for jobs until {until}: sums.0"
     assert shell.err == f"{waits}; to stop them now: {end}\n"
     assert shell.skep("node ls") == 0
     assert waits in shell.err
     assert shell.skep("service why sums") == 0
-    assert "its node w1 is drained; it may end there until 1970-01-01 02:00:00" in shell.out
+    assert f"its node w1 is drained; it may end there until {until}" in shell.out
     assert end in shell.out
     assert shell.skep(end.removeprefix("skep ")) == 0
-    assert shell.control.nodes["w1-id"].jobs_end_ns == 0
+    assert (shell.cluster.node("w1").jobs_end_ns or 0) <= shell.cluster.wall_ns()
     assert shell.skep("node update w1 --availability active --job-deadline 0") == 2
     assert shell.err.endswith("--job-deadline is for --availability drain; add it\n")
 
@@ -77,18 +83,9 @@ def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: She
 def test_draining_waits_as_long_for_jobs_as_they_may_run(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shell.control.jobs.exit_code = None
+    monkeypatch.setattr(waits, "POLL_INTERVAL_S", 5.0)
+    shell.cluster.agents.script("sums", Exit(after_s=400.0))
     shell.skep("service create -d --name sums --mode replicated-job -- sum")
-    (task,) = shell.control.tasks.values()
-    begin, listed = shell.world.clock.now(), shell.control.on_ListTasks
-
-    def list_tasks(q: ListTasksRequest) -> ListTasksResponse:
-        if shell.world.clock.now() >= begin + 400.0:
-            done = replace(task.status, state=TaskState.COMPLETE)
-            shell.control.tasks[task.id] = replace(task, status=done)
-        return listed(q)
-
-    monkeypatch.setattr(shell.control, "on_ListTasks", list_tasks)
     drain = "node update w1 --availability drain --wait"
     assert shell.skep(f"{drain} --timeout 5s --job-deadline 10m") == 3
     assert "w1: sums.0 is a job, which may run until" in shell.err
@@ -115,21 +112,14 @@ def test_a_schedule_by_options(shell: Shell) -> None:
 
 
 def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shell) -> None:
-    shell.skep(NIGHTLY)
+    shell.skep(NIGHTLY.replace(" -- ", " --restart-condition none -- "))
     assert shell.skep("job run backup") == 0
     assert shell.out == "1\n"
-    begin = shell.control.jobs._begin
-
-    def writes(row: Service, run: int, state: TaskState) -> object:
-        task = begin(row, run, state)
-        assert shell.control.output is not None
-        shell.control.output[task.id] = [f"run {run}", "done"]
-        return task
-
-    shell.control.jobs._begin = writes  # type: ignore[assignment]
+    shell.cluster.agents.script("backup", Exit(output=["run 2", "done"]))
     assert shell.skep("job run --wait backup") == 0
     assert shell.out == "run 2\ndone\n"
-    shell.control.jobs.exit_code = 42
+    failure = Exit(42, error="exit code 42", output=["run 3", "done"])
+    shell.cluster.agents.script("backup", failure)
     assert shell.skep("job run --wait backup") == 42
     assert shell.out == "run 3\ndone\n"
     assert "run 3: slot 0 has failed: exit code 42" in shell.err
@@ -137,7 +127,7 @@ def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shel
 
 def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
     once = "--mode replicated-job --on-disconnect stop-after=30s"
-    shell.control.jobs.exit_code = None
+    shell.cluster.agents.script(None, inprocess.Run())
     shell.skep(f"service create -d --name sums {once} -- sum")
     assert shell.skep("job run sums") == 0
     assert shell.out == "2\n"
@@ -146,19 +136,16 @@ def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
 
 def test_a_run_that_takes_too_long_is_told(shell: Shell) -> None:
     shell.skep(NIGHTLY)
-    shell.control.jobs.exit_code = None
+    shell.cluster.agents.script(None, inprocess.Run())
     assert shell.skep("job run --wait --timeout 3s backup") == 3
     assert "run 1 of backup has not ended in 3 s" in shell.err
 
 
 def test_jobs_are_listed(shell: Shell) -> None:
+    shell.cluster.started_at_ns = START_NS
     shell.skep(NIGHTLY)
     shell.skep("service create --name web -- serve")
     shell.skep("job run backup")
-    row = next(each for each in shell.control.services.values() if each.name == "backup")
-    next_ns = 1_800_000_000 * SECOND_NS
-    assert row.job is not None
-    shell.control.store(replace(row, job=replace(row.job, next_ns=next_ns)))
     assert shell.skep("job ls") == 0
     head, line = shell.out.splitlines()
     assert columns(head) == ["ID", "NAME", "SCHEDULE", "LAST RUN", "NEXT RUN"]
@@ -166,7 +153,7 @@ def test_jobs_are_listed(shell: Shell) -> None:
         "backup",
         "@daily Europe/Berlin",
         "1 complete",
-        "2027-01-15 08:00:00",
+        "2027-01-14 23:00:00",
     ]
     assert shell.skep("job pause backup") == 0
     assert shell.rows("job ls")[0]["paused"] is True
@@ -204,7 +191,8 @@ HISTORY = JobStatus(
 
 def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
     shell.skep(NIGHTLY)
-    shell.control.store(replace(only(shell), job=HISTORY))
+    shell.cluster.freeze()
+    shell.cluster.put(replace(only(shell), job=HISTORY))
     assert shell.skep("job history backup") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["RUN", "PLANNED", "STATE", "COMPLETED", "TOOK", "EXIT", "WHY"]
@@ -227,17 +215,18 @@ def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
 
 
 def test_why_explains_a_job(shell: Shell) -> None:
-    shell.skep(NIGHTLY)
+    shell.cluster.freeze()
+    shell.skep(NIGHTLY.replace(" -- ", " -d -- "))
     assert shell.skep("service why backup") == 0
     assert shell.out == "backup: no run is planned\n"
-    shell.control.store(replace(only(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
+    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
     assert shell.skep("service why backup") == 0
     assert "backup: run 1 failed, 1 of 2 completed: slot 1 has failed: exit code 9" in shell.out
     assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not ended" in shell.out
     assert "-> to run it now: skep job run backup" in shell.out
     # `job run` would be refused.
     is_running = replace(HISTORY.runs[0], state=RunState.RUNNING)
-    shell.control.store(replace(only(shell), job=replace(HISTORY, runs=(is_running,))))
+    shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=(is_running,))))
     assert shell.skep("service why backup") == 0
     assert "-> to end run 1 and begin again: skep service update --force backup" in shell.out
 

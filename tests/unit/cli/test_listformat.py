@@ -7,9 +7,11 @@ import json
 import pytest
 
 from skep.domain.base import replace
+from skep.domain.messages.control import ListNetworksResponse
+from skep.domain.messages.joining import AuthorityView
 from skep.domain.rows.nodes import RELEASE_NOTE
-from tests.unit.cli.shell import STACK, Shell
-from tests.unit.client import fake
+from tests.support.inprocess import M1
+from tests.support.inprocess.shell import STACK, Shell
 
 
 @pytest.fixture
@@ -28,7 +30,7 @@ def shop(shell: Shell) -> Shell:
         ("service ls", "{{.Name}} {{.Mode}}", "shop_clock replicated"),
         ("service ls", "{{.name}}\\t{{.desired}}", "shop_clock\t1"),
         ("stack ls", "{{.Name}} {{.Orchestrator}}", "shop Swarm"),
-        ("network ls", "{{.Name}} {{.Scope}} {{.Internal}}", "shop_default swarm false"),
+        ("network ls", "{{.Name}} {{.Scope}} {{.Internal}}", "ingress swarm false"),
         ("network ls", "{{.IPv4}} {{.IPv6}}", "true false"),
         ("service ls", "table {{.Name}}\\t{{.Replicas}}", "NAME         REPLICAS"),
         ("stack ps shop", "table {{.CurrentState}}", "CURRENT STATE"),
@@ -39,16 +41,17 @@ def test_fields_of_each_row(shop: Shell, line: str, template: str, first: str) -
     assert shop.out.splitlines()[0] == first
 
 
-def test_nodes_have_docker_s_fields(shop: Shell) -> None:
-    managers = shop.control.managers
-    assert managers.authority is not None
-    managers.authority = replace(managers.authority, is_rotating=True, waiting=("w1",))
-    worker = shop.control.nodes["w2-id"]
-    about = replace(worker.description, notes=((RELEASE_NOTE, "1.1"),))
-    shop.control.nodes["w2-id"] = replace(worker, description=about)
+def test_nodes_have_docker_s_fields(shell: Shell) -> None:
+    cluster = shell.cluster
+    cluster.start(managers=3)
+    cluster.transport.edit(
+        "GetAuthority", AuthorityView, lambda view: replace(view, is_rotating=True, waiting=("w1",))
+    )
+    worker = cluster.node("w2")
+    cluster.put(worker, description=replace(worker.description, notes=((RELEASE_NOTE, "1.1"),)))
     line = "{{.Hostname}}:{{.Self}}:{{.TLSStatus}}:{{.EngineVersion}}"
-    assert shop.skep("node ls", "--format", line) == 0, shop.err
-    assert shop.out.splitlines() == [
+    assert shell.skep("node ls", "--format", line) == 0, shell.err
+    assert shell.out.splitlines() == [
         "m1:true:Ready:skep 1.2",
         "m2:false:Ready:skep 1.2",
         "m3:false:Ready:skep 1.2",
@@ -56,19 +59,24 @@ def test_nodes_have_docker_s_fields(shop: Shell) -> None:
         "w2:false:Ready:skep 1.1",
         "w3:false:Ready:",
     ]
-    assert shop.skep("node ls", "--format", "{{json .}}") == 0, shop.err
-    assert [json.loads(row)["Self"] for row in shop.out.splitlines()] == [True] + [False] * 5
+    assert shell.skep("node ls", "--format", "{{json .}}") == 0, shell.err
+    assert [json.loads(row)["Self"] for row in shell.out.splitlines()] == [True] + [False] * 5
 
 
-def test_the_node_itself_is_the_manager_that_answers(shop: Shell) -> None:
-    shop.world.transport.down.add(fake.M1)
-    assert shop.skep("node ls", "--format", "{{.Hostname}} {{.Self}}") == 0, shop.err
-    assert "m2 true" in shop.out.splitlines()
-    assert shop.out.count("true") == 1
+def test_the_node_itself_is_the_manager_that_answers(shell: Shell) -> None:
+    shell.cluster.start(managers=3)
+    shell.cluster.transport.down.add(M1)
+    assert shell.skep("node ls", "--format", "{{.Hostname}} {{.Self}}") == 0, shell.err
+    assert "m2 true" in shell.out.splitlines()
+    assert shell.out.count("true") == 1
 
 
-def test_only_admins_know_whose_certificate_is_outdated(shop: Shell) -> None:
-    shop.control.managers.authority = None
+def test_only_admins_know_whose_certificate_is_outdated(
+    shop: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(shop.folder)
+    assert shop.skep("user create vera --role viewer") == 0, shop.err
+    shop.cluster.act_as("vera")
     assert shop.skep("node ls", "--format", "{{.TLSStatus}}") == 0, shop.err
     assert set(shop.out.splitlines()) == {"Unknown"}
 
@@ -81,8 +89,14 @@ def test_only_admins_know_whose_certificate_is_outdated(shop: Shell) -> None:
     ],
 )
 def test_when_a_network_was_created(shop: Shell, created_ns: int, expected: str) -> None:
-    for id_, row in shop.control.networks.items():
-        shop.control.networks[id_] = replace(row, created_ns=created_ns)
+    def backdate(response: ListNetworksResponse) -> ListNetworksResponse:
+        views = (
+            replace(view, network=replace(view.network, created_ns=created_ns))
+            for view in response.networks
+        )
+        return replace(response, networks=tuple(views))
+
+    shop.cluster.transport.edit("ListNetworks", ListNetworksResponse, backdate)
     assert shop.skep("network ls", "--format", "{{.CreatedAt}}") == 0, shop.err
     assert set(shop.out.splitlines()) == {expected}
 

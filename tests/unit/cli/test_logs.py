@@ -18,7 +18,7 @@ from skep.domain.base import SECOND_NS, TaskId, replace
 from skep.domain.messages.logs import LogEvent, LogLine, LogStream
 from skep.domain.rows.objects import Task
 from skep.domain.rows.states import DesiredState
-from tests.unit.cli.shell import STACK, Shell
+from tests.support.inprocess.shell import STACK, Shell
 
 NOW_NS = 1_700_000_000 * SECOND_NS
 
@@ -155,22 +155,22 @@ def test_stdout_to_stdout_and_stderr_to_stderr(shell: Shell, reader: Reader) -> 
 
 
 def test_prefixes_have_one_width_from_the_first_line(shell: Shell, reader: Reader) -> None:
-    tasks = sorted(shell.control.tasks.values(), key=lambda task: (task.service_name, task.slot))
+    tasks = sorted(shell.cluster.all(Task), key=lambda task: (task.service_name, task.slot))
     clock, web = tasks[0], tasks[1]
     reader.events = [
         event(clock.id, (1, "a"), name=clock.name, node="w1"),
-        event(web.id, (2, "b"), name=web.name, node="w1"),
+        event(web.id, (2, "b"), name=web.name, node="w2"),
     ]
     assert shell.skep("service logs shop_web shop_clock") == 0
     lines = shell.out.splitlines()
     assert lines[0] == f"shop_clock.1.{clock.id[:12]}@w1    | a"
-    assert lines[1] == f"shop_web.1.{web.id[:12]}@w1      | b"
+    assert lines[1] == f"shop_web.1.{web.id[:12]}@w2      | b"
     assert shell.skep("service logs --no-trunc --no-resolve shop_web shop_clock") == 0
     assert f"{web.service_id}.1.{web.id}@{web.node_id}" in shell.out
 
 
 def test_a_task_can_be_named_and_options_are_passed_on(shell: Shell, reader: Reader) -> None:
-    task = next(iter(shell.control.tasks.values()))
+    task = shell.cluster.task("shop_web.1")
     line = f"service logs -f -n 3 --since 2023-11-14T22:13:20Z shop_web {task.id}"
     assert shell.skep(line) == 0
     assert reader.asked == {
@@ -180,12 +180,9 @@ def test_a_task_can_be_named_and_options_are_passed_on(shell: Shell, reader: Rea
 
 
 def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Reader) -> None:
-    control = shell.control
-    (shop,) = control.stacks.values()
-    web, clock = (
-        next(row.id for row in control.services.values() if row.name == name)
-        for name in ("shop_web", "shop_clock")
-    )
+    cluster = shell.cluster
+    shop = cluster.stack("shop")
+    web, clock = cluster.service("shop_web").id, cluster.service("shop_clock").id
     for line, named in (
         ("logs shop", [shop.id]),
         ("logs shop_web", [web]),
@@ -196,7 +193,7 @@ def test_a_stack_is_read_as_a_whole_or_by_its_services(shell: Shell, reader: Rea
     ):
         assert shell.skep(line) == 0, shell.err
         assert reader.named == named, line
-    tasks = [task for task in control.tasks.values() if task.name in ("shop_web.2", "shop_clock.1")]
+    tasks = [cluster.task("shop_web.2"), cluster.task("shop_clock.1")]
     reader.events = [event(task.id, (1, "a"), name=task.name, node="w1") for task in tasks]
     assert shell.skep("stack logs shop -f --tail 2 --since 10s -t") == 0
     assert (reader.asked["is_follow"], reader.asked["tail"]) == (True, 2)
@@ -212,11 +209,11 @@ def test_a_stack_s_name_means_more_than_the_end_of_a_service_s(
     file = shell.file("services: {shop: {command: x}}", "old.yml")
     assert shell.skep("stack deploy -d -c", file, "old") == 0
     assert shell.skep("logs shop") == 0
-    assert reader.named == [row.id for row in shell.control.stacks.values() if row.name == "shop"]
+    assert reader.named == [shell.cluster.stack("shop").id]
 
 
 def test_what_can_not_be_had_is_told_and_hides_nothing(shell: Shell, reader: Reader) -> None:
-    (task, *_) = [t for t in shell.control.tasks.values() if t.service_name == "shop_web"]
+    (task, *_) = shell.cluster.tasks("shop_web")
     reader.events = [event(task.id, problem="node w2 is down"), event("t", (1, "a"))]
     assert shell.skep("service logs --raw shop_web") == 1
     assert shell.out == "a\n"
@@ -235,10 +232,11 @@ def lost(task: Task, node: str = "w2") -> LogEvent:
 def test_a_node_that_is_down_is_one_line_however_many_tasks_it_had(
     shell: Shell, reader: Reader
 ) -> None:
-    control = shell.control
-    tasks = [t for t in control.tasks.values() if t.service_name == "shop_web"]
+    cluster = shell.cluster
+    cluster.freeze()
+    tasks = cluster.tasks("shop_web")
     for task in tasks:
-        control.tasks[task.id] = replace(task, desired_state=DesiredState.SHUTDOWN)
+        cluster.put(task, desired_state=DesiredState.SHUTDOWN)
     gone = replace(tasks[0], id=TaskId("removed-since"))
     reader.events = [*map(lost, tasks), lost(gone), lost(tasks[0], "w3"), event("t", (1, "a"))]
     # Of what nobody wants any more, the rest is good enough.
@@ -250,13 +248,14 @@ def test_a_node_that_is_down_is_one_line_however_many_tasks_it_had(
     ]
     # Unless it was asked for by its name, or is still wanted.
     assert shell.skep(f"service logs --raw {tasks[0].id}") == 1
-    control.tasks[tasks[1].id] = tasks[1]
+    cluster.delete(tasks[1])
+    cluster.put(tasks[1])
     assert shell.skep("service logs --raw shop_web") == 1
     assert "see the warnings" in shell.err
 
 
 def test_who_follows_is_told_of_a_node_once_until_it_is_back(shell: Shell, reader: Reader) -> None:
-    tasks = [t for t in shell.control.tasks.values() if t.service_name == "shop_web"]
+    tasks = shell.cluster.tasks("shop_web")
     reader.events = [
         *map(lost, tasks),
         event("t", problem="strange\nthing", node="w1"),

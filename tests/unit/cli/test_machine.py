@@ -16,8 +16,8 @@ from skep.domain.messages.joining import JoinToken
 from skep.machine import host
 from skep.manager.raft.storage import journal
 from tests.support.identities import Identities
+from tests.support.inprocess.shell import Shell
 from tests.support.tlslistener import tls_listener
-from tests.unit.cli.shell import Shell
 
 TOKEN = JoinToken(root=b"r" * 32, secret=b"s" * 32).text
 PLACE = "--name n1 --advertise-addr 127.32.0.9"

@@ -3,25 +3,57 @@
 from __future__ import annotations
 
 import random
+import re
 
 import pytest
 
 from skep.cli.views.managers import summary
 from skep.discovery.local import core
-from skep.domain.base import replace
-from skep.domain.messages.joining import SetNodeRoleRequest
+from skep.domain.base import NodeId, replace
 from skep.domain.messages.managers import (
+    ListManagersRequest,
     ListManagersResponse,
+    ManagerElection,
+    ManagerFigures,
     ManagerRole,
     ManagersChanged,
     ManagerView,
-    RemoveManagerRequest,
 )
-from skep.domain.rows.nodes import Node
 from skep.errors import Rejected
 from skep.runtime.env import RandomIds
-from tests.unit.cli.shell import Shell, columns
-from tests.unit.client.fakemanagers import FIGURES, manager
+from tests.support.inprocess.shell import Shell, columns
+
+FIGURES = ManagerFigures(
+    term=7,
+    last_index=120,
+    commit_index=120,
+    log_entries=100,
+    log_bytes=3 << 20,
+    snapshot_bytes=0,
+    syncs=50,
+    release="1.2",
+    sync_median_ns=1_500_000,
+    sync_p99_ns=4_000_000,
+    sync_max_ns=9_000_000,
+    election=ManagerElection(
+        term=7, at_ns=1_000_000_000, why="the previous leader transferred leadership"
+    ),
+)
+
+
+def manager(number: int, role: ManagerRole = ManagerRole.VOTER) -> ManagerView:
+    return ManagerView(
+        node_id=NodeId(f"m{number}-id"),
+        name=f"m{number}",
+        raft_id=number,
+        role=role,
+        control_address=f"127.32.0.{number}:4000",
+        raft_address=f"127.32.0.{number}:4001",
+        is_reachable=True,
+        lag=0,
+        figures=FIGURES,
+    )
+
 
 LEADER = manager(1, ManagerRole.LEADER)
 
@@ -30,27 +62,50 @@ def unreachable(of: ManagerView) -> ManagerView:
     return replace(of, is_reachable=False, figures=None, lag=None)
 
 
+@pytest.fixture
+def shell(shell: Shell) -> Shell:
+    """A terminal for a cluster of three managers."""
+    shell.cluster.start(managers=3)
+    return shell
+
+
+def set_figures(shell: Shell, figures: ManagerFigures, *names: str) -> None:
+    """Replace the disk and election statistics that these managers report."""
+
+    def change(response: ListManagersResponse) -> ListManagersResponse:
+        views = (replace(v, figures=figures) if v.name in names else v for v in response.managers)
+        return replace(response, managers=tuple(views))
+
+    shell.cluster.transport.edit("ListManagers", ListManagersResponse, change)
+
+
 def test_status_says_who_leads_and_how_each_manager_is(shell: Shell) -> None:
-    shell.control.managers.rows[2] = unreachable(manager(3))
+    assert shell.skep("cluster transfer-leader m2") == 0
+    assert shell.skep("cluster transfer-leader m1") == 0
+    shell.cluster.kill_node("m3")
+    response = shell.cluster.call("ListManagers", ListManagersRequest(), ListManagersResponse)
+    figures = response.managers[0].figures
+    assert figures is not None
+    election = figures.election
+    set_figures(shell, replace(FIGURES, election=election), "m1")
     assert shell.skep("cluster status") == 0
     head, spare, _, names, *rows = shell.out.splitlines()
-    assert head.startswith("m1 leads since 1970-01-01")
-    assert head.endswith("because the previous leader transferred leadership; term 7")
+    assert head.startswith("m1 leads since 20")
+    assert head.endswith("because the previous leader transferred leadership; term 3")
     assert spare == "2 of 3 voting managers can be reached: no more manager may fail"
     assert columns(names)[:2] == ["MANAGER", "ROLE"]
     assert columns(rows[0]) == [
         *("m1", "Leader", "Reachable", "0", "3.0 MiB (100)"),
         *("1.5 / 4.0 / 9.0 ms", "127.32.0.1:4000"),
     ]
-    assert columns(rows[2]) == ["m3", "Voter", "Unreachable", "unknown", "127.32.0.3:4000"]
+    assert re.fullmatch(r"m3 +Voter +Unreachable +\d+ entr(y|ies) +127.32.0.3:4000", rows[2])
     first = shell.rows("cluster status")[0]
     assert (first["fsync_p99_ms"], first["log_entries"]) == (4.0, 100)
 
 
 def test_the_status_warns_of_a_full_disk(shell: Shell) -> None:
-    rows = shell.control.managers.rows
     why = "the disk of manager m2 is nearly full: 90 MB free in /m2; free some space"
-    rows[1] = replace(rows[1], figures=replace(FIGURES, disk_problem=why))
+    set_figures(shell, replace(FIGURES, disk_problem=why), "m2")
     assert shell.skep("cluster status") == 0
     assert shell.err == f"skep: warning: {why}\n"
 
@@ -75,7 +130,7 @@ def test_how_many_more_may_fail(managers: tuple[ManagerView, ...], says: str) ->
 
 def test_a_dead_manager_is_unreachable_though_its_node_is_ready(shell: Shell) -> None:
     """An agent may run on the same machine, and go on."""
-    shell.control.managers.rows[1] = unreachable(manager(2))
+    shell.cluster.kill_node("m2", wait=False)
     assert shell.skep("node ls --format", "{{.Name}} {{.Status}} {{.ManagerStatus}}") == 0
     assert shell.out.splitlines()[:3] == [
         "m1 Ready Leader",
@@ -91,7 +146,7 @@ def test_a_dead_manager_is_unreachable_though_its_node_is_ready(shell: Shell) ->
 def test_leadership_is_handed_to_whom_one_says(shell: Shell) -> None:
     assert shell.skep("cluster transfer-leader m3") == 0
     assert shell.out == "m3\n"
-    shell.control.managers.refusal = "m2 can't be reached, and so can't lead"
+    shell.cluster.kill_node("m2")
     assert shell.skep("cluster transfer-leader m2") == 5
     assert "m2 can't be reached" in shell.err
     assert shell.skep("cluster transfer-leader m9") == 1
@@ -102,16 +157,15 @@ def test_managers_on_machines_come_by_other_commands(shell: Shell) -> None:
     assert shell.skep("manager add m4") == 2
     assert "skep node promote" in shell.err
     assert "skep join-token manager" in shell.err
-    assert len(shell.control.managers.rows) == 3
+    assert len(shell.rows("cluster status")) == 3
 
 
 def test_a_removal_that_is_refused_says_why(shell: Shell) -> None:
-    shell.control.managers.refusal = "can't remove it now: m2 can't be reached"
+    shell.cluster.kill_node("m2")
     assert shell.skep("manager rm m3") == 5
     assert "m2 can't be reached" in shell.err
-    shell.control.managers.refusal = ""
-    assert shell.skep("manager rm m3") == 0
-    assert shell.out == "m3\n"
+    assert shell.skep("manager rm m2") == 0
+    assert shell.out == "m2\n"
     assert "2 managers tolerate no more failures than 1" in shell.err
 
 
@@ -120,16 +174,8 @@ def test_a_removed_manager_that_still_counts_itself_is_not_counted(
     shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     """The removed manager answers the next call before it ends."""
-    control = shell.control
-
-    def remove(q: RemoveManagerRequest) -> ManagersChanged:
-        return ManagersChanged()
-
-    def set_role(q: SetNodeRoleRequest) -> Node:
-        return next(each for each in control.nodes.values() if each.name == "m3")
-
-    monkeypatch.setattr(control.managers, "on_RemoveManager", remove)
-    monkeypatch.setattr(control, "on_SetNodeRole", set_role, raising=False)
+    shell.cluster.transport.respond("RemoveManager", ManagersChanged())
+    shell.cluster.transport.respond("SetNodeRole", shell.cluster.node("m3"))
     monkeypatch.delenv("SKEP_ADDRESS")
     at = ",".join(f"127.32.0.{number}:4000" for number in (1, 2, 3))
     assert shell.skep(f"context create lab --managers-address {at}") == 0

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import json
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from skep.cli.commands import network as commands
-from skep.cli.views import network_text
 from skep.domain.base import NodeId, TaskId, replace
 from skep.domain.messages import control as c
 from skep.domain.messages.endpoints import Diagnosis, NameAnswer, Probe
-from skep.domain.rows.objects import Network, Task, Vip
-from skep.domain.spec.service import NetworkSpec
+from skep.domain.rows.objects import Network, Task
 from skep.explain.changes import Sight
 from skep.explain.stackerrors import placed
 from skep.stackfile import Reading, StackText, read
-from tests.unit.cli.shell import Shell, columns
+from tests.support.inprocess.shell import Shell, columns
 
 MS = 1_000_000
 SHOP = """\
@@ -29,24 +28,37 @@ services:
   web: {command: serve, networks: {front: {aliases: [www]}, back: }, deploy: {replicas: 2}}
   db: {command: keep, networks: [back]}
 """
+# Puts shop_web.1 on w1, shop_web.2 on w2, and shop_db.1 on w3.
+PLACEMENT = """\
+services:
+  web: {deploy: {placement: {constraints: [node.hostname!=w3]}}}
+  db: {deploy: {placement: {constraints: [node.hostname==w3]}}}
+"""
 
 
 def deploy(shell: Shell) -> dict[str, Network]:
     """The stack above, and its networks by name."""
-    assert shell.skep(f"stack deploy -c {shell.file(SHOP)}") == 0, shell.err
+    files = f"-c {shell.file(SHOP)} -c {shell.file(PLACEMENT, 'placement.yml')}"
+    assert shell.skep(f"stack deploy {files}") == 0, shell.err
     assert shell.err.startswith("created network shop_back\ncreated network shop_front\ncreated")
-    return {row.name: row for row in shell.control.networks.values()}
+    return {row.name: row for row in shell.cluster.all(Network)}
 
 
 def task(shell: Shell, name: str) -> Task:
-    return next(each for each in shell.control.tasks.values() if each.name == name)
+    return shell.cluster.task(name)
+
+
+def address(shell: Shell, name: str, network: str) -> str:
+    """Return the address of a task on a network."""
+    network_id = shell.cluster.network(network).id
+    return next(at.address for at in task(shell, name).attachments if at.network_id == network_id)
 
 
 def planes(shell: Shell, **by_node: str) -> None:
     for name, plane in by_node.items():
-        row = shell.control.nodes[f"{name}-id"]
+        row = shell.cluster.node(name)
         output = replace(row.description, plane=plane)
-        shell.control.nodes[row.id] = replace(row, description=output)
+        shell.cluster.put(row, description=output)
 
 
 # ----------------------------------------------------------------------- birth to death
@@ -58,7 +70,7 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
         "--attachable --opt encrypted --opt mtu=1400 --label team=shop iotd-net"
     )
     assert shell.skep(line) == 0, shell.err
-    (row,) = shell.control.networks.values()
+    row = shell.cluster.network("iotd-net")
     assert shell.out == f"{row.id}\n"
     assert (row.spec.subnet, row.spec.gateway) == ("10.9.0.0/24", "10.9.0.9")
     assert row.spec.is_internal
@@ -67,7 +79,7 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
     assert (row.spec.options, row.spec.labels) == ((("mtu", "1400"),), (("team", "shop"),))
     assert shell.skep("network create iotd-net") == 5
     assert "exists; choose another name" in shell.err
-    assert shell.skep("network ls") == 0
+    assert shell.skep("network ls -f name=iotd") == 0
     head, found = shell.out.splitlines()
     assert columns(head) == ["ID", "NAME", "DRIVER", "SUBNET", "SERVICES", "TASKS", "STATUS"]
     assert columns(found)[1:] == [
@@ -78,11 +90,11 @@ def test_a_network_from_birth_to_death(shell: Shell) -> None:
         "0",
         "Ready (internal)",
     ]
-    assert shell.skep("network ls -q") == 0
+    assert shell.skep("network ls -q -f name=iotd") == 0
     assert shell.out == f"{row.id}\n"
     assert shell.skep("network rm iotd-net") == 0
     assert shell.out == "iotd-net\n"
-    assert shell.rows("network ls") == []
+    assert [row["name"] for row in shell.rows("network ls")] == ["ingress"]
     assert shell.skep("network rm iotd-net") == 1
     assert "no network 'iotd-net'" in shell.err
 
@@ -114,7 +126,7 @@ def test_encryption_is_asked_for_in_either_way(
     shell: Shell, words: str, is_encrypted: bool
 ) -> None:
     assert shell.skep(f"network create {words} x") == 0
-    (row,) = shell.control.networks.values()
+    row = shell.cluster.network("x")
     assert (row.spec.is_encrypted, row.spec.options) == (is_encrypted, ())
     assert shell.skep("network create --opt encrypted=so y") == 2
 
@@ -127,9 +139,9 @@ def test_lists_are_narrowed(shell: Shell) -> None:
     def names(line: str) -> list[object]:
         return [row["name"] for row in shell.rows(f"network ls {line}")]
 
-    assert names("") == ["other", "shop_back", "shop_front", "shop_more"]
+    assert names("") == ["ingress", "other", "shop_back", "shop_front", "shop_more"]
     assert names("--filter stack=shop") == ["shop_back", "shop_front"]
-    (stack,) = shell.control.stacks.values()
+    stack = shell.cluster.stack("shop")
     both = f"--filter stack=shop --filter stack={stack.id}"
     assert names(both) == ["shop_back", "shop_front"]
     assert names("-f name=shop -f label=team") == ["shop_back"]
@@ -142,13 +154,15 @@ def test_lists_are_narrowed(shell: Shell) -> None:
 
 
 def test_a_network_that_waits_says_for_what(shell: Shell) -> None:
-    row = shell.control.add_network(NetworkSpec(name="late"))
-    shell.control.networks[row.id] = replace(row, vni=None, subnet="", message="no range is free")
+    shell.skep("network create late")
+    shell.cluster.freeze()
+    row = shell.cluster.network("late")
+    shell.cluster.put(row, vni=None, subnet="", message="no range is free")
     shell.skep("network ls -f name=late")
     assert shell.out.splitlines()[1].endswith("   Waiting: no range is free")
     shell.skep("network inspect --pretty late")
     assert "Message:                 no range is free" in shell.out
-    shell.control.networks[row.id] = replace(row, is_removing=True)
+    shell.cluster.put(row, is_removing=True)
     shell.skep("network ls -f name=late")
     assert shell.out.splitlines()[1].endswith("   Removing")
 
@@ -156,31 +170,28 @@ def test_a_network_that_waits_says_for_what(shell: Shell) -> None:
 def test_one_that_is_used_stays(shell: Shell) -> None:
     deploy(shell)
     assert shell.skep("network rm shop_back") == 5
-    assert "is used by service shop_db" in shell.err
+    assert "is used by services shop_db, shop_web" in shell.err
 
 
-def test_removing_waits_until_it_is_gone(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    shell.skep("network create x")
-    (row,) = shell.control.networks.values()
-    looks = iter([1, 2])
+def test_removing_waits_until_it_is_gone(shell: Shell) -> None:
+    cluster = shell.cluster
 
-    def remove(q: c.RemoveRequest) -> c.RemoveResponse:
-        return c.RemoveResponse(id=row.id, name=row.name)
+    def leave_task_on(network: str) -> None:
+        shell.skep(f"network create {network}")
+        shell.skep(f"service create -d --name on-{network} --network {network} -- serve")
+        cluster.agents.holds_shutdown = True
+        shell.skep(f"service rm -d on-{network}")
 
-    def listed(q: c.ListNetworksRequest) -> c.ListNetworksResponse:
-        is_there = next(looks, None) is not None
-        views = (c.NetworkView(network=replace(row, is_removing=True)),) if is_there else ()
-        return c.ListNetworksResponse(networks=views)
-
-    monkeypatch.setattr(shell.control, "on_RemoveNetwork", remove)
-    monkeypatch.setattr(shell.control, "on_ListNetworks", listed)
+    leave_task_on("x")
+    steps = iter([cluster.settle, cluster.settle, cluster.agents.reset])
+    cluster.transport.before("ListNetworks", lambda: next(steps, cluster.settle)())
     assert shell.skep("network rm x") == 0
     assert (shell.out, shell.err) == ("x\n", "removing x\n")
-    assert next(looks, None) is None
-    looks = iter(range(1000))
-    assert shell.skep("network rm x --timeout 300ms") == 3
-    assert "not removed after 0.3 s: x; tasks on it have yet to end" in shell.err
-    assert shell.skep("network rm -d x") == 0
+    assert next(steps, None) is None
+    leave_task_on("y")
+    assert shell.skep("network rm y --timeout 300ms") == 3
+    assert "not removed after 0.3 s: y; tasks on it have yet to end" in shell.err
+    assert shell.skep("network rm -d y") == 0
 
 
 # ------------------------------------------------------------------------------ inspect
@@ -194,10 +205,10 @@ def test_inspect_shows_all_there_is(shell: Shell) -> None:
     assert view["services"] == ["shop_db", "shop_web"]
     line = "network inspect shop_back -f"
     assert shell.skep(line, "{{.Id}} {{.Internal}} {{.IPAM.Config}}") == 0
-    config = '[{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]'
+    config = '[{"Subnet": "10.0.0.0/24", "Gateway": "10.0.0.1"}]'
     assert shell.out == f"{found.id} true {config}\n"
     assert shell.skep(line, "{{.services}} {{.network.vni}}") == 0
-    assert shell.out == '["shop_db", "shop_web"] 4097\n'
+    assert shell.out == '["shop_db", "shop_web"] 1000002\n'
     assert shell.skep("network inspect shop_back --pretty -f", "{{.Id}}") == 2
 
 
@@ -206,56 +217,43 @@ def out(shell: Shell, line: str) -> str:
     return shell.out
 
 
-def with_addresses(shell: Shell) -> None:
-    networks = deploy(shell)
-    shell.control.attach(task(shell, "shop_web.1"), shop_back="10.0.1.5", shop_front="10.0.2.5")
-    shell.control.attach(task(shell, "shop_web.2"), shop_back="10.0.1.6", shop_front="10.0.2.6")
-    web = next(row for row in shell.control.services.values() if row.name == "shop_web")
-    vips = (
-        Vip(network_id=networks["shop_back"].id, index=258, address="10.0.1.2"),
-        Vip(network_id=networks["shop_front"].id, index=259, address="10.0.2.2"),
-    )
-    shell.control.services[web.id] = replace(web, vips=vips)
-
-
 def test_pretty_says_who_is_on_a_network(shell: Shell) -> None:
-    with_addresses(shell)
+    deploy(shell)
     planes(shell, w1="kernel", w2="relay", w3="kernel")
-    (held,) = (t for t in shell.control.tasks.values() if t.name == "shop_web.2")
-    shell.control.tasks[held.id] = replace(held, address="127.32.16.9")
     lines = out(shell, "network inspect --pretty shop_back").splitlines()
     assert [line.split(maxsplit=1) for line in lines[1:6]] == [
         ["Name:", "shop_back"],
         ["Driver:", "overlay"],
-        ["Subnet:", "10.0.1.0/24"],
-        ["Gateway:", "10.0.1.1"],
-        ["VXLAN", "id:                4097"],
+        ["Subnet:", "10.0.0.0/24"],
+        ["Gateway:", "10.0.0.1"],
+        ["VXLAN", "id:                1000002"],
     ]
     assert lines[6:] == [
         "Is:                      internal",
         "Labels:",
         " team:                   shop",
         "Services:",
-        " shop_db:                as db",
-        " shop_web:               10.0.1.2, 127.37.1.2 on w2; as web",
+        " shop_db:                10.0.0.2, 127.37.0.1 on w2; as db",
+        " shop_web:               10.0.0.3, 127.37.0.2 on w2; as web",
         "Tasks:",
-        " shop_web.1:             10.0.1.5 on w1",
-        " shop_web.2:             127.32.16.9 on w2",
+        f" shop_db.1:              {address(shell, 'shop_db.1', 'shop_back')} on w3",
+        f" shop_web.1:             {address(shell, 'shop_web.1', 'shop_back')} on w1",
+        f" shop_web.2:             {task(shell, 'shop_web.2').address} on w2",
     ]
 
 
 def test_a_service_shows_where_it_is_found(shell: Shell) -> None:
-    with_addresses(shell)
+    deploy(shell)
     lines = out(shell, "service inspect --pretty shop_web").splitlines()
     at = lines.index("Endpoint Mode:           vip")
     own = "127.36.? on w1, 127.37.? on w2, 127.38.? on w3"
     assert lines[at + 1 : at + 4] == [
         "Networks:",
-        f" shop_back:              {own.replace('?', '1.2')}; as web",
-        f" shop_front:             {own.replace('?', '1.3')}; as web, www",
+        f" shop_back:              {own.replace('?', '0.2')}; as web",
+        f" shop_front:             {own.replace('?', '0.3')}; as web, www",
     ]
     planes(shell, w1="kernel", w2="kernel", w3="kernel")
-    assert " shop_back:              10.0.1.2; as web" in out(
+    assert " shop_back:              10.0.0.3; as web" in out(
         shell, "service inspect --pretty shop_web"
     )
     line = "{{.Endpoint.Spec.Mode}} {{.Spec.TaskTemplate.Networks}}"
@@ -264,7 +262,11 @@ def test_a_service_shows_where_it_is_found(shell: Shell) -> None:
 
 
 def test_a_service_that_is_nowhere_yet_says_so(shell: Shell) -> None:
-    shell.skep("service create --name a --network late --endpoint-mode dnsrr --expose 53/udp -- x")
+    shell.skep("network create late")
+    shell.cluster.freeze()
+    shell.skep(
+        "service create -d --name a --network late --endpoint-mode dnsrr --expose 53/udp -- x"
+    )
     lines = out(shell, "service inspect --pretty a").splitlines()
     assert "Endpoint Mode:           dnsrr" in lines
     assert " late:                   no address yet" in lines
@@ -272,22 +274,23 @@ def test_a_service_that_is_nowhere_yet_says_so(shell: Shell) -> None:
 
 
 def test_tasks_show_their_addresses_where_they_have_them_for_themselves(shell: Shell) -> None:
-    with_addresses(shell)
-    for task in list(shell.control.tasks.values()):
-        shell.control.tasks[task.id] = replace(task, address="127.32.16.9")
+    deploy(shell)
+    addresses = [row.address for row in shell.cluster.tasks("shop_web")]
     head, *others = out(shell, "service ps shop_web").splitlines()
     assert "NETWORKS" not in head
-    assert all("127.32.16.9" in line for line in others)
+    assert all(own in line for own, line in zip(addresses, others, strict=True))
     planes(shell, w1="kernel")
     head, first, second = out(shell, "service ps shop_web").splitlines()
     assert columns(head)[6:8] == ["NETWORKS", "ADDRESS"]
-    assert "127.32.16.9" not in first
-    assert "127.32.16.9" in second
-    assert "   shop_back 10.0.1.5, shop_front 10.0.2.5   " in first
-    assert "10.0.1.6" not in second
+    assert addresses[0] not in first
+    assert addresses[1] in second
+    back, front = (partial(address, shell, network=name) for name in ("shop_back", "shop_front"))
+    assert f"   shop_back {back('shop_web.1')}, shop_front {front('shop_web.1')}   " in first
+    assert back("shop_web.2") not in second
     found = {row["name"]: row["networks"] for row in shell.rows("stack ps shop")}
-    assert found["shop_web.2"] == {"shop_back": "10.0.1.6", "shop_front": "10.0.2.6"}
-    assert found["shop_db.1"] == {}
+    expected = {"shop_back": back("shop_web.2"), "shop_front": front("shop_web.2")}
+    assert found["shop_web.2"] == expected
+    assert found["shop_db.1"] == {"shop_back": back("shop_db.1")}
     planes(shell, w1="kernel", w2="kernel", w3="kernel")
     assert "ADDRESS" not in out(shell, "service ps shop_web")
 
@@ -302,9 +305,9 @@ def test_ports_say_what_they_carry(shell: Shell) -> None:
 
 
 def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
-    row = shell.control.nodes["w1-id"]
+    row = shell.cluster.node("w1")
     output = replace(row.description, plane="kernel", notes=(("network.vip", "bpf"),))
-    shell.control.nodes[row.id] = replace(row, description=output, ingress_address="10.0.0.3")
+    shell.cluster.put(row, description=output, ingress_address="10.0.0.3")
     lines = out(shell, "node inspect --pretty w1 w2").splitlines()
     assert "Data plane:              kernel: networks are apart from each other" in lines
     assert "Data plane:              relay: names are by network, but every task can reach" in str(
@@ -316,25 +319,24 @@ def test_a_node_says_what_its_plane_is(shell: Shell) -> None:
 
 
 def test_the_network_of_published_ports_shows_them(shell: Shell) -> None:
+    assert out(shell, "network inspect --pretty ingress").endswith(
+        "Tasks:                   none\n"
+    )
     shell.skep("service create --name web -p 80:8080 -p 53:53/udp -- serve")
-    row = shell.control.add_network(NetworkSpec(name="ingress"))
-    shell.control.networks[row.id] = replace(row, is_ingress=True)
     lines = out(shell, "network inspect --pretty ingress").splitlines()
     assert "Is:                      for published ports" in lines
-    assert lines[-1] == "Tasks:                   none"
     assert "Ready (ingress)" in out(shell, "network ls")
-    (web,) = shell.control.services.values()
-    view = c.NetworkView(network=shell.control.networks[row.id], services=("web",))
-    scene = network_text.Scene(services=[shell.control.view(web)])
-    output = [text for _, name, text in network_text.network_lines(view, scene) if name == "web"]
-    assert output == ["*:80->8080/tcp, *:53->53/udp"]
+    assert "*:80->8080/tcp, *:53->53/udp" in next(
+        line for line in lines if line.startswith(" web:")
+    )
 
 
 # ------------------------------------------------------------------------- stack and events
 
 
 def test_events_tell_of_networks(shell: Shell) -> None:
-    row = shell.control.add_network(NetworkSpec(name="front"))
+    shell.skep("network create front")
+    row = shell.cluster.network("front")
     new = replace(row, vni=None, subnet="", version=20)
     grown = replace(row, more_subnets=("10.0.16.0/20",))
     sight = Sight()
@@ -352,7 +354,7 @@ def test_events_tell_of_networks(shell: Shell) -> None:
     ]
     assert [change and (change.subject, change.what) for change in output] == [
         ("network front", "created, waits for its addresses"),
-        ("network front", "subnet 10.0.1.0/24, VXLAN id 4097"),
+        ("network front", "subnet 10.0.0.0/24, VXLAN id 1000002"),
         ("network front", "no range is free"),
         ("network front", "one more subnet, 10.0.16.0/20"),
         ("network front", "is being removed"),
@@ -364,7 +366,7 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
     deploy(shell)
     shell.skep("network create other")
     assert shell.skep("stack rm shop") == 0
-    assert [row["name"] for row in shell.rows("network ls")] == ["other"]
+    assert [row["name"] for row in shell.rows("network ls")] == ["ingress", "other"]
 
 
 @pytest.mark.parametrize(
@@ -396,6 +398,16 @@ def test_the_default_network_stands_nowhere_in_a_file() -> None:
 # ------------------------------------------------------------------------------- doctor
 
 
+def diagnose(shell: Shell, response: c.DiagnoseNetworkResponse) -> None:
+    """Inject a diagnosis; the scripted netproxies have no kernel state to report on."""
+    shell.cluster.transport.respond("DiagnoseNetwork", response)
+
+
+def questions(shell: Shell) -> list[tuple[str, str]]:
+    requests = shell.cluster.transport.requests("DiagnoseNetwork", c.DiagnoseNetworkRequest)
+    return [(request.name, request.from_task) for request in requests]
+
+
 def said(node: str, applied: int = 41, **more: object) -> Diagnosis:
     return Diagnosis(
         question_id="q",
@@ -409,33 +421,38 @@ def said(node: str, applied: int = 41, **more: object) -> Diagnosis:
 
 def test_the_doctor_finds_nothing(shell: Shell) -> None:
     diagnoses = (said("w1", facts=("3 networks", "bpf")), said("w2"))
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses)
+    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     lines = out(shell, "network doctor").splitlines()
     assert [columns(line) for line in lines] == [
         ["NODE", "PLANE", "VERSION", "STATUS", "FACTS"],
         ["w1", "kernel", "41 of 41", "in sync", "3 networks, bpf"],
         ["w2", "kernel", "41 of 41", "in sync"],
     ]
-    assert shell.control.questions == [("", "")]
+    assert questions(shell) == [("", "")]
     found = json.loads(out(shell, "network doctor --format json"))
     assert (found["is_well"], found["nodes"][0]["facts"]) == (True, ["3 networks", "bpf"])
 
 
 def test_facts_of_nodes_cannot_move_the_cursor(shell: Shell) -> None:
     diagnoses = (said("w1", facts=("bpf\x1b[2J",)),)
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses)
+    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert "bpf [2J" in out(shell, "network doctor")
 
 
 def test_the_doctor_tells_what_differs(shell: Shell) -> None:
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(
-        version=41,
-        diagnoses=(
-            said("w1", problems=("web: port 80 is taken",), differences=("bridge br1 is gone",)),
-            said("w2"),
+    diagnose(
+        shell,
+        c.DiagnoseNetworkResponse(
+            version=41,
+            diagnoses=(
+                said(
+                    "w1", problems=("web: port 80 is taken",), differences=("bridge br1 is gone",)
+                ),
+                said("w2"),
+            ),
+            silent=(("w3", "no answer in 2 s"),),
+            differences=("w2: its address is 10.0.0.3 here and 10.0.0.4 there",),
         ),
-        silent=(("w3", "no answer in 2 s"),),
-        differences=("w2: its address is 10.0.0.3 here and 10.0.0.4 there",),
     )
     assert shell.skep("network doctor") == 1
     lines = shell.out.splitlines()
@@ -453,16 +470,17 @@ def test_the_doctor_tells_what_differs(shell: Shell) -> None:
 
 
 def test_the_doctor_sees_a_difference_that_no_node_sees(shell: Shell) -> None:
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(
-        version=41, diagnoses=(said("w1"),), differences=("w2 is in the mesh, and not here",)
+    diagnose(
+        shell,
+        c.DiagnoseNetworkResponse(
+            version=41, diagnoses=(said("w1"),), differences=("w2 is in the mesh, and not here",)
+        ),
     )
     assert shell.skep("network doctor") == 1
     assert shell.err == "skep: error: the managers and 1 node don't agree\n"
 
 
-def test_the_doctor_waits_a_little_for_a_node_that_is_behind(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_doctor_waits_a_little_for_a_node_that_is_behind(shell: Shell) -> None:
     answers = iter(
         [
             c.DiagnoseNetworkResponse(version=41, diagnoses=(said("w1", 39), said("w2"))),
@@ -474,7 +492,7 @@ def test_the_doctor_waits_a_little_for_a_node_that_is_behind(
     def answer(q: c.DiagnoseNetworkRequest) -> c.DiagnoseNetworkResponse:
         return next(answers)
 
-    monkeypatch.setattr(shell.control, "on_DiagnoseNetwork", answer)
+    shell.cluster.transport.intercept("DiagnoseNetwork", answer)
     lines = out(shell, "network doctor").splitlines()
     assert columns(lines[1])[2:] == ["41 of 44", "in sync"]
 
@@ -482,7 +500,7 @@ def test_the_doctor_waits_a_little_for_a_node_that_is_behind(
 def test_the_doctor_does_not_wait_for_good(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(commands, "DOCTOR_PATIENCE_S", 0.05)
     diagnoses = (said("w1", 39), said("w2"))
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses)
+    diagnose(shell, c.DiagnoseNetworkResponse(version=41, diagnoses=diagnoses))
     assert shell.skep("network doctor") == 1
     assert columns(shell.out.splitlines()[1])[2:] == ["39 of 41 (holds 41)", "behind by 2"]
 
@@ -490,9 +508,16 @@ def test_the_doctor_does_not_wait_for_good(shell: Shell, monkeypatch: pytest.Mon
 # ---------------------------------------------------------------------------------- why
 
 
-def answered(shell: Shell, answer: NameAnswer) -> None:
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(
-        version=41, diagnoses=(said("w1", answer=answer),)
+def node_of(shell: Shell, name: str) -> str:
+    return str(task(shell, name).node_id).removesuffix("-id")
+
+
+def answered(shell: Shell, answer: NameAnswer, asker: str = "shop_db.1") -> None:
+    diagnose(
+        shell,
+        c.DiagnoseNetworkResponse(
+            version=41, diagnoses=(said(node_of(shell, asker), answer=answer),)
+        ),
     )
 
 
@@ -524,7 +549,7 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
         ),
     )
     assert out(shell, "network why web --from shop_db.1").splitlines() == [
-        "web, for shop_db.1 on w1 (kernel plane): the virtual address of service shop_web on "
+        "web, for shop_db.1 on w3 (kernel plane): the virtual address of service shop_web on "
         "network shop_back",
         "  addresses  10.0.1.2",
         "  endpoints  shop_web.1 on w1  10.0.1.5:80   0.3 ms",
@@ -533,7 +558,7 @@ def test_why_tells_what_a_name_leads_to(shell: Shell) -> None:
         "  -> nothing on w2 answers: check that node: skep network doctor",
     ]
     db = task(shell, "shop_db.1")
-    assert shell.control.questions == [("web", db.id)]
+    assert questions(shell) == [("web", db.id)]
     found = json.loads(out(shell, f"network why web --from {db.id[:8]} --format json"))
     assert found["endpoints"][0]["latency_s"] == pytest.approx(0.0003)
     assert found["advice"]
@@ -544,7 +569,7 @@ def test_why_names_all_services_that_share_a_name(shell: Shell) -> None:
     shared = NameAnswer(
         name="db", kind="vip", network="public", service="blog_db", sharing=("shop_db",), why="so"
     )
-    answered(shell, shared)
+    answered(shell, shared, "shop_web.1")
     lines = out(shell, "network why db --from shop_web.1").splitlines()
     where = "the virtual address of services blog_db, shop_db on network public"
     assert lines[0] == f"db, for shop_web.1 on w1 (kernel plane): {where}"
@@ -572,9 +597,10 @@ def test_why_tells_of_a_name_with_nobody_behind_it(shell: Shell) -> None:
 
 
 def advice(shell: Shell, name: str, asker: str = "shop_db.1") -> str:
-    answered(shell, NameAnswer(name=name, kind="unknown", why="no such name"))
+    answered(shell, NameAnswer(name=name, kind="unknown", why="no such name"), asker)
+    where = f"{asker} on {node_of(shell, asker)}"
     lines = out(shell, f"network why {name} --from {asker}").splitlines()
-    assert lines[0] == f"{name}, for {asker} on w1 (kernel plane): no such name: no such name"
+    assert lines[0] == f"{name}, for {where} (kernel plane): no such name: no such name"
     assert lines[1] == "  as of      version 41"
     (last,) = lines[2:]
     return last.removeprefix("  -> ")
@@ -613,11 +639,11 @@ def test_why_needs_a_task_that_lives_and_an_answer(shell: Shell) -> None:
     assert shell.err == "skep: error: there is no task 'nope.1'\n"
     assert shell.skep("network why web --from shop_web") == 1
     assert "name one of its tasks, such as shop_web." in shell.err
-    shell.control.diagnosis = c.DiagnoseNetworkResponse(
-        version=41, silent=(("w1", "it follows no manager"),)
+    diagnose(
+        shell, c.DiagnoseNetworkResponse(version=41, silent=(("w3", "it follows no manager"),))
     )
     assert shell.skep("network why web --from shop_db.1") == 1
-    assert "the netproxy of w1 did not say where 'web' leads: it follows no manager" in shell.err
+    assert "the netproxy of w3 did not say where 'web' leads: it follows no manager" in shell.err
     assert shell.skep("network why web") == 2
 
 

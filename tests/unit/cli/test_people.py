@@ -16,7 +16,7 @@ from skep.identity.adapters.credentials import Credentials, read_note
 from skep.identity.certificates import DAY_S
 from skep.manager.authorization.core import audit
 from tests.support.identities import Identities
-from tests.unit.cli.shell import Shell
+from tests.support.inprocess.shell import Shell
 
 
 @pytest.fixture
@@ -145,11 +145,8 @@ def test_a_certificate_s_end_is_told_in_time(desk: Shell, monkeypatch: pytest.Mo
     folder = known_as(desk, monkeypatch, 29)
     assert desk.skep("service ls") == 0
     assert "renew it: skep user renew" in desk.err
-    people = desk.control.people
     assert desk.skep("user create vera --role viewer") == 0
-    people.caller = replace(
-        people.caller, identity=replace(people.caller.identity, role=Role.VIEWER, name="vera")
-    )
+    desk.cluster.act_as("vera")
     key = (folder / "key.pem").read_bytes()
     assert desk.skep("user renew") == 0, desk.err
     assert (folder / "key.pem").read_bytes() == key
@@ -192,7 +189,7 @@ def test_the_log_is_shown_and_narrowed(desk: Shell) -> None:
     ]
     entries[1] = replace(entries[1], refusal="it is Anna's", count=3)
     ids = iter("abc")
-    desk.control.people.do(lambda tx: audit.add(tx, entries, lambda: next(ids)))
+    desk.cluster.write(lambda tx: audit.add(tx, entries, lambda: next(ids)))
     assert [row["call"] for row in desk.rows("audit")] == [
         "DeployStack",
         "RemoveStack",

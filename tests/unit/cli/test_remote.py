@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from skep.domain.base import replace
+from skep.domain.base import NodeId, replace
 from skep.domain.messages import joining as j
-from skep.domain.rows.nodes import Node
+from skep.domain.messages.managers import ListManagersResponse, ManagerRole
+from skep.domain.rows.nodes import NodeRole
 from skep.machine.remote import facts, ssh
+from tests.support.inprocess.shell import Shell
 from tests.support.sshd import PASSWORD, USER, Machine, new_key, package
-from tests.unit.cli.shell import Shell
-from tests.unit.client.fakemanagers import manager
 
 TOKEN = "SKEP-1-" + "x" * 86
 
@@ -32,14 +32,16 @@ def machine(shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> It
         there = (f"127.0.0.1:{made.port}",)
         return j.GetJoinTokenResponse(token=f"{TOKEN[:-1]}{q.role.value[0]}", managers=there)
 
-    def set_role(q: j.SetNodeRoleRequest) -> Node:
-        shell.control.managers.rows.append(
-            replace(manager(4), node_id=shell.control.nodes[q.ref].id)
-        )
-        return shell.control.nodes[q.ref]
+    def set_role(request: j.SetNodeRoleRequest) -> None:
+        # The scripted agent cannot start a manager, so list one in its place.
+        def add(response: ListManagersResponse) -> ListManagersResponse:
+            new = replace(response.managers[0], node_id=NodeId(request.ref), role=ManagerRole.VOTER)
+            return replace(response, managers=(*response.managers, new))
 
-    monkeypatch.setattr(shell.control, "on_GetJoinToken", token, raising=False)
-    monkeypatch.setattr(shell.control, "on_SetNodeRole", set_role, raising=False)
+        shell.cluster.transport.edit("ListManagers", ListManagersResponse, add)
+
+    shell.cluster.transport.intercept("GetJoinToken", token)
+    shell.cluster.transport.intercept("SetNodeRole", set_role)
     with made.running():
         yield made
 
@@ -80,7 +82,7 @@ def test_a_worker_becomes_a_manager(shell: Shell, machine: Machine) -> None:
     assert add(shell, machine, "--yes") == 0, shell.err
     assert add(shell, machine, "--role", "manager") == 0, shell.err
     assert shell.out == "w1 (127.32.0.4) is a manager, and takes tasks as well.\n"
-    assert shell.control.managers.rows[-1].node_id == "w1-id"
+    assert shell.cluster.node("w1").desired_role is NodeRole.MANAGER
 
 
 def test_passwords_go_to_ssh_and_sudo_and_not_into_the_input_of_commands(

@@ -28,8 +28,8 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.disk import RealDisk
 from skep.runtime.env import real_env
 from tests.support.identities import Identities
+from tests.support.inprocess.shell import Shell
 from tests.support.tlslistener import tls_listener
-from tests.unit.cli.shell import Shell
 from tests.unit.manager.build import node
 
 OLD_ID = "old-cluster"

@@ -15,8 +15,8 @@ from skep.domain.base import replace
 from skep.domain.messages import control as c
 from skep.errors import CallError, Code
 from skep.ui.changes import change
-from tests.unit.cli.shell import STACK, Shell
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES
+from tests.support.inprocess.shell import STACK, Shell
 
 
 class Terminal(io.StringIO):
@@ -25,22 +25,21 @@ class Terminal(io.StringIO):
 
 
 @pytest.fixture
-def upgraded(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Shell:
+def upgraded(shell: Shell) -> Shell:
     """A stack at revision 2, with managers that consider every rollback a downgrade of clock."""
     for text in (STACK, STACK.replace("tick", "tock")):
         assert shell.skep(f"stack deploy -d -c {shell.file(text)} shop") == 0, shell.err
-    deploy, history = shell.control.on_DeployStack, shell.control.on_ListStackRevisions
 
-    def reject(q: c.DeployStackRequest) -> c.DeployStackResponse:
-        if q.reject_downgrade:
+    def reject(request: c.DeployStackRequest) -> None:
+        if request.reject_downgrade:
             raise CallError(Code.FAILED_PRECONDITION, "downgrade", {"downgrades": "shop_clock"})
-        return deploy(q)
 
-    def flag(q: c.ListStackRevisionsRequest) -> c.ListStackRevisionsResponse:
-        return replace(history(q), downgrades=("shop_clock",) if q.rollback_to else ())
+    def flag(request: c.ListStackRevisionsRequest) -> c.ListStackRevisionsResponse:
+        response = shell.cluster.call("ListStackRevisions", request, c.ListStackRevisionsResponse)
+        return replace(response, downgrades=("shop_clock",) if request.rollback_to else ())
 
-    monkeypatch.setattr(shell.control, "on_DeployStack", reject)
-    monkeypatch.setattr(shell.control, "on_ListStackRevisions", flag)
+    shell.cluster.transport.intercept("DeployStack", reject)
+    shell.cluster.transport.intercept("ListStackRevisions", flag)
     return shell
 
 
@@ -70,7 +69,7 @@ def test_the_command_asks(
 
 def test_the_web_ui_warns_before_the_user_confirms(upgraded: Shell) -> None:
     async def script() -> None:
-        async with connect(fake.ADDRESSES, env=upgraded.world) as cluster:
+        async with connect(ADDRESSES, env=upgraded.cluster.env) as cluster:
             plan: Any = await change(cluster, "rollback-stack", {"ref": "shop"})
             assert plan["is_dangerous"]
             assert "earlier version of shop_clock" in plan["effects"][0]

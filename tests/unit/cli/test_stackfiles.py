@@ -10,7 +10,10 @@ from typing import Any
 import pytest
 
 from skep.domain.base import replace
-from tests.unit.cli.shell import STACK, Shell
+from skep.domain.rows.nodes import Node
+from skep.domain.rows.objects import Service
+from tests.support.inprocess import Hold
+from tests.support.inprocess.shell import STACK, Shell
 
 OVER = "services: {web: {deploy: {replicas: 5}}, clock: {command: 'tick ${SPEED:-1}'}}"
 
@@ -93,19 +96,21 @@ def test_config_prints_what_the_files_mean(shell: Shell) -> None:
     found = config(shell, f"--no-interpolate {line} other")
     assert found["name"] == "other"
     assert found["services"]["clock"] == {"command": "tick ${SPEED:-1}"}
-    assert shell.world.transport.calls == []
+    assert shell.cluster.transport.calls == []
 
 
 def test_images_run_in_containers_where_the_default_is_processes(shell: Shell) -> None:
+    cluster = shell.cluster
+    with_docker = cluster.node("w1")
+    for node in cluster.all(Node):
+        cluster.put(node, description=replace(node.description, engines=("process",)))
     path = shell.file("services: {web: {image: busybox, command: id}}")
     assert shell.skep(f"stack deploy -d -c {path}") == 2
     assert f"{path}:1:25: an image needs a container engine, and no node has one" in shell.err
-    assert not shell.control.services
-    node = shell.control.nodes["w1-id"]
-    description = replace(node.description, engines=("process", "docker"))
-    shell.control.nodes[node.id] = replace(node, description=description)
+    assert not cluster.all(Service)
+    cluster.put(with_docker)
     assert shell.skep(f"stack deploy -d -c {path}") == 0, shell.err
-    (service,) = shell.control.services.values()
+    (service,) = shell.cluster.all(Service)
     assert service.spec.task.engine == "docker"
 
 
@@ -186,8 +191,7 @@ def test_all_that_is_wrong_is_told_a_line_each(shell: Shell) -> None:
         f"skep: error: {second}:2:28: replicas: 'x' is not a whole number\n"
         f"skep: error: {second}:2:38: user must be text, but this is a list\n"
     )
-    called = [call[1].rpartition("/")[2] for call in shell.world.transport.calls]
-    assert called == ["GetCluster", "ListNodes"]
+    assert shell.cluster.transport.methods() == ["GetCluster", "ListNodes"]
     assert shell.skep(f"up {second}") == 2
     assert len(shell.err.splitlines()) == 3
 
@@ -351,6 +355,7 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
     assert shell.skep(line) == 0
     shell.file("services: {web: {command: serve new, ports: ['8080:80']}, extra: {command: x}}")
     assert shell.skep(f"{line} --prune") == 0
+    assert shell.skep("stack wait shop") == 0
     rows = shell.rows("stack history shop")
     assert [row["revision"] for row in rows] == [2, 1]
     changes = "shop_web: command; shop_extra added; shop_clock removed"
@@ -379,7 +384,7 @@ def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None
 def test_only_a_deploy_that_has_changed_something_can_be_taken_back(shell: Shell) -> None:
     line = f"stack deploy --timeout 5s -c {shell.file(STACK)}"
     proposal = "skep stack rollback shop --to 1"
-    shell.control.is_quick = False
+    shell.cluster.agents.script(None, Hold())
     assert shell.skep(line) == 3
     assert "stack rollback" not in shell.err
     shell.file(STACK.replace("tick", "tock"))

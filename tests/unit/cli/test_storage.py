@@ -11,17 +11,24 @@ import sys
 import pytest
 
 from skep.cli.commands import stack as stack_commands
-from skep.domain.base import ConfigId, VolumeId, pairs, replace
-from skep.domain.messages.control import WatchAction, WatchEvent
+from skep.domain.base import ConfigId, NodeId, VolumeId, pairs, replace
+from skep.domain.messages.control import CreateServiceRequest, WatchAction, WatchEvent
 from skep.domain.messages.files import SecretView
-from skep.domain.rows.nodes import NodeState, RemovedVolume
-from skep.domain.rows.objects import Config, LostPlace, Registry, Secret, Volume, VolumePlace
+from skep.domain.rows.objects import (
+    Config,
+    LostPlace,
+    Registry,
+    Secret,
+    Service,
+    Volume,
+    VolumePlace,
+)
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceMode, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, Mount, MountKind, SecretSpec
 from skep.explain.changes import Sight
 from skep.explain.stackerrors import placed
 from skep.stackfile import ReadStack
-from tests.unit.cli.shell import Shell, columns
+from tests.support.inprocess.shell import Shell, columns
 
 # One whose tasks may have files and volumes.
 HIDDEN = "xyzzy-swordfish"
@@ -44,7 +51,8 @@ def using(
 
 
 def use(shell: Shell, spec: ServiceSpec) -> None:
-    shell.control.create(shell.control.storage.with_ids(spec))
+    request = CreateServiceRequest(request_id=f"create {spec.name}", spec=spec)
+    shell.cluster.call("CreateService", request, Service)
 
 
 # ------------------------------------------------------------------------ configs and secrets
@@ -65,8 +73,8 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     path = shell.file("hello\n", "hello.txt")
     assert shell.skep(f"{kind} create --label team=shop -l a=b hello {path}") == 0, shell.err
     rows: list[Config | Secret] = [
-        *shell.control.storage.tables.all(Config),
-        *shell.control.storage.tables.all(Secret),
+        *shell.cluster.all(Config),
+        *shell.cluster.all(Secret),
     ]
     [row] = rows
     assert shell.out == f"{row.id}\n"
@@ -86,7 +94,7 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
     assert shell.skep(f"{kind} rm hello") == 5
     assert f"{kind} 'hello' is used by service web; remove that service, or" in shell.err
     assert shell.rows(f"{kind} ls")[0]["services"] == 1
-    shell.control.services.clear()
+    assert shell.skep("service rm web") == 0
     assert shell.skep(f"{kind} rm {row.id[:6]}") == 0
     assert shell.out == "hello\n"
     assert shell.rows(f"{kind} list") == []
@@ -97,7 +105,7 @@ def test_one_from_birth_to_death(shell: Shell, kind: str) -> None:
 def test_content_may_come_from_stdin(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     stdin(monkeypatch, b"a\x00\xff\n")
     assert shell.skep("config create x -") == 0, shell.err
-    [row] = shell.control.storage.tables.all(Config)
+    [row] = shell.cluster.all(Config)
     assert row.spec.data == b"a\x00\xff\n"
 
 
@@ -200,7 +208,7 @@ def test_a_login_from_birth_to_death(shell: Shell, monkeypatch: pytest.MonkeyPat
     assert shell.skep("registry login -u me --password-stdin https://index.docker.io/v1/") == 0
     assert shell.out == "docker.io\n"
     assert "nodes log in to docker.io as me from now on" in shell.err
-    [row] = shell.control.storage.tables.all(Registry)
+    [row] = shell.cluster.all(Registry)
     assert (row.username, row.password) == ("me", HIDDEN)
     assert shell.skep("registry login -u you -p pw reg.example.com:5000") == 0
     assert "skep: warning: others on this machine can see --password" in shell.err
@@ -236,7 +244,7 @@ def test_a_password_is_asked_for_without_being_shown(
     assert shell.skep("registry login") == 0, shell.err
     assert asked == ["Password: "]
     assert shell.err.startswith("Username: ")
-    [row] = shell.control.storage.tables.all(Registry)
+    [row] = shell.cluster.all(Registry)
     assert (row.username, row.password) == ("me", HIDDEN)
 
 
@@ -270,17 +278,18 @@ def add_volume(shell: Shell, name: str, *places: tuple[str, int, str]) -> None:
         id=VolumeId(f"{name}-id"),
         name=name,
         places=tuple(
-            VolumePlace(service_name=service, slot=slot, node_id=shell.control.nodes[node].id)
+            VolumePlace(service_name=service, slot=slot, node_id=NodeId(node))
             for service, slot, node in places
         ),
     )
-    shell.control.storage.put(row)
+    shell.cluster.put(row)
 
 
 def test_volumes_and_where_they_are(shell: Shell) -> None:
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
     add_volume(shell, "old")
     add_volume(shell, "cache", ("agent", 2, "w1-id"))
+    shell.cluster.freeze()
     run = RunSpec(
         image="app",
         command=("keep",),
@@ -325,8 +334,8 @@ def test_a_volume_is_not_listed_under_the_former_name_of_its_service(shell: Shel
 def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> None:
     for name, node in (("data", "w1"), ("other", "w2")):
         lost = (LostPlace(service_name="db", slot=1, node_name=node),)
-        shell.control.storage.put(Volume(id=VolumeId(name), name=name, lost=lost))
-    shell.control.nodes["w1-id"] = replace(shell.control.nodes["w1-id"], state=NodeState.DOWN)
+        shell.cluster.put(Volume(id=VolumeId(name), name=name, lost=lost))
+    shell.cluster.kill_node("w1")
     assert shell.skep("node rm --force w1") == 0
     assert "data was lost with w1; tasks that mount it wait for 'skep volume restore" in shell.err
     assert "other" not in shell.err
@@ -334,11 +343,7 @@ def test_a_forced_node_removal_names_the_volumes_that_are_lost(shell: Shell) -> 
 
 def test_removing_a_volume_deletes_its_files_and_says_where(shell: Shell) -> None:
     add_volume(shell, "data", ("db", 1, "w1-id"), ("db", 2, "w2-id"))
-    nodes = shell.control.nodes
-    for node in nodes.values():
-        shell.control.storage.put(node)
-    removed = (RemovedVolume(id=VolumeId("data-id"), name="data"),)
-    nodes["w2-id"] = replace(nodes["w2-id"], state=NodeState.DOWN, removed_volumes=removed)
+    shell.cluster.kill_node("w2")
     assert shell.skep("volume rm data") == 2
     assert "Delete all files of volume data on w1, w2? No terminal to ask at" in shell.err
     assert shell.skep("volume rm -y data") == 0
@@ -353,9 +358,6 @@ def test_a_stack_is_removed_with_its_own_volumes_if_asked(shell: Shell) -> None:
     path = shell.file(json.dumps(text))
     for flags in ("", "--volumes --force"):
         assert shell.skep(f"stack deploy -d -c {path} shop") == 0, shell.err
-        for name in ("shop_data", "old") if not flags else ():
-            row = Volume(id=VolumeId(name), name=name, stack="shop")
-            shell.control.storage.put(row)
         assert shell.skep(f"stack rm {flags} shop") == 0, shell.err
         left = [row["name"] for row in shell.rows("volume ls")]
         assert left == (["old"] if flags else ["old", "shop_data"])
@@ -414,14 +416,14 @@ def test_a_stacks_files_are_written_first_and_named_in_its_services(
     assert shell.err.startswith("unchanged shop_web\n")
     assert deploy(shell, monkeypatch, stack_of(b"2")) == 0
     assert shell.err.startswith("created config shop_conf-2\nupdated shop_web\n")
-    [service] = shell.control.services.values()
+    [service] = shell.cluster.all(Service)
     run = service.spec.task.run
     assert [(each.name, each.target) for each in run.configs] == [
         ("shop_conf-2", "shop_conf"),
         ("extra", ""),
     ]
     assert [(each.name, each.target) for each in run.secrets] == [("shop_key", "shop_key")]
-    names: dict[str, str] = {row.id: row.name for row in shell.control.storage.tables.all(Config)}
+    names: dict[str, str] = {row.id: row.name for row in shell.cluster.all(Config)}
     assert [names[each.id] for each in run.configs] == ["shop_conf-2", "extra"]
     assert [row["name"] for row in shell.rows("config ls -f stack=shop")] == [
         "shop_conf",

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.cli.shell import Shell
+from tests.support.inprocess.shell import Shell
 
 RECORDED = json.loads(Path(__file__).with_name("swarm.json").read_text())
 SHOP = """\

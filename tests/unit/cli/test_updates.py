@@ -5,74 +5,76 @@ from __future__ import annotations
 import io
 import json
 import sys
+import time
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
 from skep.cli.commands import history
 from skep.cli.views.convergence import evidence, warnings
 from skep.client import cluster as waits
+from skep.client import stacks
 from skep.domain.base import replace
 from skep.domain.messages.control import (
-    DeployStackRequest,
     DeployStackResponse,
-    GetRequest,
     ServiceView,
+    UpdateServiceRequest,
 )
-from skep.domain.rows.objects import Service
+from skep.domain.rows.objects import Service, Task
 from skep.domain.rows.problems import Cause, Problem, ProblemCode
 from skep.domain.rows.states import TaskState
 from skep.domain.rows.updates import UpdateState
-from tests.unit.cli.shell import STACK, Shell, columns
+from tests.support.inprocess import Exit, Hold, Run
+from tests.support.inprocess.shell import STACK, Shell, columns
 from tests.unit.manager.build import service
 
 
 class Release:
-    """A service `web` of three tasks, at v1 after revision 1, whose updates go as planned: what is
-    planned for the n-th look at it happens before that."""
+    """A running service, `web`, with three replicas of image v1 at revision 1."""
 
-    def __init__(self, shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.shell, self.control = shell, shell.control
-        self.looks = 0
-        self.plan: dict[int, Callable[[], object]] = {}
-        create = "service create --engine process --name web --replicas 3 --image v1 -- serve"
+    def __init__(self, shell: Shell) -> None:
+        self.shell, self.cluster, self.agents = shell, shell.cluster, shell.cluster.agents
+        create = "service create -d --engine process --name web --replicas 3 --image v1 -- serve"
         assert shell.skep(create) == 0
-        self.control.is_quick = False
-        original = self.control.on_GetService
-
-        def look(q: GetRequest) -> ServiceView:
-            self.looks += 1
-            self.plan.pop(self.looks, lambda: None)()
-            return original(q)
-
-        monkeypatch.setattr(self.control, "on_GetService", look)
 
     @property
     def row(self) -> Service:
-        (row,) = self.control.services.values()
-        return row
+        return self.cluster.service("web")
 
-    def fail(self, slot: int, error: str, *output: str) -> None:
-        """A task of the present revision fails, and its slot with it."""
-        task = self.control.add_task(self.row, slot)
-        self.control.end_task(task, TaskState.FAILED, error=error, since_ns=slot * 10**9)
-        assert self.control.output is not None
-        self.control.output[task.id] = list(output)
+    def wait_for(self, state: UpdateState) -> None:
+        self.cluster.wait_until(lambda: self.row.update and self.row.update.state is state)
 
-    def say(self, state: UpdateState, message: str = "", **more: object) -> None:
-        self.control.set_update("web", state, message, **more)
+    def after(self, delay_s: float, action: Callable[[], object]) -> None:
+        """Run an action once, when the command has been waiting for `delay_s` seconds."""
+        due = self.cluster.now() + delay_s
+
+        def check() -> None:
+            if self.cluster.now() >= due:
+                self.cluster.transport.restore("GetService")
+                action()
+                self.cluster.settle()
+
+        self.cluster.transport.before("GetService", check)
+
+    def failure(self, slot: int, revision: int = 2) -> tuple[Task, str]:
+        """Return the first task of a slot and revision, and the update's description of it."""
+        tasks = self.cluster.tasks("web")
+        task = next(task for task in tasks if (task.slot, task.revision) == (slot, revision))
+        cause = f"task {task.name} ({task.id[:12]}): {task.status.error}"
+        return task, f"failure or early termination of {cause}"
 
 
 @pytest.fixture
-def release(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> Release:
-    return Release(shell, monkeypatch)
+def release(shell: Shell) -> Release:
+    return Release(shell)
 
 
 def test_a_service_that_no_node_runs_is_warned_of(shell: Shell) -> None:
     """Such as a global one whose constraint is misspelt: without nodes, nothing is left to do."""
     why = "no suitable node (scheduling constraints not satisfied on 3 nodes)"
-    shell.control.problems["agent"] = (why,)
-    assert shell.skep("service create --name agent --replicas 0 -- serve") == 0
+    typo = "--constraint node.role==wroker"
+    assert shell.skep(f"service create --name agent --mode global {typo} -- serve") == 0
     assert shell.err.splitlines()[-2:] == [
         "verify: service agent converged",
         f"skep: warning: no node runs agent: {why}",
@@ -93,25 +95,30 @@ def test_a_node_without_room_for_a_service_is_noted() -> None:
 
 def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Release) -> None:
     shell = release.shell
+    agents = release.agents
+    agents.script("web", Hold(), revision=2)
+    steps = iter(
+        [
+            partial(agents.script, "web", Run(), revision=2, slot=1),
+            partial(agents.script, "web", Exit(1), revision=2, slot=2),
+            agents.reset,
+        ]
+    )
 
-    def all_run() -> None:
-        release.control.converge()
-        release.say(UpdateState.UPDATING)
+    def next_step() -> None:
+        if (step := next(steps, None)) is not None:
+            step()
+            release.after(1.0, next_step)
 
-    release.plan = {
-        5: lambda: release.control.add_task(release.row, 1, TaskState.STARTING),
-        6: lambda: release.control.add_task(release.row, 1),
-        7: lambda: release.say(UpdateState.UPDATING, failed_slots=(2,)),
-        9: all_run,
-        11: release.control.converge,
-    }
-    assert shell.skep("service update web --image v2 --update-parallelism 2") == 0
+    release.after(1.0, next_step)
+    flags = "--update-parallelism 2 --update-failure-action continue"
+    assert shell.skep(f"service update web --image v2 {flags}") == 0
     assert shell.out == "web\n"
     assert shell.err.splitlines() == [
-        "web: updated 0/3, 3/3 running",
-        "web: updated 0/3 (1 in flight), 3/3 running",
-        "web: updated 1/3, 3/3 running, watching 5 s (monitor)",
-        "web: updated 1/3, 3/3 running, watching 5 s (monitor), 1 failed",
+        "web: updated 0/3 (3 in flight), 1/3 running",
+        "web: updated 1/3 (2 in flight), 2/3 running",
+        "web: updated 1/3 (2 in flight), 1/3 running, 1 failed",
+        "web: updated 2/3 (1 in flight), 2/3 running, 1 failed",
         "web: updated 3/3, 3/3 running, watching 5 s (monitor), 1 failed",
         "web 3/3: running",
         "verify: service web converged",
@@ -119,7 +126,6 @@ def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Releas
 
 
 def test_quiet_says_nothing_and_detached_waits_for_nothing(release: Release) -> None:
-    release.plan = {3: release.control.converge}
     assert release.shell.skep("service update web --image v2 -q") == 0
     assert (release.shell.out, release.shell.err) == ("web\n", "")
     assert release.shell.skep("service update web --image v3 -d") == 0
@@ -131,13 +137,17 @@ def test_quiet_says_nothing_and_detached_waits_for_nothing(release: Release) -> 
 @pytest.mark.parametrize("line", ["service update --rollback web", "service rollback web"])
 def test_a_rollback_by_hand_is_watched_and_is_success(release: Release, line: str) -> None:
     release.shell.skep("service update web --image v2 -d")
-    release.control.converge()
-    release.plan = {release.looks + 4: release.control.converge}
+    release.wait_for(UpdateState.COMPLETED)
+    release.agents.script("web", Hold(), revision=1)
+    release.after(1.0, release.agents.reset)
     assert release.shell.skep(line) == 0
     assert release.shell.out == "web\n"
     assert release.shell.err.splitlines() == [
         "rollback: manually requested rollback",
-        "web: rolled back 0/3 to revision 1, 3/3 running: manually requested rollback",
+        "web: rolled back 0/3 to revision 1 (2 in flight), 2/3 running: manually requested "
+        "rollback",
+        "web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): manually "
+        "requested rollback",
         "web 3/3: running",
         "verify: service web converged",
     ]
@@ -155,21 +165,21 @@ def test_a_rollback_goes_to_the_revision_that_is_named(release: Release) -> None
     shell = release.shell
     for image in ("v2", "v3"):
         shell.skep(f"service update web --image {image} -d")
-    release.control.converge()
+    release.wait_for(UpdateState.COMPLETED)
     assert shell.skep("service rollback web --to 1 -d -q") == 0
     assert (shell.out, shell.err) == ("web\n", "")
     assert release.row.spec.task.run.image == "v1"
     assert shell.skep("service rollback web --to 9") == 1
-    assert "no revision 9 to go back to" in shell.err
+    assert "no revision 9; kept are 1, 2, 3, 4" in shell.err
     assert shell.skep("service update web --rollback --image v4") == 2
     assert "takes no changes" in shell.err
     assert shell.skep("service rollback web --to x") == 2
 
 
 def test_an_update_of_nothing_resumes_one_that_is_paused(release: Release) -> None:
-    release.shell.skep("service update web --image v2 -d")
-    release.say(UpdateState.PAUSED, "web.1 failed")
-    release.plan = {release.looks + 3: release.control.converge}
+    release.agents.script("web", Exit(1), revision=2)
+    assert release.shell.skep("service update web --image v2") == 7
+    release.agents.reset()
     assert release.shell.skep("service update web") == 0
     assert "web is so already; its update goes on" in release.shell.err
     assert release.row.revision == 2
@@ -180,24 +190,26 @@ def test_an_update_of_nothing_resumes_one_that_is_paused(release: Release) -> No
 
 def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release: Release) -> None:
     shell = release.shell
+    output = [*(f"line {n}" for n in range(20)), "\tno\x1b[2J"]
+    release.agents.script("web", Hold(), revision=2, slot=2)
 
-    def give_up() -> None:
-        release.fail(2, "task: non-zero exit (1)", *[f"line {n}" for n in range(20)], "\tno\x1b[2J")
-        release.control.roll_back("web", 1, "update rolled back due to failure of web.2")
-
-    # The newest failure of all is one of the release before.
-    release.fail(3, "old news", "old output")
-    release.plan = {4: give_up, 6: release.control.converge}
+    # The most recent failure of all belongs to the previous release.
+    old = release.cluster.task("web.3")
+    release.agents.output[old.id] = ["old output"]
+    later_ns = release.cluster.wall_ns() + 3600 * 10**9
+    release.cluster.report(old, TaskState.FAILED, error="old news", since_ns=later_ns)
+    release.cluster.advance(6.0)
+    crash = Exit(1, output=output)
+    release.after(1.0, lambda: release.agents.script("web", crash, revision=2, slot=2))
     assert shell.skep("service update web --image v2 --update-failure-action rollback") == 6
     assert shell.out == "web\n"
-    (failed,) = [t for t in release.control.tasks.values() if t.revision == 2]
-    message = "update rolled back due to failure of web.2"
+    failed, reason = release.failure(2)
+    message = f"rollback completed (update rolled back due to {reason})"
     assert shell.err.splitlines() == [
-        "web: updated 0/3, 3/3 running",
-        "web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): failure of web.2",
+        "web: updated 1/3 (1 in flight), 3/3 running",
+        f"web: rolled back 3/3 to revision 1, 3/3 running, watching 5 s (monitor): {reason}",
         "web 3/3: running",
         f"skep: error: web: {message}; revision 2 was given up, and that of 1 runs again",
-        "web.2 on w2: task: non-zero exit (1)",
         f"last output of web.2 (task {failed.id[:12]}) on w2:",
         *[f"    line {n}" for n in range(11, 20)],
         "            no [2J",
@@ -209,26 +221,24 @@ def test_what_was_rolled_back_ends_with_6_and_the_last_words_of_the_task(release
 
 
 def test_output_that_can_not_be_read_is_not_passed_over(release: Release) -> None:
-    task = next(iter(release.control.tasks.values()))
+    task = release.cluster.task("web.1")
     said = evidence(task, (), {str(task.node_id): "w1"}, task.status.message, "no answer")
     assert said == [f"the last output of {task.name} on w1 can't be read: no answer"]
 
 
 def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
-    def give_up() -> None:
-        release.fail(1, "task: non-zero exit (3)", "boom")
-        release.say(UpdateState.PAUSED, "web.1 failed on w1: task: non-zero exit (3)")
-
-    release.plan = {3: give_up}
+    release.agents.script("web", Exit(3, output=["boom"]), revision=2)
     assert release.shell.skep("service update web --image v2") == 7
     lines = release.shell.err.splitlines()
-    assert lines[1] == (
-        "skep: error: web: web.1 failed on w1: task: non-zero exit (3); 3 of 3 tasks run, of both "
+    _, reason = release.failure(1)
+    lines = lines[next(at for at, line in enumerate(lines) if line.startswith("skep: error")) :]
+    assert lines[0] == (
+        f"skep: error: web: update paused due to {reason}; 2 of 3 tasks run, of both "
         "revisions together"
     )
     # The reason has been told already.
-    assert lines[2].startswith("last output of web.1 (task ")
-    assert lines[3:7] == [
+    assert lines[1].startswith("last output of web.1 (task ")
+    assert lines[2:6] == [
         "    boom",
         "what next:",
         "  skep service rollback web   goes back to what ran before",
@@ -236,39 +246,34 @@ def test_what_is_paused_ends_with_7_and_how_to_go_on(release: Release) -> None:
     ]
     assert release.shell.skep("service ls") == 0
     assert release.shell.out.splitlines()[1].endswith(
-        "Update paused: web.1 failed on w1: task: non-zero exit (3)"
+        f"Update paused: {reason}; web.1: task: non-zero exit (3)"
     )
 
 
 def test_what_takes_too_long_ends_with_3_and_the_task_that_is_late(release: Release) -> None:
-    def late() -> None:
-        task = release.control.add_task(release.row, 1, TaskState.STARTING)
-        assert release.control.output is not None
-        release.control.output[task.id] = ["waiting for the database"]
-
-    release.plan = {3: late}
+    release.agents.script("web", Hold(output=["waiting for the database"]), revision=2)
     assert release.shell.skep("service update web --image v2 --timeout 4s") == 3
-    assert "skep: error: not converged after 4 s: web 3/3 (update in progress)" in release.shell.err
+    assert "skep: error: not converged after 4 s: web 2/3 (update in progress)" in release.shell.err
     assert "    waiting for the database\n" in release.shell.err
     assert "  skep service why web    explains it, slot by slot\n" in release.shell.err
 
 
 def test_the_task_that_the_reason_names_is_the_one_that_is_shown(release: Release) -> None:
-    def give_up() -> None:
-        release.fail(1, "task: non-zero exit (1)", "the first")
-        named = next(t for t in release.control.tasks.values() if t.status.error)
-        release.fail(2, "task: non-zero exit (1)", "the second")
-        release.say(UpdateState.PAUSED, f"update paused due to web.1 ({named.id[:12]})")
-
-    release.plan = {3: give_up}
-    assert release.shell.skep("service update web --image v2") == 7
+    for slot, text in ((1, "the first"), (2, "the second")):
+        crash = Exit(1, after_s=slot / 4, output=[text])
+        release.agents.script("web", crash, revision=2, slot=slot)
+    assert release.shell.skep("service update web --image v2 --update-parallelism 2") == 7
+    first, second = release.failure(1)[0], release.failure(2)[0]
+    assert first.status.since_ns < second.status.since_ns
+    assert second.status.state is TaskState.FAILED
     assert "    the first\n" in release.shell.err
     assert "the second" not in release.shell.err
 
 
 def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
-    row = release.row
-    release.plan = {3: lambda: release.control.write(release.row, replace(row.spec, replicas=9))}
+    spec = replace(release.row.spec, replicas=9)
+    request = UpdateServiceRequest(request_id="other", ref="web", spec=spec)
+    release.after(1.0, lambda: release.cluster.call("UpdateService", request, Service))
     assert release.shell.skep("service update web --image v2") == 5
     assert "revision 2, which was waited for, was replaced by revision 3" in release.shell.err
     assert "skep service history web   lists the specs it has had" in release.shell.err
@@ -278,16 +283,18 @@ def test_a_newer_spec_of_somebody_else_ends_with_5(release: Release) -> None:
 def rare_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Long waits without thousands of answers from the cluster."""
     monkeypatch.setattr(waits, "POLL_INTERVAL_S", 10.0)
+    monkeypatch.setattr(stacks, "POLL_INTERVAL_S", 10.0)
 
 
 @pytest.mark.usefixtures("rare_looks")
 def test_the_wait_is_as_long_as_the_update_may_take(release: Release) -> None:
-    began = release.shell.world.clock.time
+    release.cluster.freeze()
+    began = release.shell.cluster.now()
     assert release.shell.skep("service update web --image v2 --update-monitor 1s") == 3
     # Three slots with 30 s to start, 10 s each to drain and to stop, 300 s for one that never
     # starts, twice the monitor.
     assert "not converged after 452 s" in release.shell.err
-    assert release.shell.world.clock.time - began == pytest.approx(452, abs=1)
+    assert release.shell.cluster.now() - began == pytest.approx(452, abs=1)
     # Going back is slow as well, and is not a rollback of itself.
     assert release.shell.skep("service rollback web") == 3
     assert "not converged after 460 s" in release.shell.err
@@ -296,19 +303,21 @@ def test_the_wait_is_as_long_as_the_update_may_take(release: Release) -> None:
 @pytest.mark.usefixtures("rare_looks")
 def test_a_deploy_waits_as_long_as_its_slowest_update_may_take(shell: Shell) -> None:
     path = shell.file(STACK)
-    shell.control.is_quick = False
+    shell.cluster.freeze()
     assert shell.skep(f"stack deploy -c {path}") == 3
-    assert "not converged after 60 s" in shell.err
-    shell.control.converge()
+    assert "not updated after 360 s" in shell.err
+    shell.cluster.thaw()
+    shell.cluster.advance(10.0)
+    shell.cluster.freeze()
     changed = shell.file(STACK.replace("command: serve", "command: other"))
     assert shell.skep(f"stack deploy -c {changed}") == 3
-    assert "not converged after 460 s" in shell.err
+    assert "not updated after 460 s" in shell.err
     assert shell.skep(f"stack deploy -c {path} --timeout 3s") == 3
-    assert "not converged after 3 s" in shell.err
+    assert "not updated after 3 s" in shell.err
 
 
 def test_steps_are_for_the_cluster_that_the_command_was_about(release: Release) -> None:
-    release.plan = {3: lambda: release.say(UpdateState.PAUSED, "why")}
+    release.agents.script("web", Exit(1), revision=2)
     at = "127.32.0.1:4000"
     assert release.shell.skep(f"service update web --image v2 --managers-address {at}") == 7
     assert (
@@ -316,45 +325,32 @@ def test_steps_are_for_the_cluster_that_the_command_was_about(release: Release) 
     )
 
 
-def test_a_deploy_ends_with_what_became_of_its_own_revisions(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    path = shell.file(STACK)
-    assert shell.skep(f"stack deploy -c {path}") == 0
-    shell.control.is_quick = False
-    bad = shell.file(STACK.replace("command: serve", "command: crash"))
-    control = shell.control
-    original = control.on_DeployStack
+def test_a_deploy_ends_with_what_became_of_its_own_revisions(shell: Shell) -> None:
+    cluster = shell.cluster
+    stack = STACK.replace("replicas: 3", "replicas: 3, update_config: {failure_action: rollback}")
+    assert shell.skep(f"stack deploy -c {shell.file(stack)}") == 0
+    cluster.agents.script("shop_web", Exit(1), command="crash")
+    bad = shell.file(stack.replace("command: serve", "command: crash"))
 
-    def deploy(q: DeployStackRequest) -> DeployStackResponse:
-        answer = original(q)
-        # It is rolled back before anybody has looked at it.
-        control.roll_back("shop_web", 1, "shop_web.1 failed")
-        control.converge()
-        return answer
+    def delay(response: DeployStackResponse) -> DeployStackResponse:
+        # The rollback finishes before the command first checks.
+        cluster.advance(30.0)
+        return response
 
-    monkeypatch.setattr(control, "on_DeployStack", deploy)
+    cluster.transport.edit("DeployStack", DeployStackResponse, delay)
     assert shell.skep(f"stack deploy -c {bad}") == 6
-    assert "revision 2 was given up, and that of 1 runs again" in shell.err
+    assert "shop: rolled back to revision 1, since shop_web has failed: " in shell.err
     assert shell.skep("service ls") == 0
-    assert shell.out.splitlines()[2].endswith("   Converged, rolled back: shop_web.1 failed")
+    status = columns(shell.out.splitlines()[2])[-1]
+    assert status.startswith(
+        "Converged, rolled back: failure or early termination of task shop_web.1"
+    )
 
 
 def test_a_job_that_ran_to_its_end_is_success(release: Release) -> None:
-    def end(slot: int) -> None:
-        task = release.control.add_task(release.row, slot)
-        release.control.end_task(task, TaskState.COMPLETE)
-
-    def end_all() -> None:
-        end(2)
-        end(3)
-        release.say(UpdateState.COMPLETED)
-
-    release.control.tasks.clear()
-    release.plan = {4: lambda: end(1), 6: end_all}
+    release.agents.script("web", Exit(), revision=2)
     assert release.shell.skep("service update web --restart-condition on-failure --image v2") == 0
     assert release.shell.err.splitlines() == [
-        "web: updated 0/3, 0/3 running",
         "web 0/3: completed",
         "verify: service web completed",
     ]
@@ -366,14 +362,14 @@ def test_a_job_that_ran_to_its_end_is_success(release: Release) -> None:
 def test_the_specs_that_a_service_has_had_are_listed(release: Release) -> None:
     shell = release.shell
     shell.skep("service update web --image v2 --env-add A=1 -d")
-    release.control.converge()
+    release.wait_for(UpdateState.COMPLETED)
     shell.skep("service scale web=2 -d")
     assert shell.skep("service history web") == 0
     lines = [columns(line) for line in shell.out.splitlines()]
     assert lines[0] == ["REVISION", "CREATED", "IMAGE", "TASKS", "CHANGES"]
     assert [line[0] for line in lines[1:]] == ["3 *", "2", "1"]
     assert [line[2:] for line in lines[1:]] == [
-        ["v2", "3", "scaled from 3 to 2"],
+        ["v2", "2", "scaled from 3 to 2"],
         ["v2", "0", "image, environment"],
         ["v1", "0", "created"],
     ]
@@ -449,23 +445,26 @@ def test_a_service_without_a_past_has_nothing_to_compare(release: Release) -> No
 
 def test_a_service_is_inspected_as_text(release: Release) -> None:
     shell = release.shell
+    release.agents.script("web", Exit(1), revision=2, slot=2)
     shell.skep("service update web --image v2 --publish-add 80 --env-add A=1 -d")
-    release.say(UpdateState.PAUSED, "web.2 failed", ended_ns=2, failed_slots=(2,))
+    release.wait_for(UpdateState.PAUSED)
+    _, reason = release.failure(2)
+    (port,) = release.row.ports or ()
     assert shell.skep("service inspect --pretty web") == 0
     lines = [" ".join(line.split()) for line in shell.out.splitlines()]
     assert lines[1:5] == [
         "Name: web",
         "Service Mode: Replicated",
-        "Replicas: 3 (3 running)",
+        "Replicas: 3 (2 running)",
         "Revision: 2",
     ]
     at = lines.index("UpdateStatus:")
     assert lines[at + 1] == "State: paused"
     assert lines[at + 2].startswith("Started: ")
     assert lines[at + 3].startswith("Paused: ")
-    assert lines[at + 4 : at + 6] == ["Message: web.2 failed", "Failed slots: 2"]
+    assert lines[at + 4 : at + 6] == [f"Message: update paused due to {reason}", "Failed slots: 2"]
     assert lines.count("On failure: pause") == 2
-    for line in ("Image: v2", "Command: serve", "Env: A=1", "Ports: *:?->80/tcp"):
+    for line in ("Image: v2", "Command: serve", "Env: A=1", f"Ports: *:{port.published}->80/tcp"):
         assert line in lines
 
 
@@ -492,7 +491,8 @@ def test_single_fields_of_a_service_are_shown(release: Release) -> None:
     assert shown("{{ .Spec.Name }}={{.Spec.Mode.Replicated.Replicas}}\\t!") == "web=3\t!\n"
     assert shown("{{.Spec.TaskTemplate.ContainerSpec.Args}}") == '["serve"]\n'
     assert shown("{{.service.spec.task.run.image}}") == "v1\n"
-    assert shown("{{.UpdatedAt}}").startswith("1970-01-01T00:00:00.0")
+    updated_at = time.gmtime(release.row.updated_ns // 10**9)
+    assert shown("{{.UpdatedAt}}").startswith(time.strftime("%Y-%m-%dT%H:%M:%S.", updated_at))
     shell.skep("service update web --image v2 -d")
     assert shown("{{.UpdateStatus.State}}") == "updating\n"
     for template, says in (

@@ -16,14 +16,13 @@ from skep.domain.messages.control import (
     WatchAction,
     WatchEvent,
 )
-from skep.domain.messages.planning import PlanStackRequest, PlanStackResponse
+from skep.domain.messages.planning import PlanStackResponse
 from skep.domain.rows.objects import Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.stacks import Stack
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.rows.updates import ServiceChange, StackUpdate, UpdateState, UpdateStatus
 from skep.domain.spec.order import Condition, Dependency
-from skep.domain.spec.preview import PreviewSpec
 from skep.domain.spec.service import RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.stackstatus import desired_revision, evaluate
 from skep.explain.advice import Action
@@ -31,8 +30,9 @@ from skep.explain.changes import Sight
 from skep.explain.services import Story
 from skep.explain.stack_diagnosis import explain, lines_of_stack
 from skep.explain.stacks import status_line, waiting_reasons
+from tests.support.inprocess import Exit
+from tests.support.inprocess.shell import Shell
 from tests.support.problems import problem
-from tests.unit.cli.shell import Shell
 
 S = 10**9
 NOW = 1000 * S
@@ -288,19 +288,18 @@ def test_a_list_says_how_stacks_are(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
     assert shell.skep("stack ls") == 0
     assert shell.out.splitlines()[1].split() == ["shop", "2", "1", "Converged"]
-    (row,) = shell.control.stacks.values()
+    shell.cluster.freeze()
+    row = shell.cluster.stack("shop")
     update = updating(UpdateState.PAUSED, failed="shop_web", reason="exit 1")
-    shell.control.stacks[row.id] = replace(row, update=update)
+    shell.cluster.put(row, update=update)
     assert shell.rows("stack ls")[0]["status"] == "Update paused: shop_web: exit 1"
     assert shell.rows("stack ls")[0]["is_well"] is False
 
 
 def break_down(shell: Shell, name: str) -> None:
     """Let all tasks of a service crash."""
-    for task in list(shell.control.tasks.values()):
-        if task.service_name == name:
-            status = {"error": "task: non-zero exit (3)", "exit_code": 3}
-            shell.control.end_task(task, TaskState.FAILED, **status)
+    shell.cluster.agents.script(name, Exit(3))
+    shell.cluster.settle()
 
 
 def test_why_finds_the_cause(shell: Shell) -> None:
@@ -323,7 +322,10 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
     break_down(shell, "shop_db")
     assert shell.skep("stack wait shop --timeout 5s") == 3
     assert "not converged after 5 s: shop_db 0/1" in shell.err
-    (row,) = shell.control.stacks.values()
+    shell.cluster.agents.reset()
+    shell.cluster.advance(30.0)
+    shell.cluster.freeze()
+    row = shell.cluster.stack("shop")
     for update, code, words in (
         (
             updating(UpdateState.UPDATING, services=LATER),
@@ -337,8 +339,7 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
             "shop: back",
         ),
     ):
-        shell.control.converge()
-        shell.control.stacks[row.id] = replace(row, update=update)
+        shell.cluster.put(row, update=update)
         assert shell.skep("stack wait shop --timeout 5s") == code, shell.err
         assert words in shell.err
     assert shell.skep("stack wait nope") == 1
@@ -346,13 +347,13 @@ def test_waiting_ends_as_a_deploy_would(shell: Shell) -> None:
 
 def test_a_service_that_failed_after_a_detached_deploy_fails_the_wait(shell: Shell) -> None:
     assert shell.skep("stack deploy -c", shell.file(STACK)) == 0
-    shell.control.is_quick = False
-    file = shell.file(STACK.replace("serve", "crash"))
+    shell.cluster.agents.script("shop_web", Exit(1), command="crash")
+    rollback = "replicas: 2, update_config: {failure_action: rollback}"
+    file = shell.file(STACK.replace("serve", "crash").replace("replicas: 2", rollback))
     assert shell.skep("stack deploy -d -c", file) == 0
-    shell.control.roll_back("shop_web", 1, "update failed: shop_web.1: exit 1")
-    shell.control.converge()
+    shell.cluster.advance(30.0)
     assert shell.skep("stack wait shop") == 6
-    assert "revision 2 was given up, and that of 1 runs again" in shell.err
+    assert "shop: rolled back to revision 1, since shop_web has failed: " in shell.err
     assert shell.skep("service wait shop_db") == 0
     assert shell.skep("service wait shop_db shop_web") == 6
     assert "revision 2 was given up" in shell.err
@@ -371,7 +372,8 @@ def test_a_service_is_explained_by_the_client(shell: Shell) -> None:
         desired_state=DesiredState.RUNNING,
         status=TaskStatus(state=TaskState.RUNNING),
     )
-    shell.control.tasks[task.id] = task
+    shell.cluster.freeze()
+    shell.cluster.put(task)
 
     async def go() -> None:
         async with client.connect(["m"], identity="", deadline_s=1) as cluster:
@@ -392,11 +394,14 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     )
     assert shell.skep("stack deploy -c", file) == 0
     assert shell.skep(f"deploy -c {file} --preview pr-1 --expires 2d") == 0, shell.err
-    assert shell.out == "http://pr-1.shop.org/  (shop-pr-1_web)\n"
+    assert shell.out.splitlines() == [
+        "http://pr-1.shop.org/  (shop-pr-1_web)",
+        "http://127.32.0.4:30000/  (shop-pr-1_web)",
+    ]
     assert "shop-pr-1 is removed with its volumes at " in shell.err
     assert {row["name"]: row["expires"] for row in shell.rows("stack ls")} == {
         "shop": None,
-        "shop-pr-1": 1 + 2 * 86400,
+        "shop-pr-1": pytest.approx(shell.cluster.wall_ns() / S + 2 * 86400, abs=10),
     }
     assert shell.skep("stack ls") == 0
     assert [line.partition(" in ")[1] for line in shell.out.splitlines()] == ["", "", " in "]
@@ -411,29 +416,16 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "shop"])
-def test_managers_learn_whether_the_caller_named_a_previews_stack(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    previews: list[PreviewSpec | None] = []
-    deploy = shell.control.on_DeployStack
-
-    def record(q: DeployStackRequest) -> object:
-        previews.append(q.preview)
-        return deploy(q)
-
-    monkeypatch.setattr(shell.control, "on_DeployStack", record)
+def test_managers_learn_whether_the_caller_named_a_previews_stack(shell: Shell, name: str) -> None:
     file = shell.file("name: shop\nservices: {web: {command: serve}}")
     assert shell.skep(f"deploy -c {file} --preview pr-1 {name}") == 0, shell.err
+    requests = shell.cluster.transport.requests("DeployStack", DeployStackRequest)
+    previews = [request.preview for request in requests]
     assert [preview and preview.is_stack_inferred for preview in previews] == [not name]
 
 
-def test_old_managers_get_no_preview_that_needs_isolation(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def plan(q: PlanStackRequest) -> PlanStackResponse:
-        return PlanStackResponse()
-
-    monkeypatch.setattr(shell.control, "on_PlanStack", plan, raising=False)
+def test_old_managers_get_no_preview_that_needs_isolation(shell: Shell) -> None:
+    shell.cluster.transport.respond("PlanStack", PlanStackResponse())
     file = shell.file(
         "services: {web: {command: serve, networks: [proxy]}}\nnetworks: {proxy: {external: true}}"
     )

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from skep.domain.base import NodeId, ServiceId, TaskId, replace
-from skep.domain.messages.control import ListRevisionsRequest, ListRevisionsResponse, ServiceView
+from skep.domain.messages.control import ServiceView
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.rows.objects import Revision, Service, Task, TaskStatus
 from skep.domain.rows.states import DesiredState, TaskState
@@ -35,9 +35,8 @@ from skep.explain.advice import as_advice
 from skep.explain.services import Scene, explain, lines
 from skep.explain.slots import verdict
 from skep.manager.resources.core.status import with_phase
+from tests.support.inprocess.shell import Shell
 from tests.support.problems import cause_of, problem
-from tests.unit.cli.shell import Shell
-from tests.unit.client.fake import FakeControl
 
 S = 10**9
 NOW = 1000 * S
@@ -932,22 +931,18 @@ def test_a_service_on_its_way_out() -> None:
 # ------------------------------------------------------------------------ the command
 
 
-def no_revisions(control: FakeControl, q: ListRevisionsRequest) -> ListRevisionsResponse:
-    return ListRevisionsResponse()
-
-
-def test_the_command(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(FakeControl, "on_ListRevisions", no_revisions, raising=False)
+def test_the_command(shell: Shell) -> None:
     shell.skep("service create -q --name web --replicas 2 -- serve")
     assert shell.skep("service why web") == 0
     assert shell.out == "web: 2 of 2 run, revision 1; as specified\n"
     assert shell.skep("service why web.2") == 0
     assert shell.out == "web: 2 of 2 run, revision 1; as specified\n"
     assert shell.skep("service why web.9") == 1
-    first = next(iter(shell.control.tasks.values()))
-    shell.control.tasks[first.id] = replace(
-        first, status=replace(first.status, state=TaskState.PENDING, error="no node\x1b[2J")
-    )
+    shell.cluster.freeze()
+    first = shell.cluster.task("web.1")
+    shell.cluster.delete(first)
+    status = replace(first.status, state=TaskState.PENDING, error="no node\x1b[2J")
+    shell.cluster.put(first, status=status)
     assert shell.skep("service why web") == 0
     assert "web.1  waits for a node" in shell.out
     assert "\x1b" not in shell.out

@@ -1,0 +1,15 @@
+"""Resource usage for tests that display it. Scripted agents report none."""
+
+from __future__ import annotations
+
+from skep.domain.messages.history import Curve, GetHistoryRequest, GetHistoryResponse, HistoryOf
+
+MEASURES = ("cpu", "memory", "received", "sent", "read", "written")
+
+
+def constant_usage(request: GetHistoryRequest, service: str, value: float) -> GetHistoryResponse:
+    """Return a time series response in which every metric of a service is `value`."""
+    points = (value,) * (request.since_s // request.step_s)
+    measures = MEASURES if request.of is HistoryOf.SERVICES else ()
+    curves = tuple(Curve(name=service, measure=measure, points=points) for measure in measures)
+    return GetHistoryResponse(first_s=0, step_s=request.step_s, curves=curves)
