@@ -29,7 +29,7 @@ class Teller:
     def __call__(self, views: tuple[ServiceView, ...]) -> None:
         for view in views:
             state = view.service.update.state.value if view.service.update else "at rest"
-            problems = "; ".join(view.problems)
+            problems = "; ".join(problem.text for problem in view.problems)
             line = f"  {view.running}/{view.desired} {state} {problems}".rstrip()
             if line != self._last:
                 print(line)
