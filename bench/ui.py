@@ -24,11 +24,14 @@ import msgspec
 
 from bench.report import Effort, Row, at_most, percentile, run, skipped
 from skep.api import codec
-from skep.domain.base import NodeId, ServiceId, TaskId, replace
+from skep.domain.base import ClusterId, NodeId, ServiceId, Struct, TaskId, replace
+from skep.domain.messages import control
 from skep.domain.messages.calls import CONTROL, METHOD, AnswerBatch, CallAnswer, CallBatch
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
+from skep.domain.messages.history import GetHistoryRequest
+from skep.domain.messages.managers import ListManagersResponse, ManagerRole, ManagerView
 from skep.domain.rows.nodes import Node, NodeDescription, NodeRole, NodeState
-from skep.domain.rows.objects import Service, Task, TaskStatus
+from skep.domain.rows.objects import Cluster, Service, Task, TaskStatus
 from skep.domain.rows.problems import Phase
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
@@ -36,7 +39,7 @@ from skep.rpc.transport import GrpcTransport
 from skep.runtime.env import Service as Served
 from skep.runtime.env import Stream
 from tests.browser.webdriver import browser
-from tests.unit.client.fake import FakeControl
+from tests.support.inprocess.usage import constant_usage
 
 # Nodes, services, and the replicas of each.
 LARGE, SEEN = (1_000, 100, 100), (50, 200, 5)
@@ -51,14 +54,23 @@ METHODS = (
 )
 
 
-class LargeControl(FakeControl):
-    """A control API for which each service is as specified."""
+class LoadGenerator:
+    """Serves the read-only calls of the web UI for a large, healthy cluster.
+
+    It is not a manager: it has no logic, so that only the web UI's cost is measured.
+    """
 
     def __init__(self, nodes: int, services: int, replicas: int) -> None:
-        super().__init__()
+        self.address = ""
+        self.version = 10
+        self.services: dict[str, Service] = {}
+        self.tasks: dict[str, Task] = {}
         now_ns = time.time_ns()
         self._workers = [_node(number) for number in range(1, nodes + 1)]
-        self.nodes = {row.id: row for row in (*list(self.nodes.values())[:3], *self._workers)}
+        self._managers = [
+            replace(_node(0), id=NodeId(name), name=name, role=NodeRole.MANAGER, runs_tasks=False)
+            for name in ("m1", "m2", "m3")
+        ]
         for number in range(services):
             name = f"{NAMES[number % len(NAMES)]}-{number // len(NAMES) + 1}"
             run = RunSpec(command=("x",), image="shop:1.4")
@@ -81,6 +93,57 @@ class LargeControl(FakeControl):
                 status=TaskStatus(state=TaskState.RUNNING),
             )
             self.tasks[task.id] = task
+
+    def serve(self, method: str, request: bytes) -> bytes:
+        """Return the encoded response to one of `METHODS`."""
+        version, leader_id = self.version, self._managers[0].id
+        response: Struct
+        match method:
+            case "GetCluster":
+                cluster = Cluster(id=ClusterId("c1"), block=32)
+                response = control.GetClusterResponse(
+                    cluster=cluster, leader_id=leader_id, version=version, managers=(self.address,)
+                )
+            case "ListNodes":
+                nodes = (*self._managers, *self._workers)
+                response = control.ListNodesResponse(
+                    nodes=nodes, leader_id=leader_id, version=version
+                )
+            case "ListServices":
+                views = tuple(map(self.view, self.services.values()))
+                response = control.ListServicesResponse(services=views, version=version)
+            case "GetService":
+                ref = codec.decode(control.GetRequest, request).ref
+                response = self.view(
+                    next(s for s in self.services.values() if ref in (s.id, s.name))
+                )
+            case "ListTasks":
+                response = control.ListTasksResponse(
+                    tasks=tuple(self.tasks.values()), version=version
+                )
+            case "ListManagers":
+                managers = tuple(map(self._manager_view, self._managers))
+                response = ListManagersResponse(managers=managers, leader_id=leader_id, term=1)
+            case "GetHistory":
+                query = codec.decode(GetHistoryRequest, request)
+                names = query.names or [row.name for row in self.services.values()]
+                response = constant_usage(query, 1.5, *names)
+            case _:
+                # The other lists are empty, and fields with default values are not encoded.
+                response = control.ListStacksResponse(version=version)
+        return codec.encode(response)
+
+    def _manager_view(self, node: Node) -> ManagerView:
+        raft_id = self._managers.index(node) + 1
+        return ManagerView(
+            node_id=node.id,
+            name=node.name,
+            raft_id=raft_id,
+            role=ManagerRole.LEADER if raft_id == 1 else ManagerRole.VOTER,
+            control_address=self.address,
+            raft_address="",
+            is_reachable=True,
+        )
 
     def view(self, row: Service) -> ServiceView:
         """The progress of a service."""
@@ -115,7 +178,8 @@ class LargeControl(FakeControl):
             yield self._write(old, WatchAction.REMOVE)
 
     def _write(self, task: Task, action: WatchAction = WatchAction.UPDATE) -> WatchEvent:
-        task = self.stamped(task)
+        self.version += 1
+        task = replace(task, version=self.version)
         if task.is_wanted:
             self.tasks[task.id] = task
         return WatchEvent(version=task.version, action=action, task=task)
@@ -134,12 +198,12 @@ def _node(number: int) -> Node:
 
 async def serve(nodes: int, services: int, replicas: int) -> None:
     """Be the cluster; prints its address."""
-    control = LargeControl(nodes, services, replicas)
-    changes = control.changes(random.Random(1), is_seen=(nodes, services, replicas) == SEEN)
+    generator = LoadGenerator(nodes, services, replicas)
+    changes = generator.changes(random.Random(1), is_seen=(nodes, services, replicas) == SEEN)
 
     def answering(name: str):  # type: ignore[no-untyped-def]
         async def answer(request: bytes) -> bytes:
-            return control.serve(name, request)
+            return generator.serve(name, request)
 
         return answer
 
@@ -153,7 +217,7 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
         """All but a client's first call come together."""
         while (frame := await stream.receive()) is not None:
             asked = codec.decode(CallBatch, frame).calls
-            answers = (CallAnswer(id=q.id, data=control.serve(q.method, q.data)) for q in asked)
+            answers = (CallAnswer(id=q.id, data=generator.serve(q.method, q.data)) for q in asked)
             await stream.send(codec.encode(AnswerBatch(answers=tuple(answers))))
 
     served = Served(
@@ -161,9 +225,7 @@ async def serve(nodes: int, services: int, replicas: int) -> None:
         streams={f"{CONTROL}Watch": watch, METHOD: answer_all},
     )
     listener = await GrpcTransport((), None).listen("127.0.0.1:0", served)
-    control.managers.rows = [
-        replace(each, control_address=listener.address) for each in control.managers.rows
-    ]
+    generator.address = listener.address
     print(listener.address, flush=True)
     await asyncio.Event().wait()
 

@@ -89,8 +89,8 @@ class InProcessCluster:
         """Stop the cluster. Fails if a manager or an agent raised an unexpected exception."""
         problems = self._world.problems() if self.is_running else []
         self.is_running = False
-        self._thread.submit(self._loop.dispose).result()
         self._thread.shutdown()
+        self._loop.dispose()
         assert not problems, "\n".join(problems)
 
     async def _boot(self, count: int) -> None:
@@ -201,6 +201,7 @@ class InProcessCluster:
 
     def _ensure_started(self) -> None:
         if not self.is_running:
+            assert not self._loop.is_closed(), "the cluster is closed"
             self.start()
 
     # API

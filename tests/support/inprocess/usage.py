@@ -7,9 +7,13 @@ from skep.domain.messages.history import Curve, GetHistoryRequest, GetHistoryRes
 MEASURES = ("cpu", "memory", "received", "sent", "read", "written")
 
 
-def constant_usage(request: GetHistoryRequest, service: str, value: float) -> GetHistoryResponse:
-    """Return a time series response in which every metric of a service is `value`."""
+def constant_usage(request: GetHistoryRequest, value: float, *services: str) -> GetHistoryResponse:
+    """Return a time series response in which every metric of these services is `value`."""
     points = (value,) * (request.since_s // request.step_s)
     measures = MEASURES if request.of is HistoryOf.SERVICES else ()
-    curves = tuple(Curve(name=service, measure=measure, points=points) for measure in measures)
+    curves = tuple(
+        Curve(name=name, measure=measure, points=points)
+        for name in services
+        for measure in measures
+    )
     return GetHistoryResponse(first_s=0, step_s=request.step_s, curves=curves)

@@ -301,7 +301,7 @@ def test_spans(seconds: float, words: str) -> None:
 
 def test_elsewhere_than_on_a_terminal_it_is_shown_once(shell: Shell) -> None:
     def usage(request: GetHistoryRequest) -> GetHistoryResponse:
-        return constant_usage(request, "web", 1.5)
+        return constant_usage(request, 1.5, "web")
 
     shell.cluster.transport.intercept("GetHistory", usage)
     shell.skep("service create -q --name web --replicas 2 -- serve")

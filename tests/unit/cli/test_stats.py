@@ -11,7 +11,7 @@ def test_a_new_service_is_shown_by_its_first_points(shell: Shell) -> None:
     assert shell.skep("service create -d --name web -- serve") == 0
 
     def young(request: GetHistoryRequest) -> GetHistoryResponse | None:
-        return constant_usage(request, "web", 1.5) if request.step_s == 5 else None
+        return constant_usage(request, 1.5, "web") if request.step_s == 5 else None
 
     shell.cluster.transport.intercept("GetHistory", young)
     assert shell.skep("service stats web") == 0

@@ -6,7 +6,7 @@ import io
 import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import pytest
@@ -97,7 +97,7 @@ def test_an_update_is_shown_from_its_first_task_to_its_last_look(release: Releas
     shell = release.shell
     agents = release.agents
     agents.script("web", Hold(), revision=2)
-    steps = iter(
+    steps: Iterator[Callable[[], None]] = iter(
         [
             partial(agents.script, "web", Run(), revision=2, slot=1),
             partial(agents.script, "web", Exit(1), revision=2, slot=2),

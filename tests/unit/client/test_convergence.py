@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
@@ -19,9 +20,10 @@ from skep.client import (
     connect,
     convergence,
 )
+from skep.client import cluster as waits
 from skep.client.convergence import LeftoverWait, Outcome, outcome_of, patience_s
 from skep.domain.base import ServiceId, replace
-from skep.domain.messages.control import ServiceView
+from skep.domain.messages.control import ServiceView, UpdateServiceRequest
 from skep.domain.rows.nodes import Availability
 from skep.domain.rows.objects import Service
 from skep.domain.rows.states import DesiredState, TaskState
@@ -34,188 +36,221 @@ from skep.domain.spec.service import (
     RunSpec,
     ServiceSpec,
     TaskSpec,
+    UpdateOrder,
     UpdatePolicy,
 )
 from skep.domain.wire_text import PORT_KEPT
-from tests.unit.client.fake import ADDRESSES, FakeControl, FakeEnv, env
+from tests.support.inprocess import ADDRESSES, Exit, Hold, InProcessCluster
+from tests.support.problems import problem
 
 S = 1_000_000_000
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(image="v1", args=("serve",))), replicas=2)
 V2 = replace(SPEC, task=TaskSpec(run=RunSpec(image="v2", args=("serve",))))
+V2_WITH_ROLLBACK = replace(V2, update=UpdatePolicy(failure_action=FailureAction.ROLLBACK))
 
 
 class World:
-    """A service `web` at revision 1, all of it running, and a client that waits for it."""
+    """A running service, `web`, at revision 1, and a client that waits for it."""
 
-    def __init__(self) -> None:
-        self.env: FakeEnv = env()
-        self.control: FakeControl = self.env.transport.control
+    def __init__(self, cluster: InProcessCluster) -> None:
+        self.cluster, self.agents = cluster, cluster.agents
         self.sights: list[ServiceView] = []
         self.later: dict[int, Callable[[], object]] = {}
 
-    def run(self, script: Callable[[Cluster], Awaitable[None]]) -> None:
+    def run(self, script: Callable[[Cluster], Awaitable[None]], spec: ServiceSpec = SPEC) -> None:
         async def go() -> None:
-            async with connect(ADDRESSES, env=self.env, deadline_s=20.0) as cluster:
-                await cluster.services.create(SPEC)
-                self.control.is_quick = False
-                await script(cluster)
+            async with connect(ADDRESSES, env=self.cluster.env, deadline_s=20.0) as sdk:
+                await sdk.services.create(spec)
+                await script(sdk)
 
         asyncio.run(go())
 
     def progress(self, views: tuple[ServiceView, ...]) -> None:
-        """With the n-th sight comes what is planned for it."""
+        """Record the views, and run the action that is planned for this poll."""
         self.sights += views
-        self.later.pop(len(self.sights), lambda: None)()
+        if (action := self.later.pop(len(self.sights), None)) is not None:
+            action()
+            self.cluster.settle()
 
-    async def wait(self, cluster: Cluster, service: Service, timeout_s: float = 60.0) -> None:
-        await cluster.wait_converged(
+    def wait_for(self, state: UpdateState) -> UpdateStatus:
+        """Run the cluster until the update of `web` is in this state."""
+        cluster = self.cluster
+        cluster.wait_until(
+            lambda: (update := cluster.service("web").update) and update.state is state
+        )
+        update = cluster.service("web").update
+        assert update is not None
+        return update
+
+    def crash(self) -> None:
+        """Make the tasks of `web` exit, and their replacements hang while starting."""
+        self.agents.script("web", Hold())
+        for task in self.cluster.tasks("web"):
+            if not task.is_terminal:
+                self.cluster.report(task, TaskState.FAILED, error="exit code 2", exit_code=2)
+
+    async def wait(self, sdk: Cluster, service: Service, timeout_s: float = 60.0) -> None:
+        await sdk.wait_converged(
             {service.id: service.revision}, timeout_s=timeout_s, progress=self.progress
         )
 
     async def ends(
-        self, cluster: Cluster, service: Service, kind: type[ClientError], timeout_s: float = 60.0
+        self, sdk: Cluster, service: Service, kind: type[ClientError], timeout_s: float = 60.0
     ) -> str:
         with pytest.raises(kind) as caught:
-            await self.wait(cluster, service, timeout_s)
+            await self.wait(sdk, service, timeout_s)
         assert type(caught.value) is kind
         assert [view.service.name for view in caught.value.views] == ["web"]  # type: ignore[attr-defined]
         return str(caught.value)
 
 
-def test_an_update_is_waited_for_to_its_end_though_all_tasks_run() -> None:
-    world = World()
+@pytest.fixture
+def world(cluster: InProcessCluster) -> World:
+    return World(cluster)
 
-    def all_run() -> None:
-        world.control.converge()
-        world.control.set_update("web", UpdateState.UPDATING)
 
-    # What runs may be of either revision: the counts are the same all the time.
-    world.later = {
-        2: all_run,
-        4: lambda: world.control.set_update("web", UpdateState.COMPLETED),
-    }
+def report_problem(cluster: InProcessCluster, text: str) -> None:
+    """Add a problem to every view of a service."""
 
-    async def script(cluster: Cluster) -> None:
-        await world.wait(cluster, await cluster.services.update("web", V2))
+    def change(view: ServiceView) -> ServiceView:
+        return replace(view, problems=(problem(text),))
+
+    cluster.transport.edit("GetService", ServiceView, change)
+
+
+def with_restart(spec: ServiceSpec, **policy: Any) -> ServiceSpec:
+    return replace(spec, task=replace(spec.task, restart=RestartPolicy(**policy)))
+
+
+def test_an_update_is_waited_for_to_its_end_though_all_tasks_run(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
+        await world.wait(sdk, await sdk.services.update("web", V2))
 
     world.run(script)
-    assert [view.running for view in world.sights] == [2, 2, 2, 2, 2]
+    # The counts are the same throughout the monitor period.
+    assert {view.running for view in world.sights} == {2}
+    *earlier, last = (view.service.update and view.service.update.state for view in world.sights)
+    assert (set(earlier), last) == ({UpdateState.UPDATING}, UpdateState.COMPLETED)
 
 
-def test_a_rollback_is_told_when_it_is_over_and_never_taken_for_success() -> None:
-    world = World()
-    world.later = {
-        2: lambda: world.control.roll_back("web", 1, "web.1 failed: exit code 1"),
-        4: world.control.converge,
-    }
+def test_a_rollback_is_told_when_it_is_over_and_never_taken_for_success(world: World) -> None:
+    world.agents.script("web", Hold(), revision=2)
+    world.later = {2: lambda: world.agents.script("web", Exit(1), revision=2)}
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        assert await world.ends(cluster, service, RolledBack) == (
-            "web: web.1 failed: exit code 1; revision 2 was given up, and that of 1 runs again"
+    async def script(sdk: Cluster) -> None:
+        service = await sdk.services.update("web", V2_WITH_ROLLBACK)
+        message = await world.ends(sdk, service, RolledBack)
+        why = world.wait_for(UpdateState.ROLLBACK_COMPLETED).message
+        assert "web.1" in why
+        assert message == f"web: {why}; revision 2 was given up, and that of 1 runs again"
+
+    world.run(script)
+    states = [view.service.update and view.service.update.state for view in world.sights]
+    assert states[-2:] == [UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED]
+
+
+def test_a_rollback_that_is_paused_or_takes_too_long_is_told_as_that(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
+        world.agents.script("web", Exit(1), revision=2)
+        world.agents.script("web", Hold(), revision=1)
+        service = await sdk.services.update("web", V2_WITH_ROLLBACK)
+        why = world.wait_for(UpdateState.ROLLBACK_STARTED).message
+        assert await world.ends(sdk, service, RolledBack, 3.0) == (
+            f"web: {why}; revision 2 is being given up for that of 1; not done after 3 s"
+        )
+        world.agents.script("web", Exit(1), revision=1, slot=1)
+        why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        assert await world.ends(sdk, service, RolledBack) == (
+            f"web: {why}; revision 2 was given up, but not all run that of 1 again"
         )
 
     world.run(script)
-    assert len(world.sights) == 5
 
 
-def test_a_rollback_that_is_paused_or_takes_too_long_is_told_as_that() -> None:
-    world = World()
-
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        world.control.roll_back("web", 1, "why")
-        assert await world.ends(cluster, service, RolledBack, 3.0) == (
-            "web: why; revision 2 is being given up for that of 1; not done after 3 s"
-        )
-        world.control.set_update("web", UpdateState.ROLLBACK_PAUSED, "web.2 failed, too")
-        assert await world.ends(cluster, service, RolledBack) == (
-            "web: web.2 failed, too; revision 2 was given up, but not all run that of 1 again"
-        )
-
-    world.run(script)
-
-
-def test_a_rollback_that_was_asked_for_is_success_once_it_is_completed() -> None:
-    world = World()
-    world.later = {3: world.control.converge}
-
-    async def script(cluster: Cluster) -> None:
-        await cluster.services.update("web", V2)
-        world.control.converge()
-        service = await cluster.services.rollback("web")
+def test_a_rollback_that_was_asked_for_is_success_once_it_is_completed(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
+        await sdk.services.update("web", V2)
+        world.wait_for(UpdateState.COMPLETED)
+        service = await sdk.services.rollback("web")
         assert service.revision == 3
-        await world.wait(cluster, service)
-        again = await cluster.services.rollback("web", revision=2)
-        world.control.set_update("web", UpdateState.ROLLBACK_PAUSED, "web.1 failed")
-        assert await world.ends(cluster, again, UpdatePaused) == (
-            "web: web.1 failed; 2 of 2 tasks run, of both revisions together"
+        await world.wait(sdk, service)
+        world.agents.script("web", Exit(1), revision=2)
+        again = await sdk.services.rollback("web", revision=2)
+        why = world.wait_for(UpdateState.ROLLBACK_PAUSED).message
+        assert await world.ends(sdk, again, UpdatePaused) == (
+            f"web: {why}; 1 of 2 tasks run, of both revisions together"
         )
 
     world.run(script)
 
 
-def test_a_pause_is_told_unless_it_is_the_one_that_the_write_ended() -> None:
-    world = World()
+def test_a_pause_is_told_unless_it_is_the_one_that_the_write_ended(world: World) -> None:
+    world.agents.script("web", Exit(1), revision=2)
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        world.control.set_update("web", UpdateState.PAUSED, "web.1 failed")
-        assert await world.ends(cluster, service, UpdatePaused) == (
-            "web: web.1 failed; 2 of 2 tasks run, of both revisions together"
+    async def script(sdk: Cluster) -> None:
+        service = await sdk.services.update("web", V2)
+        why = world.wait_for(UpdateState.PAUSED).message
+        assert await world.ends(sdk, service, UpdatePaused) == (
+            f"web: {why}; 1 of 2 tasks run, of both revisions together"
         )
         # The managers have a moment to see the write before an old pause is believed.
+        world.agents.reset()
         world.sights = []
-        world.later = {
-            2: lambda: world.control.set_update("web", UpdateState.UPDATING),
-            4: world.control.converge,
-        }
-        await world.wait(cluster, service)
+        resume = UpdateServiceRequest(request_id="resume", ref="web", spec=V2)
+        world.later = {2: lambda: world.cluster.call("UpdateService", resume, Service)}
+        await world.wait(sdk, service)
 
     world.run(script)
 
 
-def test_a_newer_spec_of_somebody_else_is_not_waited_for() -> None:
-    world = World()
+def test_a_newer_spec_of_somebody_else_is_not_waited_for(world: World) -> None:
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        await cluster.services.scale("web", 5)
-        world.control.converge()
-        assert await world.ends(cluster, service, Superseded) == (
+    async def script(sdk: Cluster) -> None:
+        service = await sdk.services.update("web", V2)
+        await sdk.services.scale("web", 5)
+        world.wait_for(UpdateState.COMPLETED)
+        assert await world.ends(sdk, service, Superseded) == (
             "web: revision 2, which was waited for, was replaced by revision 3 meanwhile"
         )
-        scaled = await cluster.services.scale("web", 6)
-        await cluster.services.remove("web")
-        assert await world.ends(cluster, scaled, Superseded) == "web: it is being removed"
+        scaled = await sdk.services.scale("web", 6)
+        world.agents.holds_shutdown = True
+        await sdk.services.remove("web")
+        assert await world.ends(sdk, scaled, Superseded) == "web: it is being removed"
 
     world.run(script)
 
 
-def test_an_older_rollback_is_no_news_to_who_scales() -> None:
-    world = World()
+def test_an_older_rollback_is_no_news_to_who_scales(world: World) -> None:
 
-    async def script(cluster: Cluster) -> None:
-        await cluster.services.update("web", V2)
-        world.control.roll_back("web", 1, "why")
-        world.control.converge()
-        scaled = await cluster.services.scale("web", 3)
-        world.control.converge()
-        await world.wait(cluster, scaled)
+    async def script(sdk: Cluster) -> None:
+        world.agents.script("web", Exit(1), revision=2)
+        await sdk.services.update("web", V2_WITH_ROLLBACK)
+        world.wait_for(UpdateState.ROLLBACK_COMPLETED)
+        scaled = await sdk.services.scale("web", 3)
+        await world.wait(sdk, scaled)
 
     world.run(script)
 
 
-def test_a_slot_that_was_given_up_is_for_the_update_to_judge_while_there_is_one() -> None:
-    world = World()
-    world.control.given_up["web"] = 2
-    world.later = {30: lambda: world.control.roll_back("web", 1, "why"), 31: world.control.converge}
+def test_a_slot_that_was_given_up_is_for_the_update_to_judge_while_there_is_one(
+    world: World,
+) -> None:
+    world.later = {30: world.cluster.thaw}
+    policy = UpdatePolicy(parallelism=0, failure_action=FailureAction.ROLLBACK)
+    once = with_restart(replace(V2, update=policy), condition=RestartCondition.NONE)
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        await world.ends(cluster, service, RolledBack)
+    async def script(sdk: Cluster) -> None:
+        service = await sdk.services.update("web", once)
+        # Both tasks fail during the monitor period, and the orchestrator is slow to react.
+        world.cluster.freeze()
+        world.crash()
+        for task in world.cluster.tasks("web"):
+            world.cluster.put(task, desired_state=DesiredState.SHUTDOWN)
+        world.agents.reset()
+        await world.ends(sdk, service, RolledBack)
 
     world.run(script)
+    assert world.sights[28].given_up == 2
 
 
 @pytest.mark.parametrize(
@@ -231,157 +266,158 @@ def test_a_slot_that_was_given_up_is_for_the_update_to_judge_while_there_is_one(
     ],
 )
 def test_tasks_that_ran_to_their_end_are_as_the_spec_says(
+    world: World,
     condition: RestartCondition,
     states: tuple[TaskState | None, ...],
     kind: type[ClientError] | None,
 ) -> None:
-    world = World()
-    once = replace(V2, task=replace(V2.task, restart=RestartPolicy(condition=condition)))
+    once = with_restart(V2, condition=condition, delay_ns=0, max_attempts=1)
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", once)
-        world.control.converge()
-        world.control.tasks.clear()
+    async def script(sdk: Cluster) -> None:
+        cluster = world.cluster
+        service = await sdk.services.update("web", once)
+        world.wait_for(UpdateState.COMPLETED)
         for slot, state in enumerate(states, 1):
-            if state is None:
+            if state is TaskState.RUNNING:
                 continue
-            task = world.control.add_task(service, slot)
-            if state is not TaskState.RUNNING:
+            if state is None:
+                world.agents.script("web", Hold(), slot=slot)
+            if condition is not RestartCondition.NONE:
                 # An earlier attempt of a slot that failed is not its end.
-                world.control.end_task(task, TaskState.FAILED)
-                task = world.control.add_task(service, slot)
-                task = replace(task, created_ns=5)
-                world.control.end_task(task, state)
-        for_good = {None, TaskState.RUNNING}
-        if condition is not RestartCondition.ANY:
-            for_good |= {TaskState.COMPLETE}
-        world.control.given_up["web"] = sum(state not in for_good for state in states)
+                cluster.report(cluster.task(f"web.{slot}"), TaskState.FAILED)
+                cluster.advance(2.0)
+            if state is TaskState.SHUTDOWN:
+                # A running orchestrator would replace a task that was stopped.
+                cluster.freeze()
+                cluster.put(cluster.task(f"web.{slot}"), desired_state=DesiredState.SHUTDOWN)
+            if state is not None:
+                cluster.report(cluster.task(f"web.{slot}"), state)
         if kind is None:
-            await world.wait(cluster, service)
+            await world.wait(sdk, service)
         else:
-            await world.ends(cluster, service, kind, 5.0)
+            await world.ends(sdk, service, kind, 5.0)
 
     world.run(script)
 
 
-def test_what_has_to_stay_so_is_watched_from_the_last_time_that_it_was_not() -> None:
-    world = World()
-
-    async def script(cluster: Cluster) -> None:
-        kept = dict(world.control.tasks)
-        world.later = {11: world.control.tasks.clear, 21: lambda: world.control.tasks.update(kept)}
-        await cluster.wait_converged(["web"], timeout_s=60, stable_s=3.0, progress=world.progress)
+def test_what_has_to_stay_so_is_watched_from_the_last_time_that_it_was_not(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
+        cluster = world.cluster
+        cluster.freeze()
+        kept = cluster.tasks("web")
+        world.later = {
+            11: lambda: list(map(cluster.delete, kept)),
+            21: lambda: list(map(cluster.put, kept)),
+        }
+        started_at = cluster.now()
+        await sdk.wait_converged(["web"], timeout_s=60, stable_s=3.0, progress=world.progress)
+        assert cluster.now() - started_at == pytest.approx(7.4, abs=0.3)
 
     world.run(script)
     # Two seconds whole, two without tasks, and three whole.
     assert [view.running for view in world.sights[10:23]] == [2] + 10 * [0] + 2 * [2]
-    assert world.env.clock.time == pytest.approx(1007.2, abs=0.3)
 
 
-def test_what_has_crashed_during_the_wait_must_run_for_the_monitor_period() -> None:
+def test_what_has_crashed_during_the_wait_must_run_for_the_monitor_period(world: World) -> None:
     """A program that crashes after two seconds runs whenever it is started again."""
-    world = World()
 
-    async def script(cluster: Cluster) -> None:
-        kept = dict(world.control.tasks)
+    async def script(sdk: Cluster) -> None:
+        world.later = {10: world.agents.reset, 20: world.crash, 30: world.agents.reset}
+        world.crash()
+        await sdk.wait_converged(["web"], timeout_s=60, progress=world.progress)
 
-        def crash() -> None:
-            world.control.tasks.clear()
-            world.control.problems["web"] = ("web.1: exit code 2",)
-
-        def start() -> None:
-            world.control.tasks.update(kept)
-            world.control.problems["web"] = ()
-
-        world.later = {1: crash, 10: start, 20: crash, 30: start}
-        crash()
-        await cluster.wait_converged(["web"], timeout_s=60, progress=world.progress)
-
-    world.run(script)
+    world.run(script, with_restart(SPEC, delay_ns=0))
     # The monitor period of 5 s, by looks every 0.2 s.
     assert len(world.sights) == pytest.approx(30 + 25, abs=2)
 
 
-def test_what_runs_only_now_and_then_has_not_converged() -> None:
-    world = World()
-
-    async def script(cluster: Cluster) -> None:
-        kept = dict(world.control.tasks)
-        world.later = dict.fromkeys(range(1, 99, 8), world.control.tasks.clear)
-        world.later |= dict.fromkeys(range(5, 99, 8), lambda: world.control.tasks.update(kept))
-        world.control.problems["web"] = ("web.1: exit code 2",)
+def test_what_runs_only_now_and_then_has_not_converged(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
+        world.later = {
+            1: world.crash,
+            8: world.agents.reset,
+            12: world.crash,
+            18: world.agents.reset,
+        }
         with pytest.raises(NotConverged) as caught:
-            await cluster.wait_converged(
-                ["web"], timeout_s=4.4, stable_s=2.0, progress=world.progress
-            )
-        assert str(caught.value) == "not converged after 4.4 s: web 0/2 (web.1: exit code 2)"
+            await sdk.wait_converged(["web"], timeout_s=5.4, stable_s=2.0, progress=world.progress)
+        assert str(caught.value) == "not converged after 5.4 s: web 0/2 (web.1: exit code 2)"
         assert [view.running for view in caught.value.views] == [2]
 
-    world.run(script)
+    world.run(script, with_restart(SPEC, delay_ns=0))
 
 
 @pytest.mark.parametrize(
     "why", ["no suitable node (1 node not available for new tasks)", "exit code 7"]
 )
-def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(why: str) -> None:
+def test_what_an_update_leaves_is_not_waited_for_as_long_as_an_update_may_take(
+    world: World, monkeypatch: pytest.MonkeyPatch, why: str
+) -> None:
     """The time begins when the update is over."""
-    world = World()
-    world.control.problems["web"] = (f"web.2: {why}",)
-    world.later = {100: lambda: world.control.set_update("web", UpdateState.COMPLETED)}
+    monkeypatch.setattr(waits, "POLL_INTERVAL_S", 2.0)
+    cluster = world.cluster
 
-    async def script(cluster: Cluster) -> None:
-        service = await cluster.services.update("web", V2)
-        world.control.set_update("web", UpdateState.UPDATING)
-        leftovers = LeftoverWait(60.0, cluster.clock)
+    def complete() -> None:
+        row = cluster.service("web")
+        assert row.update is not None
+        cluster.put(row, update=replace(row.update, state=UpdateState.COMPLETED))
+
+    world.later = {10: complete}
+    report_problem(cluster, f"web.2: {why}")
+
+    async def script(sdk: Cluster) -> None:
+        cluster.freeze()
+        service = await sdk.services.update("web", V2)
+        leftovers = LeftoverWait(60.0, sdk.clock)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             world.progress(views)
             leftovers.check(views)
 
         with pytest.raises(NotConverged, match=f"after 80 s: web .*{re.escape(why)}"):
-            await cluster.wait_converged(
+            await sdk.wait_converged(
                 {service.id: service.revision}, timeout_s=4000, progress=progress
             )
 
     world.run(script)
 
 
-def test_a_port_of_another_program_is_not_waited_for_as_long_as_an_update_may_take() -> None:
-    world = World()
-    world.control.problems["web"] = (f"w1: port 80: {PORT_KEPT}",)
+def test_a_port_of_another_program_is_not_waited_for_as_long_as_an_update_may_take(
+    world: World,
+) -> None:
+    report_problem(world.cluster, f"w1: port 80: {PORT_KEPT}")
+    world.agents.script("web", Hold())
 
-    async def script(cluster: Cluster) -> None:
-        world.control.tasks.clear()
-        leftovers = LeftoverWait(60.0, cluster.clock)
+    async def script(sdk: Cluster) -> None:
+        leftovers = LeftoverWait(60.0, sdk.clock)
         with pytest.raises(NotConverged, match=f"after 60 s: web .*{PORT_KEPT}"):
-            await cluster.wait_converged(["web"], timeout_s=4000, progress=leftovers.check)
+            await sdk.wait_converged(["web"], timeout_s=4000, progress=leftovers.check)
 
     world.run(script)
 
 
-def test_a_time_to_watch_that_is_longer_than_the_wait_is_told() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_a_time_to_watch_that_is_longer_than_the_wait_is_told(world: World) -> None:
+    async def script(sdk: Cluster) -> None:
         with pytest.raises(NotConverged, match="not watched for 3 s within 2 s"):
-            await cluster.wait_converged(["web"], timeout_s=2, stable_s=3)
+            await sdk.wait_converged(["web"], timeout_s=2, stable_s=3)
 
-    World().run(script)
+    world.run(script)
 
 
-def test_of_several_ends_the_gravest_counts_and_all_are_told() -> None:
-    world = World()
-    control = world.control
+def test_of_several_ends_the_gravest_counts_and_all_are_told(world: World) -> None:
+    world.agents.script("web", Exit(1), revision=2)
 
-    async def script(cluster: Cluster) -> None:
-        first = await cluster.services.update("web", V2)
-        await cluster.services.create(replace(SPEC, name="api"))
-        control.converge()
-        control.given_up["api"] = 2
-        control.tasks.clear()
-        control.set_update("web", UpdateState.PAUSED, "why")
+    async def script(sdk: Cluster) -> None:
+        first = await sdk.services.update("web", V2)
+        why = world.wait_for(UpdateState.PAUSED).message
+        api = with_restart(replace(SPEC, name="api"), condition=RestartCondition.NONE)
+        await sdk.services.create(api)
+        for task in world.cluster.tasks("api"):
+            world.cluster.report(task, TaskState.FAILED)
         with pytest.raises(UpdatePaused) as caught:
-            await cluster.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
+            await sdk.wait_converged({"api": None, "web": first.revision}, timeout_s=60)
         assert str(caught.value) == (
-            "api: ended, and its restart policy doesn't start it again, web: why; 0 of 2 tasks "
+            f"api: ended, and its restart policy doesn't start it again, web: {why}; 1 of 2 tasks "
             "run, of both revisions together"
         )
 
@@ -421,53 +457,51 @@ def test_a_start_period_is_added_and_another_policy_counts_alone() -> None:
 # ---------------------------------------------------------------------------- drained nodes
 
 
-def test_draining_is_waited_for_until_nothing_is_left() -> None:
-    world = World()
-    control = world.control
+def test_draining_is_waited_for_until_nothing_is_left(world: World) -> None:
+    world.agents.holds_shutdown = True
     seen: list[list[str]] = []
 
     def progress(tasks: tuple[object, ...]) -> None:
-        left = [task for task in control.tasks.values() if task.node_id == "w1-id"]
+        left = world.cluster.tables.tasks_of_node("w1-id")
         seen.append([task.status.state.value for task in left])
         if len(seen) == 3:
-            control.end_task(left[0], TaskState.SHUTDOWN)
+            world.agents.reset()
 
-    async def script(cluster: Cluster) -> None:
-        await cluster.nodes.update("w1", availability=Availability.DRAIN)
-        await cluster.wait_drained(["w1", "w3"], timeout_s=60, progress=progress)
-        await cluster.wait_drained(["w3"], timeout_s=1)
+    async def script(sdk: Cluster) -> None:
+        await sdk.nodes.update("w3", availability=Availability.DRAIN)
+        await sdk.nodes.update("w1", availability=Availability.DRAIN)
+        await sdk.wait_drained(["w1", "w3"], timeout_s=60, progress=progress)
+        await sdk.wait_drained(["w3"], timeout_s=1)
 
     world.run(script)
     assert seen == [["running"]] * 3 + [["shutdown"]]
 
 
-def test_draining_that_takes_too_long_names_what_is_left_and_why() -> None:
-    world = World()
-    control = world.control
+def test_draining_that_takes_too_long_names_what_is_left_and_why(world: World) -> None:
+    cluster = world.cluster
 
-    async def says(cluster: Cluster) -> str:
+    async def says(sdk: Cluster) -> str:
         with pytest.raises(NotConverged) as caught:
-            await cluster.wait_drained(["w1"], timeout_s=2)
+            await sdk.wait_drained(["w1"], timeout_s=2)
         return str(caught.value)
 
-    async def script(cluster: Cluster) -> None:
+    async def script(sdk: Cluster) -> None:
         begin = "not drained after 2 s: w1: web.1"
-        assert await says(cluster) == f"{begin} has no replacement yet"
-        row = next(iter(control.services.values()))
-        heir = control.add_task(row, 1, TaskState.PENDING)
-        status = replace(heir.status, message="no suitable node")
-        heir = control.tasks[heir.id] = replace(heir, node_id=None, status=status)
-        why = "waits for its replacement (pending: no suitable node)"
-        assert await says(cluster) == f"{begin} {why}"
-        control.tasks[heir.id] = replace(
-            heir, node_id="w2-id", status=replace(status, state=TaskState.STARTING)
-        )
-        assert await says(cluster) == f"{begin} waits for its replacement (starting)"
-        (old,) = [task for task in control.tasks.values() if task.node_id == "w1-id"]
-        control.tasks[old.id] = replace(old, desired_state=DesiredState.SHUTDOWN)
-        assert await says(cluster) == f"{begin} is stopping"
+        assert await says(sdk) == f"{begin} has no replacement yet"
+        for node in ("w2", "w3"):
+            await sdk.nodes.update(node, availability=Availability.PAUSE)
+        await sdk.nodes.update("w1", availability=Availability.DRAIN)
+        why = "pending: waiting for a node"
+        assert await says(sdk) == f"{begin} waits for its replacement ({why})"
+        world.agents.script("web", Hold())
+        await sdk.nodes.update("w3", availability=Availability.ACTIVE)
+        assert await says(sdk) == f"{begin} waits for its replacement (starting)"
+        world.agents.reset()
+        world.agents.holds_shutdown = True
+        cluster.settle()
+        assert await says(sdk) == f"{begin} is stopping"
 
-    world.run(script)
+    world.run(script, replace(SPEC, update=UpdatePolicy(order=UpdateOrder.START_FIRST)))
 
 
 def test_slots_that_failed_and_run_again_are_believed_after_the_monitor() -> None:
@@ -493,15 +527,15 @@ def test_slots_that_failed_and_run_again_are_believed_after_the_monitor() -> Non
 
 
 def test_a_wait_goes_on_while_what_failed_has_not_run_for_long_enough(
+    world: World,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(convergence, "outcome_of", lambda view, asked: Outcome(None, hold_s=3.0))
-    world = World()
 
-    async def script(cluster: Cluster) -> None:
-        begun = world.env.clock.now()
-        service = await cluster.services.update("web", SPEC)
-        await world.wait(cluster, service)
-        assert 3.0 <= world.env.clock.now() - begun < 4.0
+    async def script(sdk: Cluster) -> None:
+        begun = world.cluster.now()
+        service = await sdk.services.update("web", SPEC)
+        await world.wait(sdk, service)
+        assert 3.0 <= world.cluster.now() - begun < 4.0
 
     world.run(script)

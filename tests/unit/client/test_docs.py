@@ -1,4 +1,4 @@
-"""What docs/client.md shows runs as it stands, as one session, against managers in memory.
+"""What docs/client.md shows runs as it stands, as one session, against an in-process manager.
 
 SKEP_DOCS_MANAGERS=HOST:PORT,... runs it against a real cluster instead.
 """
@@ -15,7 +15,6 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,15 +22,10 @@ import pytest
 from google.protobuf import json_format
 
 from skep import client
-from skep.api import codec, descriptors
+from skep.api import descriptors
 from skep.api.methods import METHODS
 from skep.client.adapters import grpc as adapter
-from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent, WatchRequest
-from skep.domain.messages.logs import LogEvent, LogLine, LogsRequest, LogStream
-from skep.domain.rows.objects import Service, Task
-from skep.runtime.env import Channel, Listener, Stream
-from skep.runtime.env import Service as Served
-from tests.unit.client.fake import FakeChannel, FakeControl, FakeEnv, FakeNetwork, env
+from tests.support.inprocess import Exit, InProcessCluster, Run
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs" / "client.md"
@@ -57,141 +51,12 @@ def test_a_block_can_be_pasted_at_a_prompt(line: int, code: str) -> None:
         assert not any(hasattr(each, "body") for each in tree.body[:-1]), chunk
 
 
-# ------------------------------------------------------------------------ managers in memory
-
-
-class Cluster:
-    """The parts of a cluster that the simulated API lacks: events for watchers and readers of logs,
-    and the rollback of a release whose tasks fail."""
-
-    def __init__(self) -> None:
-        self.control = FakeControl()
-        self.events: list[WatchEvent] = []
-        self._stamp = self.control.stamped
-        self._view = self.control.view
-        self.control.stamped = self.stamped  # type: ignore[method-assign]
-        self.control.view = self.view  # type: ignore[method-assign]
-
-    def stamped(self, row: Any) -> Any:
-        stamped = self._stamp(row)
-        service = stamped if isinstance(stamped, Service) else None
-        task = stamped if isinstance(stamped, Task) else None
-        event = WatchEvent(
-            version=stamped.version, action=WatchAction.UPDATE, service=service, task=task
-        )
-        self.events.append(event)
-        for stream in self.control.streams:
-            if isinstance(stream, Following) and stream.is_open:
-                stream.publish(event)
-        return stamped
-
-    def view(self, row: Service) -> ServiceView:
-        if "exit 1" in " ".join(row.spec.task.run.command) and row.update is not None:
-            why = "update failed: guide.1: exit 1"
-            self.control.roll_back(row.name, row.update.base_revision, why)
-            self.control.converge()
-        return self._view(self.control.services[row.id])
-
-
-@dataclass
-class Network:
-    """The fake's network, with streams that tell something."""
-
-    inner: FakeNetwork
-    cluster: Cluster
-
-    async def listen(self, address: str, service: Served) -> Listener:
-        raise NotImplementedError
-
-    def channel(self, address: str) -> Channel:
-        return Line(FakeChannel(self.inner, address), self.cluster)
-
-
-@dataclass
-class Line:
-    inner: FakeChannel
-    cluster: Cluster
-
-    async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
-        return await self.inner.call(method, request, deadline_s=deadline_s)
-
-    async def open(self, method: str, *, deadline_s: float) -> Stream:
-        if method.endswith("/Watch"):
-            stream = Following(self.cluster)
-            self.cluster.control.streams.append(stream)  # type: ignore[arg-type]
-            return stream
-        if method.endswith("/Calls"):
-            return await self.inner.open(method, deadline_s=deadline_s)
-        return Reading(self.cluster)
-
-    async def close(self) -> None:
-        pass
-
-
-class Following:
-    """A watch."""
-
-    peer = "fake"
-    certificate = b""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.is_open = False
-        self._cluster = cluster
-        self._kinds: tuple[str, ...] = ()
-        self._frames: asyncio.Queue[bytes] = asyncio.Queue()
-
-    def publish(self, event: WatchEvent) -> None:
-        if any(getattr(event, kind) is not None for kind in self._kinds):
-            self._frames.put_nowait(codec.encode(event))
-
-    async def send(self, frame: bytes) -> None:
-        request = codec.decode(WatchRequest, frame)
-        assert request.from_version is not None
-        self.is_open, self._kinds = True, request.kinds
-        for event in self._cluster.events:
-            if event.version > request.from_version:
-                self.publish(event)
-
-    async def receive(self) -> bytes | None:
-        return await self._frames.get()
-
-    async def close(self) -> None:
-        self.is_open = False
-
-
-class Reading:
-    """What tasks have written: their release."""
-
-    peer = "fake"
-    certificate = b""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
-        self._frames: list[bytes] = []
-
-    async def send(self, frame: bytes) -> None:
-        names = codec.decode(LogsRequest, frame).services
-        for task in self._cluster.control.tasks.values():
-            if task.service_name in names:
-                line = LogLine(time_ns=1, stream=LogStream.STDOUT, text=b"this is one")
-                event = LogEvent(task_id=task.id, task_name=task.name, lines=(line,))
-                self._frames.append(codec.encode(event))
-
-    async def receive(self) -> bytes | None:
-        return self._frames.pop(0) if self._frames else None
-
-    async def close(self) -> None:
-        pass
-
-
 @pytest.fixture
-def managers(monkeypatch: pytest.MonkeyPatch) -> None:
+def managers(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     if not MANAGERS:
-        cluster = Cluster()
-        world = env(cluster.control)
-        network: Any = Network(world.transport, cluster)
-        both = FakeEnv(world.clock, world.ids, network)
-        monkeypatch.setattr(adapter, "client_env", lambda identity: both)
+        cluster.agents.script("guide", Run(output=["this is one"]))
+        cluster.agents.script("guide", Exit(1), command="echo no database; exit 1")
+        monkeypatch.setattr(adapter, "client_env", lambda identity: cluster.env)
 
 
 # ------------------------------------------------------------------------------------ python

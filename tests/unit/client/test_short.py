@@ -9,54 +9,45 @@ from pathlib import Path
 import pytest
 
 from skep import client
-from skep.domain.base import replace
-from skep.domain.messages.control import WatchAction, WatchEvent
 from skep.domain.rows.states import TaskState
 from skep.domain.spec.service import DOCKER, PROCESS
-from tests.unit.client.fake import ADDRESSES, FakeControl, env
-from tests.unit.client.test_watch import next_stream
+from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 
 def test_without_an_address_it_is_the_cluster_of_the_command(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("SKEP_CONFIG", str(tmp_path / "config.json"))
     monkeypatch.setenv("SKEP_HOME", str(tmp_path))
     with pytest.raises(client.Unavailable, match="skep up"):
-        client.connect(env=env())
+        client.connect(env=cluster.env)
     monkeypatch.setenv("SKEP_ADDRESS", ",".join(ADDRESSES))
-    cluster = client.connect(env=env())
-    assert cluster.manager_address in ADDRESSES
+    sdk = client.connect(env=cluster.env)
+    assert sdk.manager_address in ADDRESSES
 
 
-def test_a_service_of_a_few_words() -> None:
+def test_a_service_of_a_few_words(cluster: InProcessCluster) -> None:
     async def script() -> None:
-        cluster = client.connect(ADDRESSES, env=env())
+        sdk = client.connect(ADDRESSES, env=cluster.env)
         ports, variables = {8080: 80}, {"LEVEL": "info"}
-        made = await cluster.services.run("web", image="nginx", replicas=3, ports=ports)
+        made = await sdk.services.run("web", image="nginx", replicas=3, ports=ports)
         assert (made.spec.replicas, made.spec.task.engine) == (3, DOCKER)
         assert [(port.published, port.target) for port in made.spec.ports] == [(8080, 80)]
-        made = await cluster.services.run("tick", command=["./tick"], env=variables)
+        made = await sdk.services.run("tick", command=["./tick"], env=variables)
         assert (made.spec.task.engine, made.spec.task.run.command) == (PROCESS, ("./tick",))
         assert dict(made.spec.task.run.env) == variables
 
     asyncio.run(script())
 
 
-def test_a_crash_is_told_once() -> None:
-    control = FakeControl()
-
+def test_a_crash_is_told_once(cluster: InProcessCluster) -> None:
     async def script() -> None:
-        cluster = client.connect(ADDRESSES, env=env(control))
-        await cluster.services.run("tick", command=["./tick"])
-        [task] = control.tasks.values()
-        events = cluster.events()
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.run("tick", command=["./tick"])
+        events = sdk.events()
         first = asyncio.ensure_future(anext(events))
-        stream = await next_stream(control, 0)
-        status = replace(task.status, state=TaskState.FAILED, error="exit (3)")
-        crashed = replace(task, status=status, version=task.version + 1)
-        event = WatchEvent(version=crashed.version, action=WatchAction.UPDATE, task=crashed)
-        control.send(stream, event)
+        await cluster.transport.stream(0)
+        cluster.report(cluster.task("tick.1"), TaskState.FAILED, error="exit (3)")
         change = await asyncio.wait_for(first, 10)
         assert (change.service, change.is_bad) == ("tick", True)
         assert "exit (3)" in change.what

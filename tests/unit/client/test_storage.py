@@ -8,7 +8,7 @@ from skep.client import AlreadyExists, Cluster, InvalidArgument, NotFound, Refus
 from skep.domain.rows.objects import Registry, Volume
 from skep.domain.spec.service import DOCKER, RunSpec, ServiceSpec, StackSpec, TaskSpec
 from skep.domain.spec.storage import ConfigSpec, FileReference, SecretSpec
-from tests.unit.client.fake import ADDRESSES, M1, env
+from tests.support.inprocess import ADDRESSES, M1, InProcessCluster
 from tests.unit.client.test_calls import run
 
 # One whose tasks may have files and volumes.
@@ -23,55 +23,55 @@ def using(
     return ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER))
 
 
-def test_a_config_and_a_secret_from_birth_to_death() -> None:
-    async def script(cluster: Cluster) -> None:
-        config = (await cluster.configs.create(CONF)).config
-        secret = await cluster.secrets.create(KEY)
+def test_a_config_and_a_secret_from_birth_to_death(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        config = (await sdk.configs.create(CONF)).config
+        secret = await sdk.secrets.create(KEY)
         with pytest.raises(AlreadyExists):
-            await cluster.configs.create(CONF)
+            await sdk.configs.create(CONF)
         with pytest.raises(InvalidArgument, match="is empty"):
-            await cluster.secrets.create(SecretSpec(name="no"))
-        assert (await cluster.configs.get("conf")).config.spec == CONF
-        assert [each.config.spec.data for each in await cluster.configs.list()] == [b""]
-        assert [each.id for each in await cluster.secrets.list()] == [secret.id]
-        service = await cluster.services.create(
+            await sdk.secrets.create(SecretSpec(name="no"))
+        assert (await sdk.configs.get("conf")).config.spec == CONF
+        assert [each.config.spec.data for each in await sdk.configs.list()] == [b""]
+        assert [each.id for each in await sdk.secrets.list()] == [secret.id]
+        service = await sdk.services.create(
             using((FileReference(name="conf"),), (FileReference(name="key"),))
         )
         assert service.spec.task.run.configs == (FileReference(name="conf", id=config.id),)
-        assert (await cluster.secrets.get("key")).services == ("web",)
+        assert (await sdk.secrets.get("key")).services == ("web",)
         with pytest.raises(Refused, match="is used by service web"):
-            await cluster.secrets.remove("key")
-        await cluster.services.update("web", using(()))
-        assert (await cluster.configs.remove(config.id)).name == "conf"
-        assert (await cluster.secrets.remove("key")).id == secret.id
+            await sdk.secrets.remove("key")
+        await sdk.services.update("web", using(()))
+        await sdk.wait_converged(["web"], timeout_s=60)
+        assert (await sdk.configs.remove(config.id)).name == "conf"
+        assert (await sdk.secrets.remove("key")).id == secret.id
         with pytest.raises(NotFound):
-            await cluster.configs.get("conf")
+            await sdk.configs.get("conf")
         with pytest.raises(NotFound):
-            await cluster.secrets.get("key")
+            await sdk.secrets.get("key")
 
-    run(env(), script)
-
-
-def test_a_lost_answer_makes_nothing_twice() -> None:
-    world = env()
-    world.transport.losing = {M1}
-
-    async def script(cluster: Cluster) -> None:
-        config = (await cluster.configs.create(CONF)).config
-        assert [each.config.id for each in await cluster.configs.list()] == [config.id]
-
-    run(world, script)
+    run(cluster, script)
 
 
-def test_a_deploy_writes_the_stacks_files_first() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_a_lost_answer_makes_nothing_twice(cluster: InProcessCluster) -> None:
+    cluster.transport.losing = {M1}
+
+    async def script(sdk: Cluster) -> None:
+        config = (await sdk.configs.create(CONF)).config
+        assert [each.config.id for each in await sdk.configs.list()] == [config.id]
+
+    run(cluster, script)
+
+
+def test_a_deploy_writes_the_stacks_files_first(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
         uses = (FileReference(name="conf"), FileReference(name="conf", target="/etc/again"))
         spec = StackSpec(
             name="shop", services=(using(uses, (FileReference(name="key", target="k"),)),)
         )
         names = []
         for data in (b"1", b"2", b"2", b"1"):
-            answer = await cluster.stacks.deploy(
+            answer = await sdk.stacks.deploy(
                 spec, configs=(ConfigSpec(name="conf", data=data),), secrets=(KEY,)
             )
             [service] = answer.stack.spec.services
@@ -79,25 +79,24 @@ def test_a_deploy_writes_the_stacks_files_first() -> None:
             assert [use.name for use in service.task.run.secrets] == ["key"]
         assert names[0] == names[3] == [("conf", ""), ("conf", "/etc/again")]
         assert names[1] == names[2] == [("conf-2", "conf"), ("conf-2", "/etc/again")]
-        assert len(await cluster.secrets.list(stack="shop")) == 1
-        assert len(await cluster.configs.list(stack="shop")) == 2
+        assert len(await sdk.secrets.list(stack="shop")) == 1
+        assert len(await sdk.configs.list(stack="shop")) == 2
 
-    run(env(), script)
+    run(cluster, script)
 
 
-def test_logins_and_volumes_without_an_event_loop() -> None:
-    world = env()
-    with sync.connect(ADDRESSES, env=world) as cluster:
-        assert cluster.registries.login("Index.docker.io", "me", "pw").name == "docker.io"
-        [row] = world.transport.control.storage.tables.all(Registry)
+def test_logins_and_volumes_without_an_event_loop(cluster: InProcessCluster) -> None:
+    with sync.connect(ADDRESSES, env=cluster.env) as sdk:
+        assert sdk.registries.login("Index.docker.io", "me", "pw").name == "docker.io"
+        [row] = cluster.all(Registry)
         assert row.password == "pw"
-        assert [each.username for each in cluster.registries.list()] == ["me"]
-        assert cluster.registries.logout("docker.io").name == "docker.io"
+        assert [each.username for each in sdk.registries.list()] == ["me"]
+        assert sdk.registries.logout("docker.io").name == "docker.io"
         with pytest.raises(NotFound):
-            cluster.registries.logout("docker.io")
-        world.transport.control.storage.put(Volume(id="v1", name="data"))  # type: ignore[arg-type]
-        assert [each.volume.name for each in cluster.volumes.list()] == ["data"]
-        assert cluster.volumes.get("v1").services == ()
-        assert cluster.volumes.remove("data").id == "v1"
-        assert cluster.configs.create(CONF).config.name == "conf"
-        assert cluster.secrets.create(KEY).name == "key"
+            sdk.registries.logout("docker.io")
+        cluster.put(Volume(id="v1", name="data"))  # type: ignore[arg-type]
+        assert [each.volume.name for each in sdk.volumes.list()] == ["data"]
+        assert sdk.volumes.get("v1").services == ()
+        assert sdk.volumes.remove("data").id == "v1"
+        assert sdk.configs.create(CONF).config.name == "conf"
+        assert sdk.secrets.create(KEY).name == "key"

@@ -15,13 +15,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from skep.api import codec
 from skep.client import (
     Conflict,
     NotConverged,
     NotFound,
     autolock,
-    cluster,
     execution,
     history,
     images,
@@ -34,19 +32,21 @@ from skep.client import (
     storage,
     sync,
 )
+from skep.client import cluster as async_client
 from skep.client.adapters import thread
 from skep.client.adapters.thread import ROOM, LoopThread
 from skep.domain.base import ServiceId, replace
 from skep.domain.messages.control import ServiceView, WatchAction, WatchEvent
 from skep.domain.rows.objects import Service
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from tests.unit.client.fake import ADDRESSES, FakeControl, FakeEnv, FakeStream, env
+from tests.support.inprocess import ADDRESSES, Hold, InProcessCluster
+from tests.support.inprocess.transport import ClientStream
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("serve",))), replicas=2)
 LIMIT_S = 20.0
 
 PAIRS = [
-    (cluster.Cluster, sync.Cluster),
+    (async_client.Cluster, sync.Cluster),
     (objects.Nodes, sync.Nodes),
     (objects.Services, sync.Services),
     (objects.Tasks, sync.Tasks),
@@ -68,8 +68,8 @@ PAIRS = [
 
 
 @contextmanager
-def connected(world: FakeEnv) -> Iterator[sync.Cluster]:
-    with sync.connect(ADDRESSES, env=world) as it:
+def connected(cluster: InProcessCluster) -> Iterator[sync.Cluster]:
+    with sync.connect(ADDRESSES, env=cluster.env) as it:
         yield it
 
 
@@ -158,18 +158,18 @@ def test_both_clients_have_the_same_calls(there: type, here: type) -> None:
     assert inspect.getdoc(there) == inspect.getdoc(here)
 
 
-def test_both_clients_know_which_manager_they_call() -> None:
-    with connected(env()) as ours:
+def test_both_clients_know_which_manager_they_call(cluster: InProcessCluster) -> None:
+    with connected(cluster) as ours:
         assert ours.manager_address == ADDRESSES[0]
 
 
-def test_both_clients_have_the_same_parts() -> None:
-    inner = cluster.connect(ADDRESSES, env=env())
-    with connected(env()) as ours:
+def test_both_clients_have_the_same_parts(cluster: InProcessCluster) -> None:
+    inner = async_client.connect(ADDRESSES, env=cluster.env)
+    with connected(cluster) as ours:
         theirs = {name: type(part) for name, part in vars(inner).items() if name[0] != "_"}
         blocking = {name: type(part) for name, part in vars(ours).items() if name[0] != "_"}
         assert {name: dict(PAIRS)[kind] for name, kind in theirs.items()} == blocking
-    one, other = inspect.signature(cluster.connect), inspect.signature(sync.connect)
+    one, other = inspect.signature(async_client.connect), inspect.signature(sync.connect)
     assert one.parameters == other.parameters
 
 
@@ -199,10 +199,9 @@ def test_a_difference_between_the_clients_is_seen() -> None:
     ]
 
 
-def test_calls_go_through() -> None:
-    world = env()
-    with connected(world) as it:
-        assert it.info().version == world.transport.control.version
+def test_calls_go_through(cluster: InProcessCluster) -> None:
+    with connected(cluster) as it:
+        assert it.info().version == cluster.version
         service = it.services.create(SPEC)
         assert it.services.get("web").service.id == service.id
         assert it.services.scale("web", 3).spec.replicas == 3
@@ -222,19 +221,18 @@ def test_calls_go_through() -> None:
 # ------------------------------------------------------------------------------ callbacks
 
 
-def test_callbacks_run_in_the_callers_thread_and_may_call() -> None:
-    world = env(FakeControl(is_quick=False))
-    control = world.transport.control
+def test_callbacks_run_in_the_callers_thread_and_may_call(cluster: InProcessCluster) -> None:
+    cluster.agents.script(None, Hold())
     threads: set[int] = set()
     seen: list[tuple[int, int]] = []
 
-    with connected(world) as it:
+    with connected(cluster) as it:
 
         def progress(views: tuple[ServiceView, ...]) -> None:
             threads.add(threading.get_ident())
             seen.extend((view.running, view.desired) for view in views)
             it.info()
-            control.converge()
+            cluster.agents.reset()
 
         def edit(spec: ServiceSpec) -> ServiceSpec:
             threads.add(threading.get_ident())
@@ -248,8 +246,9 @@ def test_callbacks_run_in_the_callers_thread_and_may_call() -> None:
     assert threads == {threading.get_ident()}
 
 
-def test_what_a_callback_raises_ends_the_wait() -> None:
-    with connected(env(FakeControl(is_quick=False))) as it:
+def test_what_a_callback_raises_ends_the_wait(cluster: InProcessCluster) -> None:
+    cluster.agents.script(None, Hold())
+    with connected(cluster) as it:
         it.services.create(SPEC)
 
         def progress(views: tuple[ServiceView, ...]) -> None:
@@ -261,8 +260,8 @@ def test_what_a_callback_raises_ends_the_wait() -> None:
             it.wait_converged(["web"], timeout_s=5)
 
 
-def test_a_change_starts_again_when_somebody_was_faster() -> None:
-    with connected(env()) as it:
+def test_a_change_starts_again_when_somebody_was_faster(cluster: InProcessCluster) -> None:
+    with connected(cluster) as it:
         it.services.create(SPEC)
         rounds = []
 
@@ -293,17 +292,17 @@ def change(version: int) -> WatchEvent:
     return WatchEvent(version=version, action=WatchAction.UPDATE, service=row)
 
 
-def opened(it: sync.Cluster, control: FakeControl, number: int) -> FakeStream:
+def opened(it: sync.Cluster, cluster: InProcessCluster, number: int) -> ClientStream:
     """The n-th stream, once it has been asked for."""
-    while len(control.streams) <= number or not control.streams[number].sent:
+    streams = cluster.transport.streams
+    while len(streams) <= number or not streams[number].sent:
         it.info()
-    return control.streams[number]
+    return streams[number]
 
 
-def test_leaving_the_loop_closes_the_stream() -> None:
-    world = env()
-    control = world.transport.control
-    with connected(world) as it:
+def test_leaving_the_loop_closes_the_stream(cluster: InProcessCluster) -> None:
+    cluster.transport.stub("Watch")
+    with connected(cluster) as it:
 
         def read() -> list[int]:
             versions = []
@@ -314,10 +313,9 @@ def test_leaving_the_loop_closes_the_stream() -> None:
             return versions
 
         join = in_thread(read)
-        stream = opened(it, control, 0)
+        stream = opened(it, cluster, 0)
         for version in (11, 12, 13):
-            stream.frames.put_nowait(codec.encode(change(version)))
-            it.info()  # Wakes the loop, which the queue of a fake doesn't from this thread.
+            stream.inject(change(version))
         assert join() == [[11, 12]]
         while not stream.is_closed:
             it.info()
@@ -372,8 +370,8 @@ def test_what_ends_a_source_is_raised_after_all_it_yielded(loop: LoopThread) -> 
 # -------------------------------------------------------------------- threads and signals
 
 
-def test_many_threads_share_one_connection() -> None:
-    with connected(env()) as it:
+def test_many_threads_share_one_connection(cluster: InProcessCluster) -> None:
+    with connected(cluster) as it:
         it.services.create(SPEC)
 
         def grow() -> None:
@@ -389,8 +387,8 @@ def test_many_threads_share_one_connection() -> None:
     assert grown >= 5 * (4 - len(lost))
 
 
-def test_a_running_loop_in_the_callers_thread_is_no_obstacle() -> None:
-    with connected(env()) as it:
+def test_a_running_loop_in_the_callers_thread_is_no_obstacle(cluster: InProcessCluster) -> None:
+    with connected(cluster) as it:
 
         async def within() -> int:
             return it.info().version
@@ -498,8 +496,8 @@ def test_close_says_goodbye_last_and_ends_the_thread() -> None:
     assert threads() == []
 
 
-def test_a_forgotten_connection_ends_its_thread() -> None:
-    it = sync.connect(ADDRESSES, env=env())
+def test_a_forgotten_connection_ends_its_thread(cluster: InProcessCluster) -> None:
+    it = sync.connect(ADDRESSES, env=cluster.env)
     it.info()
     (thread,) = threads()
     del it
@@ -532,8 +530,9 @@ threads = []
 # Called last, after the connection has been ended.
 atexit.register(lambda: [thread.join(10) for thread in threads])
 from skep.client import sync
-from tests.unit.client.fake import ADDRESSES, env
-cluster = sync.connect(ADDRESSES, env=env())
+from tests.support.inprocess import ADDRESSES, InProcessCluster
+manager = InProcessCluster()
+cluster = sync.connect(ADDRESSES, env=manager.env)
 """
 
 
@@ -553,6 +552,7 @@ def run_script(text: str) -> tuple[int, str, str]:
 @pytest.mark.process
 def test_a_program_ends_though_it_never_closed_and_threads_wait() -> None:
     text = """
+manager.transport.stub("Watch")
 def follow():
     try:
         for event in cluster.watch(from_version=1):
@@ -562,8 +562,9 @@ def follow():
 for _ in range(2):
     threads.append(threading.Thread(target=follow, daemon=True))
     threads[-1].start()
-while len(cluster._inner._caller._env.transport.control.streams) < 2:
+while len(manager.transport.streams) < 2:
     cluster.info()
+manager.close()
 print("end", flush=True)
 """
     assert run_script(text) == (0, "end\nleft\nleft\n", "")
@@ -583,16 +584,20 @@ if (child := os.fork()) == 0:
     except RuntimeError as error:
         print(error, flush=True)
     cluster.close()
-    with sync.connect(ADDRESSES, env=env()) as own:
-        print(own.info().version, flush=True)
+    other = InProcessCluster()
+    with sync.connect(ADDRESSES, env=other.env) as own:
+        print(own.info().leader_id, flush=True)
+    other.close()
+    manager.close()
     sys.exit(0)
-print(os.waitpid(child, 0)[1], cluster.info().version, flush=True)
+print(os.waitpid(child, 0)[1], cluster.info().leader_id, flush=True)
+manager.close()
 """
     output = (
         "this connection belongs to the process that this one was forked from; "
         "fork first and connect then, or start processes by spawn\n"
     )
-    assert run_script(text) == (0, 2 * output + "10\n0 10\n", "")
+    assert run_script(text) == (0, 2 * output + "m1-id\n0 m1-id\n", "")
 
 
 @pytest.mark.process

@@ -4,59 +4,52 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from skep import client
-from skep.domain.base import SECOND_NS, TaskId, replace
-from skep.domain.messages.control import WatchAction, WatchEvent
+from skep.domain.base import SECOND_NS, TaskId
+from skep.domain.messages.control import WatchEvent
 from skep.domain.rows.states import DesiredState, TaskState
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
-from skep.ui.backfill import Step, past
-from tests.unit.client import fake
-from tests.unit.ui.test_follower import watch_of
+from skep.ui import backfill
+from skep.ui.backfill import past
+from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("x",))))
 
 
-def read(control: fake.FakeControl, *events: WatchEvent) -> list[Step]:
-    """The past of a cluster whose managers keep these changes."""
+def test_a_replaced_task_is_there_again_and_then_its_successor(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def go() -> None:
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        cluster.freeze()
+        old = cluster.task("web.1")
+        # Only what follows is within the history that the web UI reads.
+        monkeypatch.setattr(backfill, "CHANGES", 3)
+        stopping = cluster.put(old, desired_state=DesiredState.SHUTDOWN)
+        cluster.delete(stopping)
+        cluster.advance(2.0)
+        new = cluster.put(old, id=TaskId("new"))
+        first, *later = await past(sdk, {})
+        assert old.status.state is TaskState.RUNNING
+        shown = {each.id: each for each in first.put}
+        assert shown[old.id].look == "running"  # type: ignore[attr-defined]
+        assert new.id not in shown
+        assert [old.id in step.gone for step in later] == [True, False]
+        times = [row.updated_ns / SECOND_NS for row in (stopping, new)]
+        assert [step.time for step in later] == pytest.approx(times, abs=0.01)
+        assert new.id in {each.id for each in later[-1].put}
 
-    async def go() -> list[Step]:
-        cluster = client.connect(fake.ADDRESSES, env=fake.env(control))
-        reading = asyncio.ensure_future(past(cluster, {}))
-        stream = await watch_of(control)
-        for event in events:
-            control.send(stream, event)
-        return await reading
-
-    return asyncio.run(go())
-
-
-def test_a_replaced_task_is_there_again_and_then_its_successor() -> None:
-    control = fake.FakeControl()
-    control.create(SPEC)
-    (old,) = control.tasks.values()
-    begin = control.version
-    stopping = replace(old, desired_state=DesiredState.SHUTDOWN, updated_ns=100 * SECOND_NS)
-    stopping = replace(stopping, version=begin + 1)
-    gone = replace(stopping, version=begin + 2)
-    new = replace(old, id=TaskId("new"), version=begin + 3, updated_ns=102 * SECOND_NS)
-    control.tasks, control.version = {new.id: new}, begin + 3
-    first, *later = read(
-        control,
-        WatchEvent(version=begin + 1, action=WatchAction.UPDATE, task=stopping),
-        WatchEvent(version=begin + 2, action=WatchAction.REMOVE, task=gone),
-        WatchEvent(version=begin + 3, action=WatchAction.CREATE, task=new),
-    )
-    assert old.status.state is TaskState.RUNNING
-    shown = {each.id: each for each in first.put}
-    assert shown[old.id].look == "running"  # type: ignore[attr-defined]
-    assert new.id not in shown
-    assert [(step.time, old.id in step.gone) for step in later] == [(100, True), (102, False)]
-    assert new.id in {each.id for each in later[-1].put}
+    asyncio.run(go())
 
 
-def test_lost_changes_are_no_past() -> None:
-    control = fake.FakeControl()
-    control.create(SPEC)
-    row = next(iter(control.services.values()))
-    control.services[row.id] = control.stamped(row)
-    assert read(control, WatchEvent(version=control.version, is_resync=True)) == []
+def test_lost_changes_are_no_past(cluster: InProcessCluster) -> None:
+    async def go() -> None:
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        cluster.transport.stub("Watch", WatchEvent(version=cluster.version, is_resync=True))
+        assert await past(sdk, {}) == []
+
+    asyncio.run(go())

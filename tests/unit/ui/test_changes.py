@@ -19,87 +19,84 @@ from skep.ui import reads
 from skep.ui.calls import Wrong
 from skep.ui.changes import PLANNERS, change
 from skep.ui.users import LEAST_ROLES, OF_SERVICES
-from tests.unit.client import fake
-from tests.unit.client.fakepeople import FakePeople
+from tests.support.inprocess import ADDRESSES, InProcessCluster, Run
 
 RUN = RunSpec(command=("x",), image="shop:1", env=pairs({"LEVEL": "info", "OLD": "1"}))
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RUN))
 
 
-def run(script: Callable[[Cluster], Awaitable[None]]) -> None:
+def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
     """Run a script with a service."""
 
     async def go() -> None:
-        cluster = client.connect(fake.ADDRESSES, env=fake.env())
-        await cluster.services.create(SPEC)
-        await script(cluster)
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        await script(sdk)
 
     asyncio.run(go())
 
 
-async def both(cluster: Cluster, name: str, /, **given: object) -> dict[str, Any]:
+async def both(sdk: Cluster, name: str, /, **given: object) -> dict[str, Any]:
     """Plan a change and make it; returns the plan."""
-    plan = await change(cluster, name, given)
+    plan = await change(sdk, name, given)
     assert isinstance(plan, dict)
-    await change(cluster, name, {**given, "is_confirmed": True})
+    await change(sdk, name, {**given, "is_confirmed": True})
     return plan
 
 
-def test_image_and_environment() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_image_and_environment(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
         env = "LEVEL=debug\nNEW=a=b\n"
-        plan = await both(cluster, "edit", ref="web", image="shop:2", env=env)
+        plan = await both(sdk, "edit", ref="web", image="shop:2", env=env)
         words = "--image shop:2", "--env-add LEVEL=debug", "--env-add NEW=a=b", "--env-rm OLD"
         assert all(each in plan["command"] for each in words)
         assert any("shop:2" in each for each in plan["effects"])
-        spec = (await cluster.services.get("web")).service.spec
+        spec = (await sdk.services.get("web")).service.spec
         assert spec.task.run.image == "shop:2"
         assert dict(spec.task.run.env) == {"LEVEL": "debug", "NEW": "a=b"}
         with pytest.raises(Wrong, match="already"):
-            await change(cluster, "edit", {"ref": "web", "image": "shop:2", "env": env})
+            await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": env})
         with pytest.raises(Wrong, match="KEY=VALUE"):
-            await change(cluster, "edit", {"ref": "web", "image": "shop:2", "env": "nothing"})
+            await change(sdk, "edit", {"ref": "web", "image": "shop:2", "env": "nothing"})
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_new_release_has_its_steps() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_a_new_release_has_its_steps(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9, pre_start: [{command: migrate}]}}"
-        await both(cluster, "deploy", file=file)
-        plan = await both(cluster, "edit", ref="bank_web", image="", env="RELEASE=2")
+        await both(sdk, "deploy", file=file)
+        await sdk.stacks.wait("bank", timeout_s=60)
+        plan = await both(sdk, "edit", ref="bank_web", image="", env="RELEASE=2")
         assert "pre_start run first" in plan["effects"][-2]
-        specs = {each.name: each for each in (await cluster.stacks.get("bank")).spec.services}
+        specs = {each.name: each for each in (await sdk.stacks.get("bank")).spec.services}
         assert dict(specs["bank_web-pre-start-1"].task.run.env)["RELEASE"] == "2"
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_node_is_drained_and_labelled() -> None:
-    async def script(cluster: Cluster) -> None:
-        plan = await both(cluster, "availability", ref="w1", availability="drain")
+def test_a_node_is_drained_and_labelled(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        plan = await both(sdk, "availability", ref="w1", availability="drain")
         assert plan["effects"] == ("1 task of w1 will be replaced on other nodes",)
         assert plan["command"] == "skep node update w1 --availability drain"
-        await both(cluster, "label", ref="w1", key="disk", value="ssd")
-        node = await cluster.nodes.get("w1")
+        await both(sdk, "label", ref="w1", key="disk", value="ssd")
+        node = await sdk.nodes.get("w1")
         assert (node.availability, dict(node.labels)) == (Availability.DRAIN, {"disk": "ssd"})
-        plan = await both(cluster, "label", ref="w1", key="disk", value="")
+        plan = await both(sdk, "label", ref="w1", key="disk", value="")
         assert plan["command"] == "skep node update w1 --label-rm disk"
-        assert not (await cluster.nodes.get("w1")).labels
+        assert not (await sdk.nodes.get("w1")).labels
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_drain_counts_what_moves_apart_from_global_services() -> None:
-    control = fake.FakeControl()
-
+def test_a_drain_counts_what_moves_apart_from_global_services(cluster: InProcessCluster) -> None:
     async def script() -> None:
-        cluster = client.connect(fake.ADDRESSES, env=fake.env(control))
-        await cluster.services.create(SPEC)
-        service = await cluster.services.create(replace(SPEC, name="agent", replicas=1))
-        task = next(each for each in control.tasks.values() if each.service_id == service.id)
-        control.tasks[task.id] = replace(task, pinned_node_id=task.node_id)
-        plan = await change(cluster, "availability", {"ref": "w1", "availability": "drain"})
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        agent = replace(SPEC, name="agent", replicas=1, mode=ServiceMode.GLOBAL)
+        await sdk.services.create(agent)
+        plan = await change(sdk, "availability", {"ref": "w1", "availability": "drain"})
         assert isinstance(plan, dict)
         moved, bound = plan["effects"]
         assert moved == "1 task of w1 will be replaced on other nodes"
@@ -108,82 +105,85 @@ def test_a_drain_counts_what_moves_apart_from_global_services() -> None:
     asyncio.run(script())
 
 
-def test_a_service_is_restarted_and_removed_as_a_whole() -> None:
-    async def script(cluster: Cluster) -> None:
-        plan = await both(cluster, "restart-service", ref="web", at=" --context lab")
+def test_a_service_is_restarted_and_removed_as_a_whole(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        plan = await both(sdk, "restart-service", ref="web", at=" --context lab")
         assert plan["command"] == "skep service restart web --context lab"
-        assert (await cluster.services.get("web")).service.spec.task.force_update == 1
-        plan = await both(cluster, "remove", ref="web")
+        assert (await sdk.services.get("web")).service.spec.task.force_update == 1
+        plan = await both(sdk, "remove", ref="web")
         assert (plan["command"], plan["is_dangerous"]) == ("skep service rm web", True)
-        assert not await cluster.services.list()
+        assert not await sdk.services.list()
 
-    run(script)
+    run(cluster, script)
 
 
 @pytest.mark.parametrize("is_secret", [False, True])
-def test_configs_and_secrets_are_created_and_removed(*, is_secret: bool) -> None:
-    async def script(cluster: Cluster) -> None:
+def test_configs_and_secrets_are_created_and_removed(
+    cluster: InProcessCluster, *, is_secret: bool
+) -> None:
+    async def script(sdk: Cluster) -> None:
         kind = "secret" if is_secret else "config"
         given = {"is_secret": is_secret}
-        plan = await both(cluster, "create-file", name="key", data="open sesame", **given)
+        plan = await both(sdk, "create-file", name="key", data="open sesame", **given)
         assert plan["command"] == f"skep {kind} create key -"
         assert "sesame" not in str(plan)
-        of = cluster.secrets if is_secret else cluster.configs
+        of = sdk.secrets if is_secret else sdk.configs
         assert len(await of.list()) == 1
-        plan = await both(cluster, "remove-file", ref="key", **given)
+        plan = await both(sdk, "remove-file", ref="key", **given)
         assert plan["command"] == f"skep {kind} rm key"
         assert not await of.list()
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_stack_is_removed_with_all_that_it_has() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_a_stack_is_removed_with_all_that_it_has(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
         file = "name: bank\nservices: {web: {command: sleep 9}}"
-        await both(cluster, "deploy", file=file)
-        plan = await both(cluster, "remove-stack", ref="bank")
+        await both(sdk, "deploy", file=file)
+        plan = await both(sdk, "remove-stack", ref="bank")
         assert plan["effects"][1] == "all tasks of bank_web stop"
-        assert [view.service.name for view in await cluster.services.list()] == ["web"]
+        assert [view.service.name for view in await sdk.services.list()] == ["web"]
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_drain_names_running_jobs_and_can_stop_them() -> None:
+def test_a_drain_names_running_jobs_and_can_stop_them(cluster: InProcessCluster) -> None:
+    def left_s() -> float:
+        return ((cluster.node("w1").jobs_end_ns or 0) - cluster.wall_ns()) / SECOND_NS
+
     async def script() -> None:
-        world = fake.env()
-        control = world.transport.control
-        control.jobs.exit_code = None
-        cluster = client.connect(fake.ADDRESSES, env=world)
-        await cluster.services.create(replace(SPEC, name="sums", mode=ServiceMode.REPLICATED_JOB))
-        plan = await both(cluster, "availability", ref="w1", availability="drain")
+        cluster.agents.script("sums", Run())
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(replace(SPEC, name="sums", mode=ServiceMode.REPLICATED_JOB))
+        plan = await both(sdk, "availability", ref="w1", availability="drain")
         assert plan["effects"][1] == "running jobs may take up to 60 min to end: sums.0"
-        assert control.nodes["w1-id"].jobs_end_ns == 3600 * SECOND_NS
+        assert left_s() == pytest.approx(3600, abs=1)
         now = {"availability": "drain", "job_deadline": 0}
-        plan = await both(cluster, "availability", ref="w1", **now)
+        plan = await both(sdk, "availability", ref="w1", **now)
         assert plan["effects"][1] == "running jobs stop now, and begin again: sums.0"
         assert plan["command"] == "skep node update w1 --availability drain --job-deadline 0"
-        assert control.nodes["w1-id"].jobs_end_ns == 0
+        assert left_s() == pytest.approx(0, abs=1)
 
     asyncio.run(script())
 
 
-def test_going_back_names_the_revision() -> None:
-    async def script(cluster: Cluster) -> None:
-        await both(cluster, "edit", ref="web", image="shop:2", env="")
-        plan = await both(cluster, "rollback", ref="web", revision=1)
+def test_going_back_names_the_revision(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        await both(sdk, "edit", ref="web", image="shop:2", env="")
+        plan = await both(sdk, "rollback", ref="web", revision=1)
         assert "revision 1 (shop:1)" in plan["effects"][0]
         assert plan["command"] == "skep service rollback web --to 1"
-        assert (await cluster.services.get("web")).service.spec.task.run.image == "shop:1"
+        assert (await sdk.services.get("web")).service.spec.task.run.image == "shop:1"
 
-    run(script)
+    run(cluster, script)
 
 
-def test_only_what_is_paused_can_be_resumed() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_only_what_is_paused_can_be_resumed(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
         with pytest.raises(Wrong, match="isn't paused"):
-            await change(cluster, "resume", {"ref": "web"})
+            await change(sdk, "resume", {"ref": "web"})
 
-    run(script)
+    run(cluster, script)
 
 
 def test_each_change_has_the_least_role_that_may_make_its_call() -> None:
@@ -205,29 +205,24 @@ def test_each_change_has_the_least_role_that_may_make_its_call() -> None:
         assert LEAST_ROLES[name] is least, name
 
 
-def test_the_page_shows_what_managers_allow() -> None:
-    async def script(cluster: Cluster, people: FakePeople) -> None:
-        await both(cluster, "edit", ref="web", image="shop:2", env="")
-        story = await reads.service(cluster, {"ref": "web"})
+def test_the_page_shows_what_managers_allow(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        await both(sdk, "edit", ref="web", image="shop:2", env="")
+        story = await reads.service(sdk, {"ref": "web"})
         every = "output scale resume pause start restart restart-service remove edit rollback"
         assert story.may == tuple(every.split())
         assert [each.can_return for each in story.revisions] == [False, True]
         assert all(task.has_terminal for task in story.tasks if task.look == "running")
-        people.rights = Rights(can_read_output=True, revisions=(1,))
-        story = await reads.service(cluster, {"ref": "web"})
+        cluster.transport.respond("GetRights", Rights(can_read_output=True, revisions=(1,)))
+        story = await reads.service(sdk, {"ref": "web"})
         assert story.may == tuple(every.replace(" edit", "").split())
         assert not any(task.has_terminal for task in story.tasks)
-        people.rights = Rights(refusal="anna is limited to the stacks shop*")
-        assert (await reads.service(cluster, {"ref": "web"})).may == ()
+        cluster.transport.respond(
+            "GetRights", Rights(refusal="anna is limited to the stacks shop*")
+        )
+        assert (await reads.service(sdk, {"ref": "web"})).may == ()
         file = "name: bank\nservices: {web: {command: sleep 9}}"
         with pytest.raises(Wrong, match="anna is limited"):
-            await change(cluster, "deploy", {"file": file})
+            await change(sdk, "deploy", {"file": file})
 
-    control = fake.FakeControl()
-    cluster = client.connect(fake.ADDRESSES, env=fake.env(control))
-
-    async def go() -> None:
-        await cluster.services.create(SPEC)
-        await script(cluster, control.people)
-
-    asyncio.run(go())
+    run(cluster, script)

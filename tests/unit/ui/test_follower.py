@@ -8,38 +8,32 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from skep import client
+from skep.client import Cluster
 from skep.domain.base import replace
-from skep.domain.messages.control import WatchAction, WatchEvent
-from skep.domain.rows.states import TaskState
+from skep.domain.messages.control import WatchEvent
+from skep.domain.messages.history import GetHistoryRequest, GetHistoryResponse
 from skep.domain.spec.service import RunSpec, ServiceSpec, TaskSpec
 from skep.ui.follower import BATCHES_WAITING, Follower, Viewer
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES, InProcessCluster
+from tests.support.inprocess.usage import constant_usage
 
 SPEC = ServiceSpec(name="web", task=TaskSpec(run=RunSpec(command=("x",))))
 
 
-def run(script: Callable[[fake.FakeControl, Follower, Viewer], Awaitable[None]]) -> None:
+def run(cluster: InProcessCluster, script: Callable[[Cluster, Viewer], Awaitable[None]]) -> None:
     """Run a script with a viewer of a cluster that has one service."""
 
     async def go() -> None:
-        control = fake.FakeControl()
-        control.create(SPEC)
-        env = fake.env(control)
-        follower = Follower(client.connect(fake.ADDRESSES, env=env), env, "test")
+        sdk = client.connect(ADDRESSES, env=cluster.env)
+        await sdk.services.create(SPEC)
+        follower = Follower(sdk, cluster.env, "test")
         viewer = follower.join()
         try:
-            await script(control, follower, viewer)
+            await script(sdk, viewer)
         finally:
             await follower.close()
 
     asyncio.run(go())
-
-
-async def watch_of(control: fake.FakeControl) -> fake.FakeStream:
-    """The stream of changes, once it is open."""
-    for _ in iter(lambda: bool(control.streams), True):
-        await asyncio.sleep(0)
-    return control.streams[-1]
 
 
 async def batch_with(viewer: Viewer, document_id: str) -> dict[str, Any]:
@@ -51,29 +45,28 @@ async def batch_with(viewer: Viewer, document_id: str) -> dict[str, Any]:
                 return found
 
 
-def test_a_change_follows_the_whole_state() -> None:
-    async def script(control: fake.FakeControl, _: Follower, viewer: Viewer) -> None:
+def test_a_change_follows_the_whole_state(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster, viewer: Viewer) -> None:
         whole = json.loads(await viewer.next())
         assert whole["is_whole"]
         assert {"web", "w1", "m1"} <= {each.get("name") for each in whole["put"]}
-        (task,) = control.tasks.values()
-        status = replace(task.status, state=TaskState.RUNNING, is_healthy=False)
-        changed = control.stamped(replace(task, status=status))
-        event = WatchEvent(version=changed.version, action=WatchAction.UPDATE, task=changed)
-        control.send(await watch_of(control), event)
+        task = cluster.report(cluster.task("web.1"), is_healthy=False)
         assert (await batch_with(viewer, task.id))["look"] == "unhealthy"
 
-    run(script)
+    run(cluster, script)
 
 
-def test_lost_changes_are_read_again() -> None:
-    async def script(control: fake.FakeControl, _: Follower, viewer: Viewer) -> None:
+def test_lost_changes_are_read_again(cluster: InProcessCluster) -> None:
+    cluster.transport.stub("Watch")
+
+    async def script(sdk: Cluster, viewer: Viewer) -> None:
         await viewer.next()
-        late = control.create(replace(SPEC, name="late"))
-        control.send(await watch_of(control), WatchEvent(version=control.version, is_resync=True))
+        late = await sdk.services.create(replace(SPEC, name="late"))
+        stream = await cluster.transport.stream(0)
+        stream.inject(WatchEvent(version=cluster.version, is_resync=True))
         assert (await batch_with(viewer, late.id))["name"] == "late"
 
-    run(script)
+    run(cluster, script)
 
 
 def test_a_slow_viewer_gets_the_whole_state_again() -> None:
@@ -90,9 +83,14 @@ def test_a_slow_viewer_gets_the_whole_state_again() -> None:
     asyncio.run(go())
 
 
-def test_usage_is_read_from_the_time_series() -> None:
-    async def script(control: fake.FakeControl, follower: Follower, viewer: Viewer) -> None:
-        (service,) = control.services.values()
+def test_usage_is_read_from_the_time_series(cluster: InProcessCluster) -> None:
+    def usage(request: GetHistoryRequest) -> GetHistoryResponse:
+        return constant_usage(request, 1.5, "web")
+
+    cluster.transport.intercept("GetHistory", usage)
+
+    async def script(sdk: Cluster, viewer: Viewer) -> None:
+        service = cluster.service("web")
         assert (await batch_with(viewer, f"{service.id}/figures"))["cpu"] == 1.5
 
-    run(script)
+    run(cluster, script)

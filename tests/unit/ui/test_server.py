@@ -20,7 +20,7 @@ from skep.ui.adapters import terminals
 from skep.ui.adapters.server import SUBPROTOCOL, Server
 from skep.ui.follower import Follower
 from skep.ui.users import User
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 TOKEN, KEY = "a-token", "a-key"
 SPEC = ServiceSpec(name="web", replicas=2, task=TaskSpec(run=RunSpec(command=("x",))))
@@ -32,8 +32,8 @@ class Door:
     command = "skep ui"
     at = " --context lab"
 
-    def __init__(self, cluster: Cluster, role: UserRole) -> None:
-        self._cluster = cluster
+    def __init__(self, sdk: Cluster, role: UserRole) -> None:
+        self._cluster = sdk
         self._role = role
 
     async def log_in(self, token: str, port: int) -> str | None:
@@ -75,17 +75,18 @@ class Page:
 
 
 def run(
+    cluster: InProcessCluster,
     script: Callable[[Page], Awaitable[None]],
     role: UserRole = UserRole.ADMIN,
 ) -> None:
     """Run a script against a server."""
 
     async def go() -> None:
-        env = fake.env()
-        cluster = client.connect(fake.ADDRESSES, env=env)
-        await cluster.services.create(SPEC)
-        follower = Follower(cluster, env, "test")
-        server = Server(env, lambda _: nullcontext(follower), Door(cluster, role))
+        env = cluster.env
+        sdk = client.connect(ADDRESSES, env=env)
+        await sdk.services.create(SPEC)
+        follower = Follower(sdk, env, "test")
+        server = Server(env, lambda _: nullcontext(follower), Door(sdk, role))
         sock = socket.socket()
         sock.bind(("127.0.0.1", 0))
         base = f"http://127.0.0.1:{sock.getsockname()[1]}"
@@ -99,7 +100,7 @@ def run(
     asyncio.run(go())
 
 
-def test_nothing_is_shown_before_the_login() -> None:
+def test_nothing_is_shown_before_the_login(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         assert (await page.get("/service/web"))[0] == 200  # The page itself has no content.
         assert (await page.get("/ask/service?ref=web"))[0] == 401
@@ -109,10 +110,10 @@ def test_nothing_is_shown_before_the_login() -> None:
         await page.log_in()
         assert (await page.get("/ask/service?ref=web"))[0] == 200
 
-    run(script)
+    run(cluster, script)
 
 
-def test_keys_and_tokens_that_are_no_text_are_wrong() -> None:
+def test_keys_and_tokens_that_are_no_text_are_wrong(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         assert (await page.post("/login", {"token": "\ud800"}))[0] in (400, 401)
         port = int(page.base.rpartition(":")[2])
@@ -122,10 +123,10 @@ def test_keys_and_tokens_that_are_no_text_are_wrong() -> None:
         assert await reader.readline() == b"HTTP/1.1 401 Unauthorized\r\n"
         writer.close()
 
-    run(script)
+    run(cluster, script)
 
 
-def test_other_sites_are_refused_even_with_the_key() -> None:
+def test_other_sites_are_refused_even_with_the_key(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         given = {"ref": "web", "replicas": 9, "is_confirmed": True}
@@ -135,10 +136,10 @@ def test_other_sites_are_refused_even_with_the_key() -> None:
         assert (await page.get("/me", Host="evil.example"))[0] == 403
         assert '"replicas":2' in (await page.get("/ask/service?ref=web"))[1]
 
-    run(script)
+    run(cluster, script)
 
 
-def test_browsers_send_nothing_that_logs_in_by_themselves() -> None:
+def test_browsers_send_nothing_that_logs_in_by_themselves(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         headers = {"Origin": page.base}
         login = {"token": TOKEN}
@@ -147,10 +148,10 @@ def test_browsers_send_nothing_that_logs_in_by_themselves() -> None:
             assert "Set-Cookie" not in answer.headers
         assert (await page.get("/me"))[0] == 401
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_websocket_is_opened_with_the_key() -> None:
+def test_a_websocket_is_opened_with_the_key(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         protocols = (SUBPROTOCOL, page.key)
@@ -160,10 +161,10 @@ def test_a_websocket_is_opened_with_the_key() -> None:
             assert '"user":"anna"' in await live.receive_str()
             assert '"is_whole":true' in await live.receive_str()
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_change_is_explained_before_it_is_made() -> None:
+def test_a_change_is_explained_before_it_is_made(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         given = {"ref": "web", "replicas": 3}
@@ -174,21 +175,23 @@ def test_a_change_is_explained_before_it_is_made() -> None:
         assert (await page.post("/do/scale", {**given, "is_confirmed": True}))[0] == 200
         assert '"replicas":3' in (await page.get("/ask/service?ref=web"))[1]
 
-    run(script)
+    run(cluster, script)
 
 
 @pytest.mark.parametrize(
     ("role", "may"), [(UserRole.VIEWER, False), (UserRole.DEPLOYER, True), (UserRole.ADMIN, True)]
 )
-def test_the_page_knows_what_its_user_may_do(role: UserRole, *, may: bool) -> None:
+def test_the_page_knows_what_its_user_may_do(
+    cluster: InProcessCluster, role: UserRole, *, may: bool
+) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         assert ("deploy" in (await page.get("/me"))[1]) is may
 
-    run(script, role)
+    run(cluster, script, role)
 
 
-def test_wrong_requests_are_answered_in_words() -> None:
+def test_wrong_requests_are_answered_in_words(cluster: InProcessCluster) -> None:
     async def script(page: Page) -> None:
         await page.log_in()
         assert (await page.get("/ask/service?ref=nothing"))[0] == 404
@@ -198,7 +201,7 @@ def test_wrong_requests_are_answered_in_words() -> None:
         assert (await page.post("/do/scale", {"ref": "web", "replicas": "x"}))[0] == 400
         assert (await page.post("/do/scale", []))[0] == 400
 
-    run(script)
+    run(cluster, script)
 
 
 def test_a_clone_has_the_files_for_terminals() -> None:

@@ -12,13 +12,15 @@ import pytest
 
 from skep import client
 from skep.client import Cluster
+from skep.domain.base import replace
+from skep.domain.rows.nodes import Node
 from skep.domain.spec.service import DOCKER, PROCESS
 from skep.ui import reads
 from skep.ui.adapters.server import PAGE
 from skep.ui.calls import Problem, Wrong
 from skep.ui.changes import change
 from skep.ui.stacks import read, write
-from tests.unit.client import fake
+from tests.support.inprocess import ADDRESSES, InProcessCluster
 
 WEB = """\
 name: shop
@@ -103,67 +105,70 @@ def test_a_written_file_means_the_same_and_has_texts_line_by_line() -> None:
     assert read({"file": written}, PROCESS)[0].spec == stack.spec
 
 
-def run(script: Callable[[Cluster], Awaitable[None]]) -> None:
+def run(cluster: InProcessCluster, script: Callable[[Cluster], Awaitable[None]]) -> None:
     async def go() -> None:
-        async with client.connect(fake.ADDRESSES, env=fake.env()) as cluster:
-            await script(cluster)
+        async with client.connect(ADDRESSES, env=cluster.env) as sdk:
+            await script(sdk)
 
     asyncio.run(go())
 
 
-async def plan(cluster: Cluster, of: dict[str, object]) -> tuple[Any, list[tuple[str, str, Any]]]:
-    found: Any = await change(cluster, "deploy", of)
+async def plan(sdk: Cluster, of: dict[str, object]) -> tuple[Any, list[tuple[str, str, Any]]]:
+    found: Any = await change(sdk, "deploy", of)
     services = [(each.name, each.what, each.lines) for each in found["details"]["services"]]
     return found, services
 
 
-def test_a_deployment_is_compared_with_what_runs() -> None:
-    async def script(cluster: Cluster) -> None:
-        found, services = await plan(cluster, given())
+def test_a_deployment_is_compared_with_what_runs(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        found, services = await plan(sdk, given())
         assert services == [("shop_web", "new", ())]
         assert found["command"] == "skep stack deploy -c stack.yml shop"
-        await change(cluster, "deploy", given(is_confirmed=True))
-        found, services = await plan(cluster, given())
+        await change(sdk, "deploy", given(is_confirmed=True))
+        found, services = await plan(sdk, given())
         assert services == [("shop_web", "unchanged", ())]
         assert found["effects"] == ("no service will change",)
         changed = WEB.replace("80", "81").replace("replicas: 2", "replicas: 3")
-        _, services = await plan(cluster, given(changed, rules="b"))
+        _, services = await plan(sdk, given(changed, rules="b"))
         [(_, what, lines)] = services
         assert what == "changed"
         assert "- command: serve --port 80" in lines
         assert "+ deploy.replicas: 3" in lines
         assert any("with new content" in line for line in lines)
 
-    run(script)
+    run(cluster, script)
 
 
-def test_images_need_a_node_that_runs_containers() -> None:
-    async def script(cluster: Cluster) -> None:
+def test_images_need_a_node_that_runs_containers(cluster: InProcessCluster) -> None:
+    for node in cluster.all(Node):
+        cluster.put(node, description=replace(node.description, engines=("process",)))
+
+    async def script(sdk: Cluster) -> None:
         text = "name: a\nservices: {b: {image: busybox, command: id}}\n"
         with pytest.raises(Wrong) as caught:
-            await plan(cluster, {"file": text})
+            await plan(sdk, {"file": text})
         (problem,) = caught.value.problems
         assert (problem.line, problem.column) == (2, 23)
         assert "no node has one" in problem.text
 
-    run(script)
+    run(cluster, script)
 
 
-def test_services_that_the_file_no_longer_has_are_named() -> None:
-    async def script(cluster: Cluster) -> None:
-        await change(cluster, "deploy", given(is_confirmed=True))
+def test_services_that_the_file_no_longer_has_are_named(cluster: InProcessCluster) -> None:
+    async def script(sdk: Cluster) -> None:
+        await change(sdk, "deploy", given(is_confirmed=True))
         other = "name: shop\nservices: {api: {command: x}}\n"
-        found, services = await plan(cluster, {"file": other})
+        found, services = await plan(sdk, {"file": other})
         assert [each[:2] for each in services] == [("shop_api", "new"), ("shop_web", "kept")]
         assert not found["is_dangerous"]
-        found, services = await plan(cluster, {"file": other, "is_prune": True})
+        found, services = await plan(sdk, {"file": other, "is_prune": True})
         assert services[1][1] == "removed"
         assert found["is_dangerous"]
 
-    run(script)
+    run(cluster, script)
 
 
-def test_a_stack_goes_back_as_a_whole() -> None:
+def test_a_stack_goes_back_as_a_whole(cluster: InProcessCluster) -> None:
     text = """\
 name: shop
 services:
@@ -172,17 +177,18 @@ services:
 configs: {note: {content: a}}
 """
 
-    async def script(cluster: Cluster) -> None:
-        await change(cluster, "deploy", {"file": text, "is_confirmed": True})
+    async def script(sdk: Cluster) -> None:
+        await change(sdk, "deploy", {"file": text, "is_confirmed": True})
         later = text.replace("serve", "crash").replace("db", "api")
-        await change(cluster, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
-        page = await reads.stack(cluster, {"ref": "shop"})
+        await change(sdk, "deploy", {"file": later, "is_prune": True, "is_confirmed": True})
+        await sdk.stacks.wait("shop", timeout_s=60)
+        page = await reads.stack(sdk, {"ref": "shop"})
         assert (page.revision, page.can_deploy, page.story.is_well) == (2, True, True)
         assert [(each.number, each.what, each.can_return) for each in page.revisions] == [
             (2, "shop_web: command; shop_api added; shop_db removed", False),
             (1, "", True),
         ]
-        found: Any = await change(cluster, "rollback-stack", {"ref": "shop", "revision": 1})
+        found: Any = await change(sdk, "rollback-stack", {"ref": "shop", "revision": 1})
         assert found["command"] == "skep stack rollback shop --to 1"
         assert found["is_dangerous"]
         assert found["effects"] == (
@@ -194,10 +200,11 @@ configs: {note: {content: a}}
             "- command: crash",
             "+ command: serve",
         )
-        await change(cluster, "rollback-stack", {"ref": "shop", "is_confirmed": True})
-        names = [view.service.name for view in await cluster.services.list()]
+        await change(sdk, "rollback-stack", {"ref": "shop", "is_confirmed": True})
+        await sdk.stacks.wait("shop", timeout_s=60)
+        names = [view.service.name for view in await sdk.services.list()]
         assert names == ["shop_db", "shop_web"]
         with pytest.raises(Wrong, match="revision 9 isn't kept; there are 3, 2, 1"):
-            await change(cluster, "rollback-stack", {"ref": "shop", "revision": 9})
+            await change(sdk, "rollback-stack", {"ref": "shop", "revision": 9})
 
-    run(script)
+    run(cluster, script)
