@@ -1,8 +1,8 @@
 """The manager process: `python -m skep.manager.main --config FILE`.
 
-SIGTERM and SIGINT hand leadership over and end the process; tasks are left running. The exit code
-is 0 after a signal, 1 after an error that a restart of the process may mend, 2 for a wrong
-configuration, a database that can't be used, or a manager that was removed from its cluster.
+On SIGTERM or SIGINT, the manager transfers leadership and exits, leaving tasks running. The exit
+code is 0 after a signal, 1 after an error that a restart may fix, and 2 if the configuration is
+invalid, the database is unusable, or the manager was removed from its cluster.
 """
 
 from __future__ import annotations
@@ -69,18 +69,18 @@ from skep.runtime.sandbox import ProcessSandbox
 
 log = logging.getLogger("skep.manager")
 
-# More than connections come in within the time that a handshake may take.
+# More than the number of connections that can arrive within the handshake timeout.
 FILES = 65_536
-# A clean stop has this long to hand leadership over and to sync.
+# Time allowed for a graceful shutdown to transfer leadership and sync the journal.
 STOP_DEADLINE_S = 5.0
 
 
-# In the data folder.
+# Relative to the data directory.
 HISTORY_FILE = "history.db"
 
 
 class PeerFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One of the other managers."""
+    """A peer manager in manager.json."""
 
     raft: str
     control: str
@@ -89,12 +89,10 @@ class PeerFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """manager.json. `peers` are the other managers that a new database is founded with, by Raft id;
-    one that `joins` an existing cluster founds none. `address_pools`, `subnet_prefix` and
-    `default_engine` are settings of a new cluster. `identity` is a folder, see
-    `skep.identity.adapters.credentials`. With `listen` (an IP) the manager binds that instead of
-    the addresses in `control` and `raft`, by which others reach it. `is_local`: see
-    `ManagerConfig`."""
+    """The contents of manager.json.
+
+    `address_pools`, `subnet_prefix`, and `default_engine` apply only to a new cluster.
+    """
 
     name: str
     node_id: str
@@ -104,11 +102,16 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     raft: str
     metrics: str
     peers: dict[str, PeerFile]
+    """The other initial members of a new database, by Raft ID."""
     joins: bool = False
+    """Whether this manager joins an existing cluster instead of initializing a database."""
     is_local: bool = False
+    """Whether the whole cluster is on one machine; see `ManagerConfig`."""
     listen: str = ""
+    """IP address to bind instead of the advertised addresses in `control` and `raft`."""
     data_dir: str
     identity: str
+    """Directory with the manager's identity; see `skep.identity.adapters.credentials`."""
     block: int
     address_pools: tuple[str, ...] = ()
     default_engine: str = PROCESS
@@ -116,7 +119,7 @@ class ConfigFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 def main() -> None:
-    """Run until a signal or an error ends the process."""
+    """Run the manager until it receives a signal or fails."""
     parser = argparse.ArgumentParser(prog="skep-manager", description=__doc__)
     parser.add_argument("--config", required=True, type=Path, help="manager.json")
     arguments = parser.parse_args()
@@ -127,7 +130,7 @@ def main() -> None:
         check_address_pools(config.address_pools, config.subnet_prefix)
         if config.default_engine not in ENGINES:
             raise Rejected(
-                f"default_engine: there is no {config.default_engine!r}; there are "
+                f"default_engine: unknown engine {config.default_engine!r}; must be one of: "
                 f"{', '.join(ENGINES)}"
             )
         disk = RealDisk(Path(config.data_dir))
@@ -144,45 +147,50 @@ def main() -> None:
 
 
 def _allow_connections() -> None:
-    """Allow many open files: connections of strangers last until their handshake fails, and must
-    not take the files that the database needs."""
+    """Raise the open file limit.
+
+    Unauthenticated connections stay open until their handshake fails, and must not use up the file
+    descriptors that the database needs.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = FILES if hard == resource.RLIM_INFINITY else min(FILES, hard)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, wanted), hard))
+    desired = FILES if hard == resource.RLIM_INFINITY else min(FILES, hard)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, desired), hard))
 
 
-# New objects between two collections. After 700, the default, most of a large update's are still in
-# use, so that all objects were looked through every ten seconds: 0.1 s for 30,000 tasks.
+# Allocations between garbage collections. With the default of 700, most objects of a large update
+# are still live at each collection, which caused a full collection every ten seconds (0.1 s for
+# 30,000 tasks).
 COLLECT_AFTER = 20_000
 
-# A frame between managers may have the largest message that clients can send or receive.
+# A frame between managers may contain the largest message that a client can send or receive.
 LINK_FRAME_BYTES = 2 * MESSAGE_LIMIT_BYTES
 
-# To start again would change nothing.
+# Errors that a restart would not fix.
 LASTING = (RemovedFromCluster, LogBroken, StateFailed)
 
 
 async def _run(config: ConfigFile, disk: RealDisk) -> int:
     read_all_events()
-    ended: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+    exit_code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
 
     def fatal(error: BaseException) -> None:
-        log.critical("manager=%s ends why=%s", config.name, error, exc_info=error)
-        if not ended.done():
-            ended.set_result(2 if isinstance(error, LASTING) else 1)
+        log.critical("manager=%s exiting why=%s", config.name, error, exc_info=error)
+        if not exit_code.done():
+            exit_code.set_result(2 if isinstance(error, LASTING) else 1)
 
     def stop() -> None:
-        if not ended.done():
-            ended.set_result(0)
+        if not exit_code.done():
+            exit_code.set_result(0)
 
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop)
-    keys, is_served = KeyStore(disk, random.SystemRandom()), False
+    keys, is_serving_metrics = KeyStore(disk, random.SystemRandom()), False
     if keys.is_locked:
-        # So is the private key of its identity: beyond loopback nothing can be shown yet.
-        is_served = telemetry.serve(config.metrics, None)
-        if not await _unlocked(config, keys, ended):
-            return await ended
+        # The identity's private key is locked too, so metrics can only be served on loopback for
+        # now.
+        is_serving_metrics = telemetry.serve(config.metrics, None)
+        if not await _unlocked(config, keys, exit_code):
+            return await exit_code
     await keys.open()
     identity, secret = Path(config.identity), keys.identity_secret
     credentials = Credentials(identity, partial(readable_key, secret=secret))
@@ -207,11 +215,11 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     env.spawn("identity/key", serve_key(credentials.folder, lambda: credentials.present.key))
     await node.start()
     docker_api = _serve_docker_api(env, node, config, credentials)
-    page = _serve_page(env, node, config, credentials)
+    web_ui = _serve_page(env, node, config, credentials)
     renewal = keep_manager_renewed(env, node.store, credentials, node.address)
     env.spawn("identity/renewal", renewal)
     metrics.register(node)
-    if not is_served:
+    if not is_serving_metrics:
         telemetry.serve(config.metrics, credentials)
     telemetry.watch_loop(env)
     telemetry.watch_certificate(credentials)
@@ -220,10 +228,10 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
     gc.freeze()
     gc.set_threshold(COLLECT_AFTER, 10, 10)
     log.info("manager=%s control=%s raft=%s", config.name, node.address, config.raft)
-    code = await ended
+    code = await exit_code
     try:
         async with asyncio.timeout(STOP_DEADLINE_S):
-            await page.close()
+            await web_ui.close()
             await docker_api.close()
             await node.stop()
     except TimeoutError:
@@ -234,8 +242,11 @@ async def _run(config: ConfigFile, disk: RealDisk) -> int:
 def _serve_docker_api(
     env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
 ) -> HttpServer:
-    """Answer Docker's clients on a unix socket, and by TLS. A manager does without a port that is
-    taken: its own work is more important."""
+    """Serve the Docker Engine API on a Unix socket and over TLS.
+
+    If the port is in use, log a warning and continue, because the manager's other work is more
+    important.
+    """
     node.gateway.try_logins_by(attempt_login)
     server = HttpServer(env, node.gateway.answer, credentials.identity)
     path = Path(config.data_dir) / DOCKER_SOCKET
@@ -246,14 +257,14 @@ def _serve_docker_api(
         server.listen_unix(path)
         server.listen_tls(listening, tls.context())
     except OSError as error:
-        log.warning("docker-api=%s not served why=%s", show_address(listening), error)
+        log.warning("docker-api=%s failed to listen why=%s", show_address(listening), error)
     return server
 
 
 def _serve_page(
     env: Env, node: ManagerNode, config: ConfigFile, credentials: Credentials
 ) -> PageListener:
-    """Serve the web page, as the API for Docker's clients: where the port is taken, not at all."""
+    """Serve the web UI. If the port is in use, log a warning and continue without it."""
     listener = PageListener(node.page(credentials.identity), credentials)
     advertised = parse_address(config.control)[0]
     listening = (config.listen or advertised, PAGE_PORT)
@@ -267,30 +278,30 @@ def _serve_page(
     try:
         listener.listen(listening, tls)
     except OSError as error:
-        log.warning("page=%s not served why=%s", show_address(listening), error)
+        log.warning("page=%s failed to listen why=%s", show_address(listening), error)
     return listener
 
 
 def _hosts(config: ConfigFile) -> tuple[str, ...]:
-    """The names by which clients may call this manager."""
+    """Return the hostnames and addresses at which clients may reach this manager."""
     return (parse_address(config.control)[0], config.name, "localhost", "127.0.0.1")
 
 
 async def _unlocked(config: ConfigFile, keys: KeyStore, ended: asyncio.Future[int]) -> bool:
-    """Wait for the unlock key. Returns False if the process is to end before it comes."""
+    """Wait for the unlock key. Return False if the process must exit before it arrives."""
     log.warning(
-        "manager=%s is locked and takes part in nothing: run 'skep unlock' on this machine, with "
-        "the unlock key %s",
+        "manager=%s is locked and inactive: run 'skep unlock' on this machine with the unlock key "
+        "%s",
         config.name,
         keys.lock,
     )
     metrics.LOCKED.set(1)
-    waiting = asyncio.ensure_future(unlocking.wait_for_key(Path(config.data_dir), keys))
-    await asyncio.wait((waiting, ended), return_when=asyncio.FIRST_COMPLETED)
-    if not waiting.done():
-        waiting.cancel()
+    unlock_task = asyncio.ensure_future(unlocking.wait_for_key(Path(config.data_dir), keys))
+    await asyncio.wait((unlock_task, ended), return_when=asyncio.FIRST_COMPLETED)
+    if not unlock_task.done():
+        unlock_task.cancel()
         return False
-    waiting.result()
+    unlock_task.result()
     metrics.LOCKED.set(0)
     log.info("manager=%s is unlocked", config.name)
     return True
@@ -314,8 +325,10 @@ def _manager_config(config: ConfigFile) -> ManagerConfig:
 
 
 def founding(config: ConfigFile) -> Members:
-    """The members that a database is founded with. A manager that joins gets the others from the
-    leader."""
+    """Return the Raft members with which a new database is initialized.
+
+    A joining manager lists only itself and learns the other members from the leader.
+    """
     me = Member(
         config.raft_id,
         config.raft,
@@ -326,11 +339,11 @@ def founding(config: ConfigFile) -> Members:
     )
     if config.joins:
         return Members((me,))
-    others = (
+    peers = (
         Member(int(raft_id), peer.raft, True, peer.node_id, peer.name, peer.control)
         for raft_id, peer in config.peers.items()
     )
-    return in_order((me, *others))
+    return in_order((me, *peers))
 
 
 if __name__ == "__main__":

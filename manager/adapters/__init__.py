@@ -1,1 +1,1 @@
-"""Adapters of a manager's machine: metrics, the files of its identity, and unlocking."""
+"""Host adapters for a manager: metrics, identity files, and unlocking."""

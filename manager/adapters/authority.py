@@ -1,7 +1,7 @@
-"""The certificate authority's way from this manager's disk into the database.
+"""Bootstrap of the certificate authority (CA) from disk into the database.
 
-The command that founds a cluster creates its authority, as a file beside the first managers'
-identity. The first leader writes it to the database, and the file is removed.
+The command that creates a cluster writes the CA to a file next to the first managers' identity. The
+first leader copies it into the database, and the file is then deleted.
 """
 
 from __future__ import annotations
@@ -19,12 +19,20 @@ FOUNDING = "authority.json"
 
 
 def write_founding_authority(identity: Path, authority: Authority) -> None:
-    """Write a new authority beside the identity in this folder. Raises OSError."""
+    """Write a new CA to an identity directory.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
     replace_file(identity / FOUNDING, msgspec.json.encode(authority))
 
 
 def read_founding_authority(identity: Path) -> Authority | None:
-    """The authority of a new cluster; None if there is no such file. Raises Rejected."""
+    """Return the CA of a new cluster, or None if the file does not exist.
+
+    Raises:
+        Rejected: The file is malformed.
+    """
     path = identity / FOUNDING
     try:
         return msgspec.json.decode(path.read_bytes(), type=Authority)
@@ -35,15 +43,18 @@ def read_founding_authority(identity: Path) -> Authority | None:
 
 
 def follow_authority(store: Store, cluster_id: str, credentials: Credentials) -> None:
-    """Show the authority's present certificates beside this manager's own."""
-    shown: Authority | None = None
+    """Keep this manager's certificate chain in sync with the CA in the store.
 
-    def look(_: object) -> None:
-        nonlocal shown
+    The bootstrap CA file is deleted once the store contains the CA.
+    """
+    current: Authority | None = None
+
+    def on_change(_: object) -> None:
+        nonlocal current
         authority = store.tables.get(Authority, cluster_id)
-        if authority is not None and authority is not shown:
-            shown = authority
+        if authority is not None and authority is not current:
+            current = authority
             credentials.show_beside(authority.shown)
             (credentials.folder / FOUNDING).unlink(missing_ok=True)
 
-    store.subscribe(look, (Authority,))
+    store.subscribe(on_change, (Authority,))

@@ -1,4 +1,4 @@
-"""A manager's metrics, read when Prometheus asks."""
+"""Prometheus metrics of a manager, collected at scrape time."""
 
 from __future__ import annotations
 
@@ -23,18 +23,24 @@ _LATENCY_BUCKETS = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5
 _SCHEDULING_BUCKETS = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0)
 
 COMMIT = Histogram(
-    "skep_raft_commit_seconds", "From a proposal to its answer.", buckets=_LATENCY_BUCKETS
+    "skep_raft_commit_seconds",
+    "Time from a Raft proposal to its response.",
+    buckets=_LATENCY_BUCKETS,
 )
-FSYNC = Histogram("skep_raft_fsync_seconds", "One sync of the journal.", buckets=_LATENCY_BUCKETS)
+FSYNC = Histogram(
+    "skep_raft_fsync_seconds",
+    "Duration of one fsync of the Raft journal.",
+    buckets=_LATENCY_BUCKETS,
+)
 SCHEDULING = Histogram(
     "skep_scheduling_delay_seconds",
-    "From a task's creation to its running.",
+    "Time from task creation until the task is running.",
     buckets=_SCHEDULING_BUCKETS,
 )
 
 
 LOCKED = Gauge(
-    "skep_manager_locked", "1 while it waits for the unlock key, and takes part in nothing."
+    "skep_manager_locked", "1 while the manager is locked and waiting for the unlock key."
 )
 
 
@@ -42,58 +48,72 @@ _FAILED = (TaskState.FAILED, TaskState.REJECTED)
 
 
 class ManagerCollector(Collector):
-    """Metrics that are read from the manager's state."""
+    """A Prometheus collector for metrics derived from the manager's state."""
 
     def __init__(self, node: ManagerNode) -> None:
         self._node = node
         node.raft.stats.on_commit_s = COMMIT.observe
-        recent = node.raft.stats.on_fsync_s
+        previous_callback = node.raft.stats.on_fsync_s
 
-        def synced(seconds: float) -> None:
+        def on_fsync(seconds: float) -> None:
             FSYNC.observe(seconds)
-            recent(seconds)
+            previous_callback(seconds)
 
-        node.raft.stats.on_fsync_s = synced
+        node.raft.stats.on_fsync_s = on_fsync
         node.components.on_scheduled_s = SCHEDULING.observe
 
     def collect(self) -> Iterable[Metric]:
-        """See prometheus_client."""
+        """Yield the current value of every metric."""
         raft, components, tables = self._node.raft, self._node.components, self._node.store.tables
-        yield _gauge("skep_raft_is_leader", "1 on the leader.", float(raft.is_leader))
-        yield _gauge("skep_raft_term", "The present term.", raft.term)
-        yield _gauge("skep_raft_commit_index", "Entries committed.", raft.commit_index)
-        yield _gauge("skep_raft_applied_index", "Entries applied.", raft.applied_index)
-        yield _gauge("skep_raft_last_index", "Entries in the log.", raft.last_index)
+        yield _gauge(
+            "skep_raft_is_leader", "1 if this manager is the Raft leader.", float(raft.is_leader)
+        )
+        yield _gauge("skep_raft_term", "Current Raft term.", raft.term)
+        yield _gauge(
+            "skep_raft_commit_index", "Index of the last committed log entry.", raft.commit_index
+        )
+        yield _gauge(
+            "skep_raft_applied_index", "Index of the last applied log entry.", raft.applied_index
+        )
+        yield _gauge("skep_raft_last_index", "Index of the last entry in the log.", raft.last_index)
         free = raft.stats.disk_free_bytes
-        yield _gauge("skep_raft_disk_free_bytes", "Room left for the database.", free)
+        yield _gauge(
+            "skep_raft_disk_free_bytes", "Free disk space available to the database.", free
+        )
         window = self._node.store.window.size_bytes
-        yield _gauge("skep_watch_window_bytes", "Changes kept for watchers that resume.", window)
+        yield _gauge(
+            "skep_watch_window_bytes", "Size of the changes retained for resuming watches.", window
+        )
         tasks = GaugeMetricFamily("skep_tasks", "Tasks by observed state.", labels=["state"])
-        every, services = tuple(tables.all(Task)), tuple(tables.all(Service))
-        counts = Counter(task.status.state for task in every)
+        all_tasks, services = tuple(tables.all(Task)), tuple(tables.all(Service))
+        counts = Counter(task.status.state for task in all_tasks)
         for state in TaskState:
             tasks.add_metric([state.value], counts[state])
         yield tasks
         nodes = GaugeMetricFamily(
             "skep_nodes", "Nodes by role and state.", labels=["role", "state"]
         )
-        kinds = Counter((node.role.value, node.state.value) for node in tuple(tables.all(Node)))
-        for (role, state_name), count in sorted(kinds.items()):
+        node_counts = Counter(
+            (node.role.value, node.state.value) for node in tuple(tables.all(Node))
+        )
+        for (role, state_name), count in sorted(node_counts.items()):
             nodes.add_metric([role, state_name], count)
         yield nodes
-        yield from service_tasks(services, every)
+        yield from service_tasks(services, all_tasks)
         yield _last_runs(services)
         dispatcher = self._node.leader.dispatcher
         count = 0 if dispatcher is None else dispatcher.session_count
-        yield _gauge("skep_sessions", "Workers with a session here.", count)
-        followers = len(self._node.endpoints.progress())
-        yield _gauge("skep_netproxies", "Netproxies that follow this manager.", followers)
-        depth = GaugeMetricFamily("skep_actor_queue_depth", "Waiting messages.", labels=["actor"])
+        yield _gauge("skep_sessions", "Worker sessions connected to this manager.", count)
+        netproxy_count = len(self._node.endpoints.progress())
+        yield _gauge("skep_netproxies", "Netproxies connected to this manager.", netproxy_count)
+        depth = GaugeMetricFamily(
+            "skep_actor_queue_depth", "Messages queued in an actor's mailbox.", labels=["actor"]
+        )
         for mailbox in components.mailboxes:
             depth.add_metric([mailbox.name], len(mailbox))
         yield depth
         restarts = CounterMetricFamily(
-            "skep_actor_restarts", "Restarts in this term.", labels=["actor"]
+            "skep_actor_restarts", "Actor restarts in the current term.", labels=["actor"]
         )
         for name, times in components.restarts.items():
             restarts.add_metric([name], times)
@@ -101,32 +121,34 @@ class ManagerCollector(Collector):
 
 
 def service_tasks(services: Iterable[Service], tasks: Iterable[Task]) -> Iterable[Metric]:
-    """How many tasks each service should have and has, except jobs: fewer mean that it fails, or
-    has no place to run."""
-    newest: dict[tuple[str, int], Task] = {}
+    """Return gauges of the desired and running task counts of each service, excluding jobs.
+
+    A running count below the desired count means that tasks are failing or cannot be scheduled.
+    """
+    latest: dict[tuple[str, int], Task] = {}
     running: set[tuple[str, int]] = set()
-    kept = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
-    for task in sorted(kept, key=lambda task: task.created_ns):
+    retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
+    for task in sorted(retained, key=lambda task: task.created_ns):
         slot = (task.service_id, task.slot)
-        newest[slot] = task
-        # A slot that is handing over has two tasks, but counts once.
+        latest[slot] = task
+        # During a handover, a slot has two tasks but counts once.
         if is_running(task):
             running.add(slot)
-    # What has completed is replaced, if it is to run again.
-    running |= {slot for slot, task in newest.items() if task.status.state is TaskState.COMPLETE}
-    # Tasks on drained nodes were shut down, while those that were given up have failed.
+    # A completed task would have been replaced if it had to run again.
+    running |= {slot for slot, task in latest.items() if task.status.state is TaskState.COMPLETE}
+    # Tasks on drained nodes are shut down, whereas tasks that are no longer restarted have failed.
     slots = Counter(
         slot[0]
-        for slot, task in newest.items()
+        for slot, task in latest.items()
         if task.is_wanted or slot in running or task.status.state in _FAILED
     )
     up = Counter(service_id for service_id, _ in running)
     desired = GaugeMetricFamily(
-        "skep_service_tasks_desired", "Tasks that should run.", labels=["service"]
+        "skep_service_tasks_desired", "Desired number of tasks.", labels=["service"]
     )
-    present = GaugeMetricFamily(
+    running_gauge = GaugeMetricFamily(
         "skep_service_tasks_running",
-        "Tasks that run and are healthy, or have completed.",
+        "Tasks that are running and healthy, or have completed.",
         labels=["service"],
     )
     for service in services:
@@ -134,23 +156,25 @@ def service_tasks(services: Iterable[Service], tasks: Iterable[Task]) -> Iterabl
         if not spec.mode.is_job and not service.is_removing:
             count = slots[service.id] if spec.mode is ServiceMode.GLOBAL else spec.replicas
             desired.add_metric([service.name], count)
-            present.add_metric([service.name], up[service.id])
-    return desired, present
+            running_gauge.add_metric([service.name], up[service.id])
+    return desired, running_gauge
 
 
 def _last_runs(services: Iterable[Service]) -> GaugeMetricFamily:
-    """When jobs last ended, by outcome: it shows those that don't run, or fail."""
-    found = GaugeMetricFamily(
+    """Return a gauge of each job's last finish time by outcome, to detect stalled or failing
+    jobs.
+    """
+    gauge = GaugeMetricFamily(
         "skep_job_last_run_timestamp_seconds",
-        "When the newest run of a job that ended so has ended.",
+        "Finish time of the latest job run with the given final state.",
         labels=["service", "state"],
     )
     for service in services:
-        ended = {run.state: run.ended_ns for run in (service.job or JobStatus()).runs}
-        for state, ended_ns in ended.items():
+        finished_at = {run.state: run.ended_ns for run in (service.job or JobStatus()).runs}
+        for state, ended_ns in finished_at.items():
             if ended_ns is not None:
-                found.add_metric([service.name, state.value], ended_ns / 1e9)
-    return found
+                gauge.add_metric([service.name, state.value], ended_ns / 1e9)
+    return gauge
 
 
 def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
@@ -158,7 +182,7 @@ def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
 
 
 def register(node: ManagerNode) -> None:
-    """Add a manager's metrics to this process's registry."""
+    """Register a manager's metrics with the process-wide Prometheus registry."""
     REGISTRY.register(ManagerCollector(node))
 
 
@@ -167,12 +191,12 @@ SNAPSHOT_FILE = "snapshot"
 
 
 def database_bytes(data_dir: Path) -> tuple[int, int]:
-    """Bytes of the log and of the snapshot."""
+    """Return the on-disk sizes of the Raft log and of the snapshot, in bytes."""
     log = snapshot = 0
-    for folder, _, names in os.walk(data_dir / DATABASE_FOLDER):
+    for directory, _, names in os.walk(data_dir / DATABASE_FOLDER):
         for name in names:
             try:
-                size = os.stat(os.path.join(folder, name)).st_size
+                size = os.stat(os.path.join(directory, name)).st_size
             except FileNotFoundError:
                 continue
             if name == SNAPSHOT_FILE:

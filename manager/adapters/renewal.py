@@ -1,4 +1,4 @@
-"""Renews a manager's own identity."""
+"""Renewal of a manager's own certificate."""
 
 from __future__ import annotations
 
@@ -26,24 +26,25 @@ RENEW_DEADLINE_S = 10.0
 async def keep_manager_renewed(
     env: Env, store: Store, credentials: Credentials, control_address: str
 ) -> None:
-    """Renew the identity in time by a call, as all nodes do.
+    """Renew the manager's certificate before it expires, using the same RPC as other nodes.
 
-    An expired one is renewed from this manager's copy of the database: if all managers were off for
-    long, there is no leader to ask. Raft accepts expired certificates, so that the database is up.
+    An expired certificate is instead reissued from the local copy of the database, because there is
+    no leader to call after all managers have been down for a long time. Raft accepts expired
+    certificates, so the database is still available.
     """
     cluster_id = credentials.identity.cluster_id
     channel = env.transport.channel(control_address)
 
     async def renew() -> IssuedIdentity:
-        public = certificates.public_key(credentials.present.key)
+        public_key = certificates.public_key(credentials.present.key)
         if credentials.note.expires_ns > env.wall():
-            request = codec.encode(RenewRequest(public_key=public))
-            answer = await channel.call(f"{SERVICE}/Renew", request, deadline_s=RENEW_DEADLINE_S)
-            return codec.decode(IssuedIdentity, answer)
+            request = codec.encode(RenewRequest(public_key=public_key))
+            response = await channel.call(f"{SERVICE}/Renew", request, deadline_s=RENEW_DEADLINE_S)
+            return codec.decode(IssuedIdentity, response)
         authority = store.tables.get(Authority, cluster_id)
         if authority is None:
-            raise Rejected("it has expired, and the database isn't there yet")
-        issued = authorities.issue(authority, public, credentials.identity, env.wall())
+            raise Rejected("the certificate has expired and the database is not available yet")
+        issued = authorities.issue(authority, public_key, credentials.identity, env.wall())
         return replace(issued, authority_serial=0)
 
     def serial() -> int:
@@ -53,5 +54,5 @@ async def keep_manager_renewed(
     try:
         await keep_renewed(env, credentials, renew, serial)
     except CallError as error:
-        # Raft gets the same refusal, and ends the process.
-        log.warning("identity=%s given up why=%s", credentials.identity.uri, error)
+        # Raft receives the same rejection and terminates the process.
+        log.warning("identity=%s renewal abandoned why=%s", credentials.identity.uri, error)

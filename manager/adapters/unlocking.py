@@ -1,6 +1,6 @@
-"""A manager whose disk is locked waits for the unlock key at a unix socket in its data folder.
+"""The Unix socket in the data directory on which a locked manager receives its unlock key.
 
-One line is sent to it, and one comes back: "unlocked", or why not.
+The client sends the key as one line. The response is one line: "unlocked" or an error message.
 """
 
 from __future__ import annotations
@@ -21,14 +21,18 @@ _LINE_LIMIT_BYTES = 1024
 
 
 async def wait_for_key(folder: Path, keys: KeyStore) -> None:
-    """Return once the right key was sent. Raises OSError."""
+    """Serve the unlock socket until the correct key is received.
+
+    Raises:
+        OSError: The socket cannot be created.
+    """
     unlocked = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, TimeoutError, ValueError):
             async with asyncio.timeout(DEADLINE_S):
-                answer = _tried(keys, (await reader.readline()).decode())
-                writer.write(f"{answer}\n".encode())
+                response = _tried(keys, (await reader.readline()).decode())
+                writer.write(f"{response}\n".encode())
                 await writer.drain()
         writer.close()
         if not keys.is_locked:
@@ -54,20 +58,25 @@ def _tried(keys: KeyStore, line: str) -> str:
 
 
 def unlock(folder: Path, unlock_key: str) -> None:
-    """Send the key to the manager with this data folder. Raises Rejected for a wrong key, and
-    FileNotFoundError or ConnectionRefusedError if no manager waits for one."""
+    """Send the unlock key to the manager that uses a data directory.
+
+    Raises:
+        Rejected: The key is incorrect, or the manager exited before responding.
+        FileNotFoundError: The unlock socket does not exist.
+        ConnectionRefusedError: No manager is listening on the socket.
+    """
     with short_path(folder / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
         channel.settimeout(DEADLINE_S)
         channel.connect(path)
         channel.sendall(f"{unlock_key.strip()}\n".encode())
-        with channel.makefile(encoding="utf-8") as answers:
-            answer = answers.readline().strip()
-    if answer != UNLOCKED:
-        raise Rejected(answer or "the manager has ended meanwhile")
+        with channel.makefile(encoding="utf-8") as reader:
+            response = reader.readline().strip()
+    if response != UNLOCKED:
+        raise Rejected(response or "the manager exited before responding")
 
 
 def is_waiting(folder: Path) -> bool:
-    """Whether a manager with this data folder waits for the key."""
+    """Return whether the manager that uses a data directory is waiting for its unlock key."""
     try:
         with short_path(folder / SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
             channel.connect(path)

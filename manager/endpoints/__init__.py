@@ -1,1 +1,1 @@
-"""The endpoint stream, which netproxies follow from any manager."""
+"""The endpoint stream, which any manager can serve to netproxies."""

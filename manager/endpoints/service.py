@@ -1,6 +1,6 @@
-"""The endpoint streams of netproxies, which every manager serves from its own store.
+"""Endpoint streams for netproxies, served by every manager from its local store.
 
-`skep.manager.leader.status` reports to the leader which version each netproxy has applied.
+`skep.manager.leader.status` reports each netproxy's applied version to the leader.
 """
 
 from __future__ import annotations
@@ -44,32 +44,33 @@ log = logging.getLogger(__name__)
 
 METHOD = "skep.v1.Endpoints/Follow"
 
-# A follower is sent something at least this often, so that silence means a broken connection.
+# Maximum interval between messages to a subscriber, so that silence indicates a broken connection.
 SIGN_OF_LIFE_S = 2.0
 LOOK_PERIOD_S = 0.05
-# A change after a quiet moment travels at once, and those that come within this time after it
-# together: a cluster that is deploying something changes hundreds of times a second.
+# The first change after an idle period is sent immediately, and further changes within this
+# interval are batched. During a deployment, a cluster changes hundreds of times per second.
 COALESCE_S = 0.01
-# A netproxy answers a ping in milliseconds; a busy machine may take longer.
+# A netproxy normally responds to a ping within milliseconds, but a busy machine may take longer.
 PING_S = 4.0
-# A node has one stream, and for a few seconds also those of its earlier netproxies or of copies.
+# A node normally has one stream. Streams of its previous netproxies or of duplicates may linger for
+# a few seconds.
 NODE_STREAMS_LIMIT = 8
-# After a large frame, its stream is not read for a time that is proportional to its size.
+# After a large frame, reading from the stream pauses in proportion to the frame's size.
 LARGE_FRAME_BYTES = 16 * 1024
 READ_BYTES_PER_S = 1024**2
 ERROR_LOG_PERIOD_S = 1.0
 LOGGED_ERRORS_LIMIT = 3
 
-# The rows that netproxies' updates are made of.
+# Row types from which netproxy updates are built.
 _FOLLOWED = frozenset((Network, Node, Secret, Service, Task))
 
 FollowerKey = tuple[NodeId, str]
-"""The node's id and the instance id of its netproxy."""
+"""The node ID and the instance ID of the node's netproxy."""
 
 
 @dataclass
 class _Follower:
-    """One netproxy's stream."""
+    """The state of one netproxy's stream."""
 
     node_id: NodeId
     instance_id: str
@@ -92,27 +93,33 @@ class _Follower:
 
 
 class CommittedRows(Protocol):
-    """The part of `Store` that is read here. Tests and benchmarks have one without Raft."""
+    """The subset of `Store` used by the endpoint server. Tests and benchmarks implement it without
+    Raft.
+    """
 
     @property
     def tables(self) -> View:
-        """See `Store`."""
+        """The committed rows."""
 
     @property
     def version(self) -> int:
-        """See `Store`."""
+        """The version of the last applied commit."""
 
     @property
     def has_caught_up(self) -> bool:
-        """See `Store`."""
+        """Whether the store has caught up with a leader since this manager started."""
 
     def subscribe(self, callback: Callable[[list[Change]], None]) -> object:
-        """See `Store`."""
+        """Register a callback that receives the changes of each commit."""
 
 
 class EndpointServer:
-    """Serves the endpoint stream. `on_progress` is called when a netproxy has applied another
-    version."""
+    """The server of the endpoint stream.
+
+    Attributes:
+        on_progress: Called when a netproxy's applied version or errors change, or when it
+            disconnects.
+    """
 
     def __init__(self, env: Env, store: CommittedRows, cluster_id: ClusterId) -> None:
         self._env = env
@@ -131,12 +138,12 @@ class EndpointServer:
         self.on_progress: Callable[[], None] = lambda: None
 
     def start(self) -> None:
-        """Follow the store from its present state."""
+        """Start watching the store from its current state."""
         self._reset()
         self._store.subscribe(self._changed)
 
     def restored(self) -> None:
-        """The store was replaced by a snapshot."""
+        """Rebuild the feed after the store was replaced by a snapshot."""
         self._reset()
         self._wake_all()
 
@@ -146,22 +153,22 @@ class EndpointServer:
         self._lost = _lost_nodes(self._store.tables)
 
     def managers_changed(self, addresses: tuple[str, ...]) -> None:
-        """Send these control addresses of all managers to the netproxies."""
+        """Send the managers' control addresses to all netproxies if they have changed."""
         if addresses != self._managers:
             self._managers = addresses
             self._wake_all()
 
     def progress(self) -> tuple[NetproxyProgress, ...]:
-        """Which version each netproxy on this manager has applied."""
+        """Return the applied version and errors of each netproxy connected to this manager."""
         return tuple(
             NetproxyProgress(
-                node_id=follower.node_id,
-                version=follower.applied,
-                errors=follower.errors,
-                instance_id=follower.instance_id,
-                is_at_node_address=self._is_at_node_address(follower),
+                node_id=subscriber.node_id,
+                version=subscriber.applied,
+                errors=subscriber.errors,
+                instance_id=subscriber.instance_id,
+                is_at_node_address=self._is_at_node_address(subscriber),
             )
-            for follower in self._followers.values()
+            for subscriber in self._followers.values()
         )
 
     def _is_at_node_address(self, follower: _Follower) -> bool:
@@ -171,22 +178,40 @@ class EndpointServer:
     async def ask(
         self, question: NetworkQuestion, node_id: NodeId | None, within_s: float
     ) -> tuple[tuple[Diagnosis, ...], tuple[NodeId, ...]]:
-        """The answers of the netproxies on this manager, or of the one on `node_id` if it is here;
-        and the nodes whose netproxies gave none in time."""
-        asked = [each for each in self._followers.values() if node_id in (None, each.node_id)]
-        answers = await self._ask(question, asked, within_s)
-        answered = tuple(answer for answer in answers if answer is not None)
-        silent = (f.node_id for f, answer in zip(asked, answers, strict=True) if answer is None)
-        return answered, tuple(silent)
+        """Send a diagnostic query to the netproxies connected to this manager.
+
+        Args:
+            question: The query to send.
+            node_id: If set, query only this node's netproxy.
+            timeout_s: How long to wait for responses.
+
+        Returns:
+            The responses, and the nodes that did not respond in time.
+        """
+        targets = [
+            subscriber
+            for subscriber in self._followers.values()
+            if node_id in (None, subscriber.node_id)
+        ]
+        responses = await self._ask(question, targets, within_s)
+        diagnoses = tuple(response for response in responses if response is not None)
+        unresponsive = (
+            target.node_id
+            for target, response in zip(targets, responses, strict=True)
+            if response is None
+        )
+        return diagnoses, tuple(unresponsive)
 
     async def _ask(
         self, question: NetworkQuestion, followers: list[_Follower], within_s: float
     ) -> list[Diagnosis | None]:
-        futures = {(each.key, question.id): asyncio.Future[Diagnosis]() for each in followers}
+        futures = {
+            (subscriber.key, question.id): asyncio.Future[Diagnosis]() for subscriber in followers
+        }
         self._answers.update(futures)
-        for each in followers:
-            each.questions.append(question)
-            each.wake.set()
+        for subscriber in followers:
+            subscriber.questions.append(question)
+            subscriber.wake.set()
         try:
             if futures:
                 await asyncio.wait(futures.values(), timeout=within_s)
@@ -196,21 +221,26 @@ class EndpointServer:
         return [future.result() if future.done() else None for future in futures.values()]
 
     def handle_duplicates(self, copies: CopyVerdict) -> None:
-        """Apply the leader's verdict on netproxies that share a node id: end the refused ones, and
-        ping the contested ones, whose connection may be dead."""
+        """Apply the leader's verdict on netproxies that share a node ID.
+
+        Rejected netproxies are disconnected. Contested netproxies are pinged, because their
+        connection may be dead.
+        """
         self._refused = frozenset(copies.refused)
-        for follower in self._followers.values():
-            if follower.instance_id in self._refused:
-                follower.wake.set()
-            elif follower.node_id in copies.contested and follower.key not in self._pinged:
-                self._pinged.add(follower.key)
-                self._env.spawn(f"endpoints/ping/{follower.node_id}", self._ping(follower))
+        for subscriber in self._followers.values():
+            if subscriber.instance_id in self._refused:
+                subscriber.wake.set()
+            elif subscriber.node_id in copies.contested and subscriber.key not in self._pinged:
+                self._pinged.add(subscriber.key)
+                self._env.spawn(f"endpoints/ping/{subscriber.node_id}", self._ping(subscriber))
 
     async def _ping(self, follower: _Follower) -> None:
         question = NetworkQuestion(id=self._env.ids.new_id(), is_ping=True)
         try:
             if await self._ask(question, [follower], PING_S) == [None]:
-                log.warning("netproxy=%s gives no answer, and is given up", follower.node_id)
+                log.warning(
+                    "netproxy=%s did not respond to a ping; closing its stream", follower.node_id
+                )
                 await follower.stream.close()
         finally:
             self._pinged.discard(follower.key)
@@ -221,14 +251,14 @@ class EndpointServer:
             raise duplicate_error(node)
         is_at_node_address = node is not None and address == node.description.address
         if instance_id in self._refused and not is_at_node_address:
-            log.warning("netproxy=%s a copy was refused", node_id)
+            log.warning("netproxy=%s rejected a duplicate", node_id)
             raise already_exists(
-                f"another netproxy lives that has the id of node {node_id}; if its folder was "
-                "copied to this machine, give this one an id of its own"
+                f"another netproxy is already running with the ID of node {node_id}; if its data "
+                "directory was copied to this machine, give this node its own ID"
             )
 
     async def serve(self, stream: Stream) -> None:
-        """Serve one netproxy until it goes away."""
+        """Serve one netproxy until it disconnects."""
         header = await receive_handshake(
             self._env,
             stream,
@@ -254,40 +284,42 @@ class EndpointServer:
         self._refuse_copy(header.node_id, header.instance_id, address)
         await self._catch_up()
         applied = header.applied_version
-        follower = _Follower(header.node_id, header.instance_id, stream, applied, applied)
-        follower.address = address
+        subscriber = _Follower(header.node_id, header.instance_id, stream, applied, applied)
+        subscriber.address = address
         has_router = self._routers.files_for(header.node_id) is not None
-        # One with a router lacks nothing if there are no labels.
-        follower.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
-        old = self._followers.get(follower.key)
+        # If no service has labels, a node with a router is not missing any.
+        subscriber.has_labels = header.has_labels or (has_router and not self.feed.has_labels)
+        old = self._followers.get(subscriber.key)
         if old is not None:
             await old.stream.close()
-        self._followers[follower.key] = follower
-        log.info("netproxy=%s follows from=%d", header.node_id, header.applied_version)
-        reader = self._env.spawn(f"endpoints/read/{header.node_id}", self._read(follower))
+        self._followers[subscriber.key] = subscriber
+        log.info("netproxy=%s subscribed from=%d", header.node_id, header.applied_version)
+        reader = self._env.spawn(f"endpoints/read/{header.node_id}", self._read(subscriber))
         try:
-            await self._write(follower, reader)
+            await self._write(subscriber, reader)
         finally:
             reader.cancel()
-            if self._followers.get(follower.key) is follower:
-                del self._followers[follower.key]
+            if self._followers.get(subscriber.key) is subscriber:
+                del self._followers[subscriber.key]
                 self.on_progress()
-            log.info("netproxy=%s left applied=%d", header.node_id, follower.applied)
+            log.info("netproxy=%s disconnected applied=%d", header.node_id, subscriber.applied)
 
     async def _catch_up(self) -> None:
-        """Wait until the store has been up to date once since this manager's start. Raises
-        CallError without a leader.
+        """Wait until the store has been up to date at least once since this manager started.
 
-        Until then the store may be empty or old. Netproxies would take that for a restored cluster,
-        and close all published ports just when there are too few managers.
+        Until then, the store may be empty or stale. Netproxies would mistake that for a restored
+        cluster and close all published ports just when the managers have lost quorum.
+
+        Raises:
+            CallError: No leader was reached in time.
         """
         if self._has_caught_up:
             return
-        ends_at = self._env.now() + SIGN_OF_LIFE_S
+        deadline = self._env.now() + SIGN_OF_LIFE_S
         while not self._store.has_caught_up:
-            if self._env.now() >= ends_at:
-                why = "this manager has had no leader since its start"
-                raise CallError(Code.UNAVAILABLE, why)
+            if self._env.now() >= deadline:
+                reason = "this manager has not reached a leader since it started"
+                raise CallError(Code.UNAVAILABLE, reason)
             await self._env.clock.sleep(LOOK_PERIOD_S)
         self._has_caught_up = True
 
@@ -295,8 +327,8 @@ class EndpointServer:
         while not reader.done():
             self._refuse_copy(*follower.key, follower.address)
             follower.wake.clear()
-            # The frames are of one moment: between computing and sending them nothing is awaited
-            # but the sending, and they carry their own version.
+            # The frames are a consistent snapshot: they are computed without awaiting, and they
+            # carry their own version.
             version = self.feed.version
             files = self._routers.files_for(follower.node_id)
             if follower.has_labels != (files is not None):
@@ -319,7 +351,7 @@ class EndpointServer:
                 await follower.stream.send(codec.encode(update))
             if files != follower.router:
                 follower.router = files
-                # A node that has no router any more keeps no certificates.
+                # A node that no longer runs a router must delete its certificates.
                 files = files or RouterFiles(is_here=False)
                 update = EndpointUpdate(from_version=version, version=version, router=files)
                 await follower.stream.send(codec.encode(update))
@@ -330,8 +362,8 @@ class EndpointServer:
             try:
                 sent_at = self._env.now()
                 await self._env.clock.within(SIGN_OF_LIFE_S, follower.wake.wait())
-                if (rest_s := sent_at + COALESCE_S - self._env.now()) > 0:
-                    await self._env.clock.sleep(rest_s)
+                if (remaining_s := sent_at + COALESCE_S - self._env.now()) > 0:
+                    await self._env.clock.sleep(remaining_s)
             except TimeoutError:
                 continue
 
@@ -365,9 +397,9 @@ class EndpointServer:
             self.on_progress()
 
     def _answered(self, follower: _Follower, diagnosis: Diagnosis) -> None:
-        waiting = self._answers.get((follower.key, diagnosis.question_id))
-        if waiting is not None and not waiting.done():
-            waiting.set_result(diagnosis)
+        future = self._answers.get((follower.key, diagnosis.question_id))
+        if future is not None and not future.done():
+            future.set_result(diagnosis)
 
     def _changed(self, committed: list[Change]) -> None:
         changes = [change for change in committed if type(change.row) in _FOLLOWED]
@@ -379,10 +411,10 @@ class EndpointServer:
             self._wake_all()
 
     def _wake_all(self) -> None:
-        for follower in self._followers.values():
-            follower.wake.set()
+        for subscriber in self._followers.values():
+            subscriber.wake.set()
 
 
 def _lost_nodes(view: View) -> LostNodes:
-    found = (node.id for node in view.all(Node) if node.state is NodeState.DOWN)
-    return LostNodes(node_ids=tuple(sorted(found)))
+    node_ids = (node.id for node in view.all(Node) if node.state is NodeState.DOWN)
+    return LostNodes(node_ids=tuple(sorted(node_ids)))

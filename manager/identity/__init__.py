@@ -1,1 +1,1 @@
-"""Membership of nodes, their certificates, and the authorization of calls."""
+"""Node membership, certificates, and call authorization."""

@@ -1,8 +1,8 @@
-"""Checks every call against its caller's certificate, and ends the streams of callers who lose
+"""Authorization of every call by its caller's certificate, and termination of streams that lose
 access.
 
-A TLS handshake isn't enough: an open connection takes calls after its certificate has expired, and
-doesn't know of nodes that were removed since, or of roots that are no longer trusted.
+The TLS handshake is not sufficient: an open connection keeps accepting calls after its certificate
+expires, its node is removed, or its root CA is no longer trusted.
 """
 
 from __future__ import annotations
@@ -29,27 +29,33 @@ from skep.manager.store.store import Store
 from skep.runtime.env import Env, Stream, StreamHandler
 
 _SHUTTING_OUT = (Revocation, Certificate, Authority, User, Cluster)
-# Each connection has a caller of its own, and none says when it ends.
+# Each connection has its own caller object, and there is no notification when a connection closes.
 KNOWN_LIMIT = 10_000
-# How long a user waits for the answer that there are too many streams. Clients try again at once,
-# which takes a manager longer than to serve most streams.
+# Delay before a user is told that there are too many streams. Clients retry immediately, which
+# costs a manager more than serving most streams.
 REFUSAL_S = 5.0
-# Open to duplicates: the dispatcher has better evidence than the address, which the node may take.
+# Exempt from the duplicate check: the dispatcher has better evidence than the address, which the
+# node may take over.
 SESSION = "skep.v1.Workers/Session"
 
 Refused = Callable[[Caller, str, bytes, str], None]
-"""Called with each refused call: its caller, its method, its request, and why."""
+"""Called for each denied call with the caller, method, request, and reason."""
 
 
 class Authorizer:
-    """Checks the calls of one manager, by its own copy of the database. `members` are Raft's at
-    this time. `has_leader`: whether this manager knows the leader. `get_news` waits until it knows
-    all that the leader does."""
+    """Authorizes the calls to one manager against its local copy of the database.
+
+    Attributes:
+        members: Returns the current Raft members.
+        has_leader: Returns whether this manager knows the leader.
+        sync_with_leader: Waits until this manager has caught up with the leader.
+        on_denied: Called for each denied call.
+    """
 
     def __init__(
         self, env: Env, store: Store, cluster_id: ClusterId, *, is_local: bool = False
     ) -> None:
-        """`is_local`: see `ManagerConfig`."""
+        """Initialize the authorizer. `is_local` has the same meaning as in `ManagerConfig`."""
         self.members: Callable[[], Members] = Members
         self.has_leader: Callable[[], bool] = lambda: False
         self.get_news: Callable[[], Awaitable[None]] = _no_news
@@ -58,30 +64,44 @@ class Authorizer:
         self._store = store
         self._cluster_id = cluster_id
         self._open: dict[asyncio.Task[object], Caller] = {}
-        # Callers that may call, until these wall times. A client makes thousands of calls between
-        # two changes that could shut it out.
+        # Cache of accepted callers and their expiry (wall time). A client makes thousands of calls
+        # between two changes that could revoke its access.
         self._valid_until: dict[Caller, int] = {}
-        self.on_refused: Refused = lambda caller, method, request, why: None
+        self.on_refused: Refused = lambda caller, method, request, reason: None
         store.subscribe(self._changed, _SHUTTING_OUT)
 
     async def recognize(self) -> None:
-        """See `skep.runtime.env.Service.recognize`. At first, only the leader knows a node that
-        joins. Raises CallError without any leader so far."""
+        """Catch up with the leader if the current caller would otherwise be denied.
+
+        A node that has just joined is initially known only to the leader. Implements
+        `skep.runtime.env.Service.recognize`.
+
+        Raises:
+            CallError: This manager has not had a leader yet.
+        """
         caller = current_caller.get()
         if caller is None or caller in self._valid_until or not self._why_ended(caller):
             return
-        # The question to the leader is this manager's own.
-        own = current_caller.set(None)
+        # Call the leader as this manager, not on behalf of the caller.
+        token = current_caller.set(None)
         try:
             await self.get_news()
         finally:
-            current_caller.reset(own)
+            current_caller.reset(token)
 
     def authorize(self, method: str, request: bytes = b"") -> None:
-        """See `skep.runtime.env.Service.authorize`."""
+        """Verify that the current caller may make a call.
+
+        Implements `skep.runtime.env.Service.authorize`.
+
+        Raises:
+            CallError: The call is denied, or the request is too large.
+        """
         caller = current_caller.get()
         if caller is None:
-            raise CallError(Code.PERMISSION_DENIED, "a certificate of this cluster is needed")
+            raise CallError(
+                Code.PERMISSION_DENIED, "a certificate issued by this cluster is required"
+            )
         try:
             if caller.forwarder is not None:
                 self.check_valid(caller.forwarder)
@@ -104,8 +124,9 @@ class Authorizer:
             raise duplicate_error(node)
 
     def guard(self, handler: StreamHandler) -> StreamHandler:
-        """The same handler, ended as soon as its caller loses access, and refused beyond a user's
-        quota."""
+        """Wrap a handler so that it enforces the user's stream quota and stops when the caller
+        loses access.
+        """
 
         async def guarded(stream: Stream) -> None:
             try:
@@ -118,61 +139,67 @@ class Authorizer:
         return guarded
 
     async def attend(self, work: Awaitable[None]) -> None:
-        """Do some work, but only until the present caller loses access. Raises CallError then."""
+        """Await `work`, and cancel it if the current caller loses access.
+
+        Raises:
+            CallError: The caller lost access or has too many open streams.
+        """
         task, caller = asyncio.current_task(), current_caller.get()
         assert task is not None
         if caller is None:
             await work
             return
-        if why := self._why_too_many(caller):
+        if reason := self._why_too_many(caller):
             if isinstance(work, Coroutine):
                 work.close()
-            raise CallError(Code.RESOURCE_EXHAUSTED, why)
+            raise CallError(Code.RESOURCE_EXHAUSTED, reason)
         self._open[task] = caller
         try:
             await work
         except asyncio.CancelledError:
-            why = self._why_ended(caller)
-            if not why:
+            reason = self._why_ended(caller)
+            if not reason:
                 raise
             task.uncancel()
-            raise self._refusal(caller, why) from None
+            raise self._refusal(caller, reason) from None
         finally:
             del self._open[task]
-            # What cancels a task keeps these variables, and the task keeps that.
+            # Break a reference cycle: the cancellation error references this frame, and the task
+            # references the error.
             del task
 
     def _why_too_many(self, caller: Caller) -> str:
-        """Why a user may open no more streams here; empty if that is allowed."""
+        """Return why a user cannot open another stream on this manager, or "" if within quota."""
         if not caller.identity.role.is_limited:
             return ""
         user = self._store.tables.get(User, caller.identity.name)
         limit = Quota().streams if user is None else user.quota.streams
-        count = sum(each.identity == caller.identity for each in self._open.values())
+        count = sum(open_caller.identity == caller.identity for open_caller in self._open.values())
         if count < limit:
             return ""
         return (
-            f"{_who(caller.identity)} has {count} open streams at this manager, and the limit is "
-            f"{limit}; an admin can change it: skep user limit {caller.identity.name} --streams N"
+            f"{_who(caller.identity)} has {count} open streams on this manager (limit: {limit}); "
+            f"an admin can raise the limit with: skep user limit {caller.identity.name} --streams "
+            "N"
         )
 
     def check_valid(self, caller: Caller) -> None:
-        """Refuse a caller whose certificate isn't accepted. Raises CallError."""
+        """Raise CallError if a caller's certificate is not accepted."""
         now_ns = self._env.wall()
         if self._valid_until.get(caller, 0) > now_ns:
             return
         expires_ns = self._expires_ns(caller)
-        why = self._why_shut_out(caller)
+        reason = self._why_shut_out(caller)
         if expires_ns <= now_ns:
-            why = f"the certificate of {_who(caller.identity)} has expired"
-        if why:
-            raise self._refusal(caller, why)
+            reason = f"the certificate of {_who(caller.identity)} has expired"
+        if reason:
+            raise self._refusal(caller, reason)
         if len(self._valid_until) >= KNOWN_LIMIT:
             self._valid_until.clear()
         self._valid_until[caller] = expires_ns
 
     def _refusal(self, caller: Caller, why: str) -> CallError:
-        """The error for a refused caller, with a mark for nodes that were removed."""
+        """Return the error for a denied caller, flagged if its identity was revoked."""
         details = {REMOVED: "1"} if self._revocation(caller) is not None else {}
         return CallError(Code.PERMISSION_DENIED, why, details)
 
@@ -180,81 +207,90 @@ class Authorizer:
         return self._store.tables.get(Revocation, _row_id(caller.identity))
 
     def _expires_ns(self, caller: Caller) -> int:
-        """When a caller's newest certificate expires (wall time)."""
-        newest = self._store.tables.get(Certificate, _row_id(caller.identity))
-        if newest is not None and caller.key == newest.key:
-            # A connection knows the certificate that it was made with, and outlives it.
-            return max(caller.expires_ns, newest.expires_ns)
+        """Return the wall time at which a caller's latest certificate expires."""
+        latest = self._store.tables.get(Certificate, _row_id(caller.identity))
+        if latest is not None and caller.key == latest.key:
+            # A connection only knows the certificate it was opened with, and can outlive it.
+            return max(caller.expires_ns, latest.expires_ns)
         return caller.expires_ns
 
     def _why_ended(self, caller: Caller) -> str:
-        """Why an open stream ends, for its caller or for the manager that forwarded it."""
+        """Return why the caller or the forwarding manager has lost access, or "" if neither has."""
         forwarder = caller.forwarder
-        why = "" if forwarder is None else self._why_shut_out(forwarder)
-        return why or self._why_shut_out(caller)
+        reason = "" if forwarder is None else self._why_shut_out(forwarder)
+        return reason or self._why_shut_out(caller)
 
     def _why_shut_out(self, caller: Caller) -> str:
-        """Why a caller's open streams end; empty if they go on. They outlive the certificate that
-        they were opened with, since nodes renew theirs without reopening them."""
+        """Return why a caller has lost access, or "" if it has not.
+
+        Expiry is not checked: streams outlive the certificate they were opened with, because nodes
+        renew certificates without reconnecting.
+        """
         identity = caller.identity
-        who = _who(identity)
+        subject = _who(identity)
         if identity.cluster_id != self._cluster_id:
-            return f"{who} is of cluster {identity.cluster_id}, and this is {self._cluster_id}"
+            return (
+                f"{subject} belongs to cluster {identity.cluster_id}, but this is cluster "
+                f"{self._cluster_id}"
+            )
         revocation = self._revocation(caller)
         if revocation is not None:
-            return f"{who} is refused: {revocation.reason}"
+            return f"{subject} is denied: {revocation.reason}"
         tables = self._store.tables
         if tables.get(Cluster, self._cluster_id) is None:
-            # This manager has no database yet: it knows no callers, and has nothing to show.
+            # This manager has no database yet, so it knows no callers and has no data to expose.
             return ""
         return why_unknown(tables, caller, self.members(), is_local=self._is_local)
 
     def why_no_peer(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
-        """Why a manager's certificate is refused in Raft; empty if it isn't.
+        """Return why a manager's certificate is rejected for Raft, or "" if it is accepted.
 
-        One that this manager doesn't know can only be a new leader, from which it learns the rest.
-        A member is accepted with an expired certificate, and whatever this manager's database says
-        of revocations: it may be old, and gets no newer without a majority. Raft ids follow from
-        keys, so that an earlier key doesn't fit the present id.
+        An unknown peer can only be a new leader, from which this manager will learn the rest. A
+        member is accepted even if its certificate has expired or is revoked in the local database,
+        which may be stale and cannot be updated without a quorum. Raft IDs are derived from keys,
+        so an old key does not match the current ID.
         """
         identity, tables = caller.identity, self._store.tables
         if is_member and raft_id_of(caller.key) == raft_id:
             return ""
-        newest = tables.get(Certificate, _row_id(identity))
-        if newest is not None and newest.key != caller.key:
+        latest = tables.get(Certificate, _row_id(identity))
+        if latest is not None and latest.key != caller.key:
             return f"{_who(identity)} has a newer key"
         if is_member:
-            is_known = newest is not None or self._is_local
-            return "" if is_known else f"{_who(identity)} has another key"
+            is_known = latest is not None or self._is_local
+            return "" if is_known else f"{_who(identity)} has a different key"
         revocation = self._revocation(caller)
         if revocation is not None and revocation.key in ("", caller.key):
-            return f"{_who(identity)} is refused: {revocation.reason}"
+            return f"{_who(identity)} is denied: {revocation.reason}"
         if caller.expires_ns <= self._env.wall():
-            return f"the certificate of {_who(identity)} has expired, and it is no member"
-        if newest is None and self.has_leader():
-            # It may have joined just now, and tries again. Without a leader, it may be the leader.
-            return f"{_who(identity)} isn't known here"
+            return f"the certificate of {_who(identity)} has expired, and it is not a Raft member"
+        if latest is None and self.has_leader():
+            # The peer may have just joined and will retry. If no leader is known, the peer may be
+            # the leader.
+            return f"{_who(identity)} is unknown to this manager"
         return ""
 
     def _changed(self, changes: list[Change]) -> None:
-        """Check all again that call, and end the streams of callers that have lost access. For a
-        new certificate, only its owner's are looked at: a thousand nodes renew theirs when the root
-        is replaced."""
+        """Clear the caller cache, and cancel the streams of callers that have lost access.
+
+        For a new certificate, only its owner's streams are checked, because a root rotation makes
+        up to thousands of nodes renew.
+        """
         self._valid_until.clear()
-        rows = [each.row for each in changes if isinstance(each.row, _SHUTTING_OUT)]
+        rows = [change.row for change in changes if isinstance(change.row, _SHUTTING_OUT)]
         owners = {row.id for row in rows if isinstance(row, Certificate)}
-        is_for_all = len(owners) < len(rows) or not rows
+        affects_all = len(owners) < len(rows) or not rows
         for task, caller in list(self._open.items()):
-            if (is_for_all or not owners.isdisjoint(_row_ids(caller))) and self._why_ended(caller):
+            if (affects_all or not owners.isdisjoint(_row_ids(caller))) and self._why_ended(caller):
                 task.cancel()
 
 
 async def _no_news() -> None:
-    """For a manager without others."""
+    """Do nothing: a standalone manager has no leader to catch up with."""
 
 
 def _is_limited(caller: Caller | None) -> bool:
-    """Whether a user with a quota calls this manager itself."""
+    """Return whether the caller is subject to a quota and is calling this manager directly."""
     return caller is not None and caller.identity.role.is_limited and caller.forwarder is None
 
 
@@ -263,12 +299,14 @@ def _who(identity: Identity) -> str:
 
 
 def _row_id(identity: Identity) -> str:
-    """The id of the rows about an identity. A certificate that is only for renewal shares them."""
+    """Return the row ID of an identity. Renewal-only certificates use the ID of the role they
+    renew.
+    """
     return identity_id(identity.role.renews or identity.role, identity.name)
 
 
 def _row_ids(caller: Caller) -> Iterator[str]:
-    """The ids of the rows about a caller, and about the manager that has forwarded its call."""
+    """Yield the row IDs of a caller and of the manager that forwarded its call, if any."""
     yield _row_id(caller.identity)
     if caller.forwarder is not None:
         yield _row_id(caller.forwarder.identity)

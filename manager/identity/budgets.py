@@ -1,7 +1,7 @@
-"""How large the requests of users without an admin's permissions may be.
+"""Request size limits for non-admin callers.
 
-`skep.manager.identity.permissions` gives each call a budget. It is checked before a request is
-decoded, because a value of one byte can become an object of hundreds.
+`skep.manager.identity.permissions` assigns a budget to each method. The budget is checked before
+decoding, because a one-byte value can decode to an object of hundreds of bytes.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from skep.errors import CallError, Code
 
-# Twice what the largest range of ports needs. Counting them takes about 20 ms.
+# Twice the number needed by the largest port range. Counting this many values takes about 20 ms.
 VALUES_LIMIT = 150_000
 
 
@@ -19,23 +19,24 @@ class Budget(NamedTuple):
 
     size_bytes: int
     values: int | None = VALUES_LIMIT
-    """The number of keys and values; None if the receiver bounds them field by field."""
+    """Maximum number of keys and values, or None if the receiver limits each field itself."""
 
 
 SMALL = Budget(128 * 1024)
 """Names, filters and options."""
 
 LARGE = Budget(2 * 1024**2)
-"""A spec, a config, or a chunk of a file: more than one Raft command can store."""
+"""A spec, a config, or a file chunk. This is more than one Raft command can store."""
 
 BATCH = Budget(8 * 1024**2)
 """Several large requests in one, up to the largest message that the transport accepts."""
 
 REPORT = Budget(BATCH.size_bytes, values=None)
-"""Reports of nodes; `skep.api.budgets` limits each of their fields."""
+"""Node reports. `skep.api.budgets` limits each of their fields."""
 
-# The MessagePack specification's formats, by their first byte: the size of those with a fixed size
-# above one byte, and for strings, binary data and extensions the size of the length and the header.
+# MessagePack formats by first byte. _FIXED_SIZES has the size of each fixed-size format longer than
+# one byte. _PREFIXED has the length field size and header size of strings, binary data, and
+# extensions.
 _FIXED_SIZES = {
     **{0xA0 + length: 1 + length for length in range(32)},
     **dict(zip(range(0xCA, 0xD9), (5, 9, 2, 3, 5, 9, 2, 3, 5, 9, 3, 4, 6, 10, 18), strict=True)),
@@ -48,9 +49,9 @@ _PREFIXED = {
 
 
 def check_size(name: str, budget: Budget, size_bytes: int) -> None:
-    """Raise CallError (INVALID_ARGUMENT) if the request called `name` has too many bytes."""
+    """Raise CallError (INVALID_ARGUMENT) if the request `name` exceeds the budget's size."""
     if size_bytes > budget.size_bytes:
-        raise _too_large(f"{name} has {size_bytes} bytes, and the limit is {budget.size_bytes}")
+        raise _too_large(f"{name} is too large: {size_bytes} bytes (limit: {budget.size_bytes})")
 
 
 def check_msgpack(name: str, budget: Budget, request: bytes) -> None:
@@ -61,7 +62,10 @@ def check_msgpack(name: str, budget: Budget, request: bytes) -> None:
 
 
 def check_json(name: str, budget: Budget, request: bytes) -> None:
-    """The same for JSON. Punctuation inside strings counts, too."""
+    """Raise CallError (INVALID_ARGUMENT) if a JSON request exceeds a budget.
+
+    Values are estimated by counting punctuation, including punctuation inside strings.
+    """
     check_size(name, budget, len(request))
     if budget.values is not None and sum(map(request.count, b"[{,:")) > budget.values:
         raise _too_large(f"{name} has more than {budget.values} values")
@@ -72,7 +76,9 @@ def _too_large(problem: str) -> CallError:
 
 
 def has_more_values(data: bytes, limit: int) -> bool:
-    """Whether MessagePack data has more than `limit` values, counting keys, arrays and maps."""
+    """Return whether MessagePack data has more than `limit` values, counting keys, arrays, and
+    maps.
+    """
     if len(data) <= limit:
         return False
     offset = 0

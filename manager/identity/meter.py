@@ -1,13 +1,12 @@
-"""Charges limited users for the time during which their requests occupy a manager's event loop.
+"""Accounting of the event loop time that limited users consume on a manager.
 
-Every entry point (gRPC, the Docker API and the web UI) runs its handlers through `charge`, which
-times each step of the coroutine. A handler therefore needs no code to be accounted for.
+Every entry point (gRPC, the Docker API, and the web UI) runs its handlers through `charge`, which
+times each step of the coroutine. Handlers therefore need no accounting code.
 
-A user in debt waits before a request starts, and where a handler calls `Meter.wait`. The meter
+A user in debt waits before a request starts and wherever a handler calls `Meter.wait`. The meter
 never pauses a handler elsewhere, because the handler might hold a lock that other users need.
-
-Workers are charged in the same way for their calls. Their streams are not, because a session must
-never wait.
+Workers are charged in the same way for unary calls, but not for streams, because a session must
+never be delayed.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# A user gets a fifth of the time, and may save up its share of this period. It can spend all of
-# that in one turn of the event loop, so it must stay well below Raft's election timeout.
+# A user gets one fifth of the time and can accumulate its share of BURST_S. It can spend all of
+# that in one event loop iteration, so the burst must stay well below Raft's election timeout.
 TIME_FACTOR = 5
 BURST_S = 0.5
 # Half of Raft's shortest election timeout.
@@ -41,22 +40,22 @@ LONG_STEP_S = 0.05
 PAUSE_S = 0.05
 # Receiving and decrypting a request happens before any handler runs, so it is charged by size.
 RECEIVE_S_PER_MIB = 0.005
-# The requests of one user that a manager holds at a time. Small ones count as the minimum.
+# Total size of one user's pending requests. Small requests count as REQUEST_MINIMUM_BYTES.
 PENDING_LIMIT_BYTES = 32 * 1024**2
 REQUEST_MINIMUM_BYTES = 32 * 1024
-# The responses that one user has not read yet. Those below the minimum are always sent.
+# Total size of one user's unread responses. Responses below the minimum are always sent.
 UNSENT_LIMIT_BYTES = 32 * 1024**2
-# By then the client has given up, and the request must not take effect much later.
+# By this time the client has given up, and the request must not take effect much later.
 WAIT_LIMIT_S = 8.0
 
 
 def limited_name(caller: Caller | None) -> str:
-    """Return the name of a deployer or viewer, and "" for any other caller."""
+    """Return the name of a deployer or viewer, or "" for any other caller."""
     return caller.identity.name if caller is not None and caller.identity.role.is_limited else ""
 
 
 class UserMeter(Meter):
-    """The accounts of one manager's users."""
+    """The per-user time and memory accounts of one manager."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -73,7 +72,7 @@ class UserMeter(Meter):
         return lambda request: self.charge(handler(request), len(request))
 
     def meter_stream(self, method: str, handler: StreamHandler) -> StreamHandler:
-        """Return a handler that charges its callers, and checks each message against the budget."""
+        """Return a handler that charges its callers and checks each message against the budget."""
 
         async def serve(stream: Stream) -> None:
             if limited_name(current_caller.get()):
@@ -83,10 +82,10 @@ class UserMeter(Meter):
         return serve
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
-        """See `Meter.charge`."""
+        """Await `work` and charge the current caller for its time. Implements `Meter.charge`."""
         caller = current_caller.get()
         is_worker_call = size is not None and caller and caller.identity.role is Role.WORKER
-        # No user's name has a space.
+        # Usernames cannot contain spaces, so this cannot collide with one.
         user = f"node {caller.identity.name}" if caller and is_worker_call else limited_name(caller)
         # A call that a handler makes within its own step is already being timed.
         if not user or self._is_timing:
@@ -99,44 +98,44 @@ class UserMeter(Meter):
             return await self._time_steps(user, steps)
 
     async def _wait_for_debt(self, account: str) -> None:
-        """Wait for one account's debt alone, so that users cannot delay workers."""
+        """Wait for the account's own debt only, so that users cannot delay workers."""
         while (delay_s := self._debt_ends_at.get(account, -math.inf) - self._env.now()) > 0:
             await self._env.clock.sleep(delay_s)
 
     async def wait(self) -> None:
-        """See `Meter.wait`."""
+        """Wait until the current caller is out of debt. Implements `Meter.wait`."""
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
             try:
                 await self._env.clock.within(WAIT_LIMIT_S, self.wait_indefinitely())
             except TimeoutError:
-                raise _exhausted(f"{user} takes more than a fifth of this manager's time") from None
+                raise _exhausted(f"{user} is using more than 20% of this manager's time") from None
 
     async def wait_indefinitely(self) -> None:
-        """Like `wait`, for streams."""
+        """Wait without a timeout until the current caller is out of debt. Used for streams."""
         user = limited_name(current_caller.get())
         if self._delay_s(user) > 0:
-            # Only the first in line has a timer, however many requests wait.
+            # Only the first waiter has a timer, regardless of how many requests are queued.
             async with self._queues[user]:
                 while (delay_s := self._delay_s(user)) > 0:
                     await self._env.clock.sleep(delay_s)
 
     def hold_response(self, size: int) -> Callable[[], None] | None:
-        """See `Meter.hold_response`."""
+        """Account for an unread response. Implements `Meter.hold_response`."""
         user = limited_name(current_caller.get())
         if not user or size < REQUEST_MINIMUM_BYTES:
             return None
         if self._unsent_bytes[user] >= UNSENT_LIMIT_BYTES:
-            raise CallError(Code.UNKNOWN, f"{user} has too many unread responses at this manager")
+            raise CallError(Code.UNKNOWN, f"{user} has too many unread responses on this manager")
         self._unsent_bytes[user] += size
         return lambda: self._unsent_bytes.subtract({user: size})
 
     def run_limited(self, function: Callable[[], T]) -> T:
-        """See `Meter.run_limited`."""
+        """Call `function` under the current caller's time limit. Implements `Meter.run_limited`."""
         return self.run_limited_for(current_caller.get(), function)
 
     def run_limited_for(self, caller: Caller | None, function: Callable[[], T]) -> T:
-        """Like `run_limited`, for code that does not run in the caller's task."""
+        """Call `function` under `caller`'s time limit, from outside the caller's task."""
         if not limited_name(caller):
             return function()
         try:
@@ -148,15 +147,16 @@ class UserMeter(Meter):
             ) from None
 
     async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
-        """See `Meter.run_isolated`."""
-        # Each user has one job in the sandbox's queue, so that users take turns.
+        """Call `function` in the sandbox. Implements `Meter.run_isolated`."""
+        # Each user has at most one job in the sandbox's queue, so that users take turns.
         async with self._children[limited_name(current_caller.get())]:
             return await self._env.sandbox.run_isolated(function, *arguments)
 
     def must_wait(self, caller: Caller | None) -> bool:
-        """Whether a caller that has passed `wait` has run up so much debt since that it has to wait
-        again. Requests that are queued elsewhere, such as transactions, check this in their
-        turn."""
+        """Return whether a caller has accrued so much debt since `wait` that it must wait again.
+
+        Requests that are queued elsewhere, such as transactions, check this when they are dequeued.
+        """
         user = limited_name(caller)
         is_paused = bool(user) and self._env.now() < self._pause_ends_at
         return is_paused or self._delay_s(user) > TIME_FACTOR * LONG_STEP_S
@@ -175,7 +175,7 @@ class UserMeter(Meter):
     def _hold_request(self, user: str, size: int | None) -> Iterator[None]:
         weight = 0 if size is None else max(size, REQUEST_MINIMUM_BYTES)
         if self._pending_bytes[user] + weight > PENDING_LIMIT_BYTES:
-            raise _exhausted(f"{user} has too many requests waiting at this manager")
+            raise _exhausted(f"{user} has too many pending requests on this manager")
         self._pending_bytes[user] += weight
         self._add_debt(user, RECEIVE_S_PER_MIB * (size or 0) / 1024**2)
         try:
@@ -202,7 +202,7 @@ class UserMeter(Meter):
 
     @types.coroutine
     def _time_steps(self, user: str, work: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Equivalent to `yield from work` (PEP 380), with each step timed."""
+        """Delegate to `work` like `yield from` (PEP 380), timing each step."""
         resume: Callable[[Any], Any] = work.send
         value: Any = None
         while True:
@@ -225,7 +225,7 @@ def _exhausted(problem: str) -> CallError:
 
 
 class _MeteredStream:
-    """A limited user's stream. While that user is in debt, it looks like a slow client."""
+    """A limited user's stream, which behaves like a slow client while the user is in debt."""
 
     def __init__(self, stream: Stream, method: str, meter: UserMeter) -> None:
         self.peer, self.certificate = stream.peer, stream.certificate

@@ -1,7 +1,6 @@
-"""The roles that may make each call of a manager, and the budget for its request. A method without
-a row is denied.
+"""The roles allowed to call each manager method, and each method's request budget.
 
-What a call may touch is checked where it is carried out.
+Methods that are not listed are denied. Access to individual objects is checked by the handlers.
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from skep.manager.identity.budgets import BATCH, LARGE, REPORT, SMALL, Budget, c
 
 _Roles = frozenset[Role]
 
-# Managers hold the whole database: nothing could be kept from them. People who are root on a
-# manager's machine use its identity.
+# Managers hold the whole database, so nothing can be hidden from them. The root user on a manager's
+# machine uses the manager's identity.
 ADMINS: _Roles = frozenset((Role.ADMIN, Role.MANAGER))
 DEPLOYERS: _Roles = ADMINS | {Role.DEPLOYER}
 READERS: _Roles = DEPLOYERS | {Role.VIEWER}
@@ -37,7 +36,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
             "GetStorage ListManagers "
             "Watch Show",
         ),
-        # A client that reconnects sends its position in the logs of each task.
+        # A reconnecting client sends its position in each task's logs.
         (READERS, LARGE, "Logs"),
         # Each call on this stream is authorized separately.
         (READERS, BATCH, "Calls"),
@@ -73,7 +72,7 @@ _BY_ROLES: Mapping[str, tuple[tuple[_Roles, Budget, str], ...]] = {
     "skep.v1.Execution": (
         (READERS, SMALL, "Observe"),
         (DEPLOYERS, LARGE, "Exec Copy Volume"),
-        # One message has all the manifests of an image.
+        # A single message contains all manifests of an image.
         (DEPLOYERS, BATCH, "Push"),
         (ADMINS, BATCH, "Upgrade"),
     ),
@@ -102,7 +101,7 @@ PERMISSIONS: Mapping[str, _Roles] = {
     for roles, _, names in rows
     for name in names.split()
 }
-"""The roles that may make each call, by its full name."""
+"""The roles allowed to call each method, by full method name."""
 
 
 BUDGETS: Mapping[str, Budget] = {
@@ -111,7 +110,7 @@ BUDGETS: Mapping[str, Budget] = {
     for _, budget, names in rows
     for name in names.split()
 }
-"""The budget of each call's request, by its full name. It does not apply to `ADMINS`."""
+"""The request budget of each method, by full method name. Budgets do not apply to `ADMINS`."""
 
 
 def check_request(method: str, request: bytes) -> None:
@@ -121,23 +120,26 @@ def check_request(method: str, request: bytes) -> None:
 
 
 def check(method: str, caller: Caller) -> None:
-    """Refuse a call that the table doesn't allow. A forwarded call must be allowed to its caller,
-    and only managers forward. Raises CallError."""
+    """Raise CallError if the caller's role may not call `method`.
+
+    Only managers may forward calls, and a forwarded call is checked against the original caller's
+    role.
+    """
     if method.startswith(FORWARDED):
         forwarder = caller.forwarder
         if forwarder is None or forwarder.identity.role is not Role.MANAGER:
-            raise _refused("only managers forward calls", caller)
+            raise _refused("only managers can forward calls", caller)
         method = method.removeprefix(FORWARDED)
     roles = PERMISSIONS.get(method)
     if roles is None:
-        raise _refused(f"{method} is no call of this cluster", caller)
+        raise _refused(f"unknown method {method}", caller)
     if caller.identity.role not in roles:
-        # Users know no role "manager", which root has on such a machine.
-        people = [role for role in roles if role.is_person]
-        allowed = " and ".join(sorted(f"{role.value}s" for role in people or roles))
-        raise _refused(f"{method.rpartition('/')[2]} is for {allowed}", caller)
+        # Omit the "manager" role, which root has on a manager's machine: it means nothing to users.
+        user_roles = [role for role in roles if role.is_person]
+        allowed = " and ".join(sorted(f"{role.value}s" for role in user_roles or roles))
+        raise _refused(f"{method.rpartition('/')[2]} is restricted to {allowed}", caller)
 
 
 def _refused(why: str, caller: Caller) -> CallError:
-    who = f"{caller.identity.role.value} {caller.identity.name}"
-    return CallError(Code.PERMISSION_DENIED, f"{why}, and not for {who}")
+    subject = f"{caller.identity.role.value} {caller.identity.name}"
+    return CallError(Code.PERMISSION_DENIED, f"permission denied for {subject}: {why}")

@@ -1,1 +1,1 @@
-"""Which manager leads, how others reach it, and the components that only the leader runs."""
+"""Leader discovery, forwarding to the leader, and the components that run only on the leader."""

@@ -1,4 +1,4 @@
-"""A manager's configuration, and the rows that the first leader of a cluster writes."""
+"""A manager's configuration, and the initial rows that a cluster's first leader writes."""
 
 from __future__ import annotations
 
@@ -15,29 +15,32 @@ from skep.manager.store.core.transaction import Transaction
 
 @dataclass(frozen=True)
 class ManagerConfig:
-    """A manager's identity, and the members that its database is founded with, itself among them.
-    With `listen` (an IP) it binds that instead of its own addresses, by which others reach it. The
-    fields from `address_pools` to `authority` are settings of a new cluster; see `Cluster`.
+    """The static configuration of a manager.
 
-    All nodes of a cluster that `is_local` are on one machine, and so is the root's key: its nodes
-    don't join, and its first user needs no record of a certificate."""
+    The fields from `address_pools` to `authority` apply only to a new cluster; see `Cluster`.
+    """
 
     cluster_id: ClusterId
     node_id: NodeId
     block: int
     raft_id: int
     founding: Members
+    """Raft members with which a new database is initialized, including this manager."""
     listen: str = ""
+    """IP address to bind instead of the advertised addresses, if set."""
     address_pools: tuple[str, ...] = ()
     default_engine: str = PROCESS
     subnet_prefix: int = DEFAULT_SUBNET_PREFIX
     authority: Authority | None = None
     release: str = ""
     is_local: bool = False
+    """Whether all nodes and the root key are on one machine. If so, nodes do not join, and the
+    first user needs no certificate record.
+    """
 
 
 def found_cluster(tx: Transaction, config: ManagerConfig) -> None:
-    """Create the cluster's row, its first admin and its authority, unless they exist."""
+    """Create the cluster row, the first admin, and the CA, unless they already exist."""
     if tx.get(Cluster, config.cluster_id) is None:
         has_containers = config.default_engine == DOCKER
         tx.create(
@@ -46,7 +49,7 @@ def found_cluster(tx: Transaction, config: ManagerConfig) -> None:
                 block=config.block,
                 address_pools=config.address_pools,
                 default_engine=config.default_engine,
-                # Where there are containers, others need no programs of the nodes.
+                # If containers are available, non-admins do not need to run host processes.
                 processes=ProcessUse.ADMINS if has_containers else ProcessUse.DEPLOYERS,
                 subnet_prefix=config.subnet_prefix,
             )
@@ -58,6 +61,8 @@ def found_cluster(tx: Transaction, config: ManagerConfig) -> None:
 
 
 def found_users(tx: Transaction) -> None:
-    """Create the first admin, whose certificate a new cluster begins with, if there is none."""
+    """Create the first admin if there is none. A new cluster starts with this user's
+    certificate.
+    """
     if not any(user.role is UserRole.ADMIN for user in tx.all(User)):
         tx.create(User(id=FIRST_ADMIN, role=UserRole.ADMIN))

@@ -1,8 +1,8 @@
-"""Reaching the leader: which manager it is, and the calls and streams that only it serves.
+"""Leader discovery, and forwarding of the calls and streams that only the leader serves.
 
-A manager that doesn't lead passes such a call on, once and unchanged, so that a client may call any
-manager, and its request id travels with the call. Calls to another manager share one connection: a
-busy leader would accept them one by one, and need much longer for it.
+A follower forwards such a call once and unchanged, including its request ID, so a client can call
+any manager. Calls to the same manager share one connection, because a busy leader accepts
+connections one at a time, which is much slower.
 """
 
 from __future__ import annotations
@@ -24,19 +24,24 @@ CONNECT_DEADLINE_S = 5.0
 FORWARD_DEADLINE_S = 10.0
 
 Relay = Callable[[Stream, Stream, bytes], Awaitable[None]]
-"""Connects a client's stream with one to the leader, and sends the client's first frame to it."""
+"""Connects a client stream to a leader stream, and sends the client's first frame to the leader."""
 
 
 def no_leader() -> CallError:
-    """The answer of a manager that neither leads nor knows which one does."""
-    return CallError(Code.UNAVAILABLE, "no manager leads at the moment; try again")
+    """Return the error for a manager that is not the leader and does not know the leader."""
+    return CallError(Code.UNAVAILABLE, "the cluster currently has no leader; try again")
 
 
 class LeaderClient:
-    """The leader as one manager knows it, and connections to all managers, which are kept.
-    `LeaderComponents` sets the attributes; `dispatcher` is None unless this manager leads. `links`
-    is the transport between managers, with which they listen at `link_addresses`, by the addresses
-    of their control APIs."""
+    """One manager's view of the leader, and its cached connections to all managers.
+
+    `LeaderComponents` keeps the attributes up to date.
+
+    Attributes:
+        dispatcher: The dispatcher, or None if this manager is not the leader.
+        links: The transport between managers.
+        link_addresses: Each manager's address on `links`, by its control API address.
+    """
 
     def __init__(
         self, env: Env, *, is_here: bool = False, dispatcher: Dispatcher | None = None
@@ -54,7 +59,7 @@ class LeaderClient:
         self._pipelined = Pipelined(env.transport, env.clock, env.tasks)
 
     async def close(self) -> None:
-        """Close the connections."""
+        """Close all connections."""
         for channel in self._channels.values():
             await channel.close()
 
@@ -65,17 +70,23 @@ class LeaderClient:
         return self._channels[address]
 
     def _link(self, address: str) -> Channel | None:
-        found = self.link_addresses.get(address)
-        return None if found is None or self.links is None else self.links.channel(found)
+        link_address = self.link_addresses.get(address)
+        return (
+            None if link_address is None or self.links is None else self.links.channel(link_address)
+        )
 
     async def call(self, address: str, method: str, request: bytes, *, deadline_s: float) -> bytes:
-        """Call any manager, by the address of its control API. Raises CallError."""
+        """Call the manager at a control API address. Raises CallError if the call fails."""
         return await self._channel(address).call(method, request, deadline_s=deadline_s)
 
     async def forward(
         self, method: str, request: bytes, *, deadline_s: float = FORWARD_DEADLINE_S
     ) -> bytes:
-        """Pass a client's call on to the leader. Raises CallError, also where none is known."""
+        """Forward a client's call to the leader.
+
+        Raises:
+            CallError: The call failed, or no other manager is known to be the leader.
+        """
         if self.address is None or self.is_here:
             raise no_leader()
         return await self.call(self.address, FORWARDED + method, request, deadline_s=deadline_s)
@@ -83,20 +94,23 @@ class LeaderClient:
     def calls(
         self, method: str, handle: CallHandler, *, deadline_s: float = FORWARD_DEADLINE_S
     ) -> dict[str, CallHandler]:
-        """Handlers of a method that the leader answers: for clients, and for other managers, whose
-        calls are not forwarded again."""
+        """Return the handlers for a method that only the leader serves.
 
-        async def forwarded(request: bytes) -> bytes:
+        One handler is for clients. The other is for forwarded calls, which are never forwarded
+        again.
+        """
+
+        async def handle_forwarded(request: bytes) -> bytes:
             if not self.is_here:
                 raise no_leader()
             return await handle(request)
 
-        async def called(request: bytes) -> bytes:
+        async def handle_direct(request: bytes) -> bytes:
             if self.is_here:
                 return await handle(request)
             return await self.forward(method, request, deadline_s=deadline_s)
 
-        return {method: called, FORWARDED + method: forwarded}
+        return {method: handle_direct, FORWARDED + method: handle_forwarded}
 
     def streams(
         self,
@@ -104,15 +118,17 @@ class LeaderClient:
         serve: Callable[[Stream, bytes, Dispatcher], Awaitable[None]],
         relay: Relay | None = None,
     ) -> dict[str, StreamHandler]:
-        """Handlers of a stream that the leader serves. `serve` gets the client's first frame."""
+        """Return the handlers for a stream that only the leader serves. `serve` gets the client's
+        first frame.
+        """
 
-        async def forwarded(stream: Stream) -> None:
+        async def handle_forwarded(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
                 if not self.is_here or self.dispatcher is None:
                     raise no_leader()
                 await serve(stream, frame, self.dispatcher)
 
-        async def called(stream: Stream) -> None:
+        async def handle_direct(stream: Stream) -> None:
             if (frame := await stream.receive()) is not None:
                 if self.is_here and self.dispatcher is not None:
                     await serve(stream, frame, self.dispatcher)
@@ -120,11 +136,13 @@ class LeaderClient:
                     async with self._open(FORWARDED + method) as leader:
                         await (relay or relay_answers)(stream, leader, frame)
 
-        return {method: called, FORWARDED + method: forwarded}
+        return {method: handle_direct, FORWARDED + method: handle_forwarded}
 
     @asynccontextmanager
     async def _open(self, method: str) -> AsyncIterator[Stream]:
-        """A stream to the leader, on a connection of its own: it may carry much."""
+        """Open a stream to the leader on a dedicated connection, since it may carry a lot of
+        data.
+        """
         if self.address is None or self.is_here:
             raise no_leader()
         channel = self._env.transport.channel(self.address)
@@ -139,29 +157,36 @@ class LeaderClient:
 
 
 async def relay_answers(client: Stream, leader: Stream, request: bytes) -> None:
-    """Send the request to the leader, and its answers to the client. Raises CallError."""
+    """Send the request to the leader and relay its responses to the client.
+
+    Raises:
+        CallError: The leader returned an error, or the connection to it was lost.
+    """
     with _retryable_loss():
         await leader.send(request)
     while True:
         with _retryable_loss():
-            answer = await leader.receive()
-        if answer is None:
+            response = await leader.receive()
+        if response is None:
             return
-        await client.send(answer)
+        await client.send(response)
 
 
 @contextmanager
 def _retryable_loss() -> Iterator[None]:
-    """Sends the client to another manager when the leader is lost."""
+    """Convert a lost leader connection into an error that makes the client try another manager."""
     try:
         yield
     except StreamBroken as error:
-        raise CallError(Code.UNAVAILABLE, f"the leader is gone: {error}") from None
+        raise CallError(Code.UNAVAILABLE, f"lost connection to the leader: {error}") from None
 
 
 async def catch_up(store: Store) -> None:
-    """Wait until the store holds every write that was acknowledged before this call. Raises
-    CallError without a quorum."""
+    """Wait until the store contains every write that was acknowledged before this call.
+
+    Raises:
+        CallError: There is no quorum.
+    """
     try:
         await store.read_barrier(READ_DEADLINE_S)
     except (Retryable, TimeoutError) as error:

@@ -1,7 +1,7 @@
-"""The leader's components: the actors that run on the leader alone, for the length of its term.
+"""The actors that run only on the leader, for the duration of its term.
 
-They start once this manager has applied its own first entry of the term, and stop when it loses
-leadership. Changes are handled one at a time; only the newest one waits.
+They start once this manager has applied its first entry of the term, and stop when it loses
+leadership. Leadership changes are handled one at a time, and only the latest change is queued.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ class LeaderComponents(Actor[Leadership]):
         super().__init__(env, mailbox)
         self.client = LeaderClient(env)
         self.on_scheduled_s: Callable[[float], None] = lambda seconds: None
-        # Without it, no certificates are ordered for the ingress router.
+        # If None, no certificates are ordered for the ingress router.
         self.authority: CertificateAuthority | None = None
         # Whether this manager receives datagrams.
         self.takes_datagrams = False
-        # Only real nodes can store.
+        # Storage requires real nodes.
         self.keeps_storage = False
         # Deletes the files of a shared volume. Required for reaping expired previews.
         self.delete_volume_files: DeleteFiles | None = None
@@ -84,32 +84,32 @@ class LeaderComponents(Actor[Leadership]):
 
     @property
     def mailboxes(self) -> tuple[Mailbox[Any], ...]:
-        """Every actor's inbox, for metrics."""
+        """The mailboxes of all actors, for metrics."""
         own: tuple[Mailbox[Any], ...] = (self.mailbox,)
         return own if self._supervisor is None else (*own, *self._supervisor.mailboxes)
 
     @property
     def restarts(self) -> Mapping[str, int]:
-        """How often each of the leader's actors was restarted in this term."""
+        """The number of restarts of each leader actor in this term."""
         return {} if self._supervisor is None else self._supervisor.restarts
 
     async def serve_session(self, stream: Stream) -> None:
-        """Serve a worker's session, which only the leader does. See `skep.runtime.env`."""
+        """Serve a worker's session. Raises CallError if this manager is not the leader."""
         leader = self.client
         if leader.dispatcher is None or not leader.is_here:
             details = {"leader": leader.address} if leader.address else {}
-            raise CallError(Code.FAILED_PRECONDITION, "this manager does not lead", details)
+            raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
         await leader.dispatcher.serve(stream)
 
     def receive_datagram(self, data: bytes, answer: Answer) -> None:
-        """Pass on a worker's heartbeat, if this manager leads."""
+        """Pass a worker's heartbeat to the dispatcher if this manager is the leader."""
         if self.client.dispatcher is not None and self.client.is_here:
             self.client.dispatcher.receive_datagram(data, answer)
 
-    # ------------------------------------------------------------------------ Raft's events
+    # ------------------------------------------------------------------------ Raft events
 
     def members_changed(self, members: Members) -> None:
-        """Raft has other members."""
+        """Handle a change in Raft membership."""
         self._members = members
         self._update_client()
         self._endpoints.managers_changed(self.client.managers)
@@ -117,7 +117,7 @@ class LeaderComponents(Actor[Leadership]):
             self.client.dispatcher.managers_changed(_rows(members))
 
     def leadership_changed(self, leadership: Leadership) -> None:
-        """Raft has another term or leader, or is ready to lead."""
+        """Handle a change in the Raft term, the leader, or this manager's readiness to lead."""
         self._known = leadership
         self._update_client()
         self.mailbox.send(leadership)
@@ -128,13 +128,15 @@ class LeaderComponents(Actor[Leadership]):
         self.client.node_id = None if leader is None else NodeId(leader.node_id)
         self.client.address = None if leader is None else leader.control_address
         members = self._members.members
-        self.client.managers = tuple(each.control_address for each in members)
-        self.client.link_addresses = {each.control_address: each.address for each in members}
+        self.client.managers = tuple(member.control_address for member in members)
+        self.client.link_addresses = {member.control_address: member.address for member in members}
 
-    # -------------------------------------------------------------------------- life cycle
+    # -------------------------------------------------------------------------- lifecycle
 
     async def handle(self, message: Leadership) -> None:
-        """Stop the components of an earlier term, and start those of this one."""
+        """Stop the components of a previous term, and start new ones if this manager is the
+        leader.
+        """
         if self._term is not None and (not message.is_leader or message.term != self._term):
             await self.stopped()
         if message.is_leader and self._term is None:

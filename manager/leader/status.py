@@ -1,7 +1,7 @@
-"""Every manager's status, reported to the leader: that it is alive, and which endpoint version each
-netproxy that follows it has applied.
+"""Status reports from each manager to the leader.
 
-Reports are sent when a netproxy has moved on, and once a second in any case.
+A report shows that the manager is alive and lists the endpoint version that each of its netproxies
+has applied. Reports are sent whenever a netproxy makes progress, and at least once per second.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ CALL_DEADLINE_S = 1.0
 
 
 class StatusReporter(Actor[Hashable]):
-    """Reports to the leader, and receives the others' reports where this manager leads."""
+    """An actor that reports to the leader or, on the leader, receives the other managers'
+    reports.
+    """
 
     def __init__(
         self, env: Env, store: Store, leader: LeaderClient, endpoints: EndpointServer, me: NodeId
@@ -42,11 +44,11 @@ class StatusReporter(Actor[Hashable]):
         self._timer: Timer | None = None
 
     def handlers(self) -> dict[str, CallHandler]:
-        """The call by which other managers report."""
+        """Return the handler for other managers' reports."""
         return {METHOD: self._receive}
 
     async def started(self) -> None:
-        """Report once a second, and when a netproxy moves on."""
+        """Start reporting once per second and whenever a netproxy makes progress."""
         self._endpoints.on_progress = lambda: self.mailbox.send("report")
         self._set_timer()
 
@@ -60,8 +62,8 @@ class StatusReporter(Actor[Hashable]):
         leader, progress = self._leader, self._endpoints.progress()
         if leader.is_here:
             if leader.dispatcher is not None:
-                copies = leader.dispatcher.netproxies_reported(self._me, progress)
-                self._endpoints.handle_duplicates(copies)
+                verdict = leader.dispatcher.netproxies_reported(self._me, progress)
+                self._endpoints.handle_duplicates(verdict)
             return
         if leader.address is None:
             return
@@ -69,13 +71,13 @@ class StatusReporter(Actor[Hashable]):
             node_id=self._me, applied_version=self._store.version, netproxies=progress
         )
         try:
-            answer = await leader.call(
+            response = await leader.call(
                 leader.address, METHOD, codec.encode(report), deadline_s=CALL_DEADLINE_S
             )
         except CallError as error:
             log.debug("report to=%s failed why=%s", leader.address, error)
             return
-        self._endpoints.handle_duplicates(codec.decode(ManagerReportResponse, answer).copies)
+        self._endpoints.handle_duplicates(codec.decode(ManagerReportResponse, response).copies)
 
     def _set_timer(self) -> None:
         self._timer = self.env.clock.call_at(self.env.now() + PERIOD_S, self._due)
@@ -87,6 +89,6 @@ class StatusReporter(Actor[Hashable]):
     async def _receive(self, data: bytes) -> bytes:
         report = codec.decode(ManagerReport, data)
         if self._leader.dispatcher is None:
-            raise failed_precondition("this manager does not lead")
-        copies = await self._leader.dispatcher.manager_reported(report)
-        return codec.encode(ManagerReportResponse(term=self._leader.term, copies=copies))
+            raise failed_precondition("this manager is not the leader")
+        verdict = await self._leader.dispatcher.manager_reported(report)
+        return codec.encode(ManagerReportResponse(term=self._leader.term, copies=verdict))

@@ -1,6 +1,6 @@
-"""The replicated log: PySyncObj as the consensus engine, and what makes it safe.
+"""The replicated log: the PySyncObj consensus engine, and the safeguards around it.
 
-The manager uses `node.RaftNode`. From bottom to top: `core` holds formats and rules, `storage` what
-is on disk, `adapters` the engine and the network, `consensus` what a node does with them, and
-`replica` and `node` put it together.
+The entry point is `node.RaftNode`. From the bottom up, `core` defines formats and rules, `storage`
+the on-disk state, `adapters` the engine and the network, and `consensus` a node's behavior.
+`replica` and `node` tie them together.
 """

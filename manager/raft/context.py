@@ -1,4 +1,4 @@
-"""The context that the components of one Raft node share."""
+"""The context shared by the components of one Raft node."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Work = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Tasks:
-    """The tasks of one node. `on_error` is called with what one of them raises."""
+    """The asyncio tasks of one node. `on_error` is called with any exception that they raise."""
 
     def __init__(self, env: Env, on_error: Callable[[BaseException], None]) -> None:
         self._env = env
@@ -25,8 +25,8 @@ class Tasks:
     def spawn(self, name: str, work: Work) -> asyncio.Task[None]:
         """Start `work` as a task.
 
-        The task calls it, so that one cancelled before its first step leaves no coroutine that was
-        never awaited.
+        `work` is called inside the task, so that a task canceled before it first runs does not
+        leave a coroutine that was never awaited.
         """
         task = self._env.spawn(name, self._supervise(work))
         self._running.add(task)
@@ -34,7 +34,7 @@ class Tasks:
         return task
 
     def cancel_all(self) -> None:
-        """Cancel all tasks but the calling one."""
+        """Cancel all tasks except the current one."""
         for task in list(self._running):
             if task is not asyncio.current_task():
                 task.cancel()
@@ -48,10 +48,9 @@ class Tasks:
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """Which node of which cluster this is, and what its components use.
+    """The identity of a Raft node and the dependencies that its components share.
 
-    `founding` are the members that the cluster began with; they count until the journal names
-    others.
+    `initial_members` applies until the journal records a different membership.
     """
 
     env: Env

@@ -1,4 +1,4 @@
-"""One manager's Raft node, as the rest of the manager uses it."""
+"""The interface between a manager and its Raft node."""
 
 from __future__ import annotations
 
@@ -21,14 +21,15 @@ logger = logging.getLogger(__name__)
 
 
 class RaftNode:
-    """A manager of the cluster `cluster`, which began with the members `founding`.
+    """One manager's Raft node.
 
-    Those count until the journal names others. A manager that joins begins with itself alone, as a
-    learner, and gets the others' addresses once the leader has added it.
+    `initial_members` applies until the journal records a different membership. A joining manager
+    starts with only itself as a learner, and learns its peers' addresses once the leader has added
+    it.
 
-    `on_leadership` is called on the loop when term, leader or readiness change, `on_members` when
-    the members change. `on_fatal` is called at most once; after that the node does nothing, and the
-    process must end. `why_refused` checks the certificates of peers.
+    `on_leadership` is called on the event loop when the term, the leader, or readiness changes, and
+    `on_members` when the membership changes. `on_fatal` is called at most once; the node is then
+    halted and the process must exit. `rejection_reason` checks the certificates of peers.
     """
 
     def __init__(  # noqa: PLR0913 - all that a node needs, given once by main()
@@ -48,7 +49,7 @@ class RaftNode:
         on_fatal: Callable[[BaseException], None],
         why_refused: PeerCheck = lambda caller, raft_id, *, is_member: "",
     ) -> None:
-        assert founding.get(me) is not None, "a node is one of its founding members"
+        assert founding.get(me) is not None, "a node must be one of its initial members"
         self.me = me
         self.stats = Stats()
         self._env = env
@@ -74,10 +75,15 @@ class RaftNode:
         self._replica: Replica | None = None
         self._is_stopping = self._is_ended = False
 
-    # ------------------------------------------------------------------------------ life cycle
+    # ------------------------------------------------------------------------------ lifecycle
 
     async def start(self) -> None:
-        """Recover from disk, listen, and take part. Raises Fatal errors and OSError."""
+        """Recover from disk, start listening, and join the Raft protocol.
+
+        Raises:
+            Fatal: The journal or snapshot cannot be used.
+            OSError: The listen address cannot be bound.
+        """
         await self._journal.open()
         await self._snapshots.recover(self._journal)
         replica = self._replica = self._new_replica()
@@ -88,7 +94,7 @@ class RaftNode:
         replica.wake()
 
     async def stop(self) -> None:
-        """Transfer leadership, make what was recorded durable, and end; all within deadlines."""
+        """Transfer leadership, flush the journal, and shut down. Each step has a deadline."""
         self._is_stopping = True
         replica, deadline_s = self._replica, self._settings.transfer_deadline_s
         if replica is not None and not self._is_ended:
@@ -105,7 +111,9 @@ class RaftNode:
         self._journal.close()
 
     def _halt(self, error: BaseException) -> None:
-        """End at once: after an error, nothing more may be promised to other nodes."""
+        """Stop immediately, because nothing more may be acknowledged to other nodes after an
+        error.
+        """
         if not self._is_ended and not self._is_stopping:
             logger.error("raft halt node=%s why=%s", self._env.node, error)
             self._end(f"this manager has failed: {error}")
@@ -126,7 +134,7 @@ class RaftNode:
 
     @property
     def address(self) -> str:
-        """The address that it listens on for other managers."""
+        """The address on which this node listens for other managers."""
         return self._running.links.address
 
     @property
@@ -136,49 +144,52 @@ class RaftNode:
 
     @property
     def leader(self) -> int | None:
-        """The raft id of the leader, where known."""
+        """The leader's Raft ID, if known."""
         return self._running.engine.leader
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads and has applied its own first entry."""
+        """Whether this node is the leader and has applied its first entry of the term."""
         return self._running.leader.is_ready
 
     @property
     def commit_index(self) -> int:
-        """The last committed entry."""
+        """The index of the last committed entry."""
         return self._running.engine.commit_index
 
     @property
     def applied_index(self) -> int:
-        """The last applied entry."""
+        """The index of the last applied entry."""
         return self._running.engine.applied_index
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether there is a leader, and this node has applied an entry of its term, and so all
-        that was committed before."""
+        """Whether this node has applied an entry of the current leader's term, and thus all earlier
+        ones.
+        """
         engine = self._running.engine
         term = self._journal.log.term_at(engine.applied_index)
         return engine.leader is not None and term == engine.term
 
     @property
     def last_index(self) -> int:
-        """The newest entry, committed or not."""
+        """The index of the last entry, whether or not it is committed."""
         return self._journal.log.last_index
 
     @property
     def entries(self) -> int:
-        """How many entries the log holds."""
+        """The number of entries in the log."""
         return self.last_index - self._journal.log.first_index
 
     @property
     def members(self) -> Members:
-        """The newest members that the log has, committed or not."""
+        """The latest membership in the log, whether or not it is committed."""
         return self._journal.log.members
 
     def progress(self) -> Mapping[int, Progress]:
-        """The other members' state, by raft id. Only the leader knows their last entries."""
+        """Return the progress of each peer by Raft ID. Only the leader knows their matched
+        indexes.
+        """
         return self._running.membership.progress()
 
     # -------------------------------------------------------------------------------- requests
@@ -186,48 +197,74 @@ class RaftNode:
     async def propose(
         self, command: bytes, *, term: int, deadline_s: float, is_shared: bool = False
     ) -> object:
-        """Commit a command in exactly `term`, apply it here, and return what applying returns.
-        `is_shared` says that it is of several writers, so that more may come while it is synced.
+        """Commit a command, apply it locally, and return the state machine's result.
 
-        Raises NotLeader, DiskNearlyFull and ProposalsFull (nothing was done), ProposalUnknown,
-        Rejected.
+        Args:
+            command: The encoded command.
+            term: The term in which the command must be committed.
+            deadline_s: How long to wait for the commit.
+            is_shared: Whether the command combines several writers, so that more commands are
+                likely to arrive while it is synced.
+
+        Raises:
+            NotLeader: This node is not the leader of `term`. The request had no effect.
+            DiskNearlyFull: The disk reserve was reached. The request had no effect.
+            ProposalsFull: Too many commands are pending. The request had no effect.
+            ProposalUnknown: The command may or may not be applied.
+            Rejected: The command is too large.
         """
         if is_shared:
             self._journal.expect_more()
         return await self._running.leader.propose(command, term, deadline_s)
 
     async def read_index(self, *, deadline_s: float) -> int:
-        """Wait until all that was acknowledged before the call is applied here; returns its index.
+        """Wait until all previously acknowledged writes are applied locally, and return the read
+        index.
 
-        Raises NotLeader, also when no majority has answered within `deadline_s`.
+        Raises:
+            NotLeader: This node is not the leader, or no majority responded within `deadline_s`.
         """
         return await self._running.leader.read_index(deadline_s)
 
     async def transfer_leadership(self, to: int | None, *, deadline_s: float) -> None:
-        """Make another voter the leader: `to`, or the one with most of the log.
+        """Transfer leadership to the voter `to`, or to the most up-to-date voter if it is None.
 
-        Raises NotLeader, Rejected, and Retryable when it hasn't taken over in time.
+        Raises:
+            NotLeader: This node is not the leader.
+            Rejected: There is no such voter.
+            Retryable: The target did not take over in time.
         """
-        others = self.members.other_voters(self.me)
-        if not others:
-            raise Rejected("there is no other manager that votes")
-        if to is not None and to not in others:
-            raise Rejected(f"the raft id {to} is that of no other manager that votes")
+        voters = self.members.other_voters(self.me)
+        if not voters:
+            raise Rejected("there is no other voting manager")
+        if to is not None and to not in voters:
+            raise Rejected(f"Raft ID {to} does not belong to another voting manager")
         await self._running.leader.transfer(to, deadline_s)
 
     async def add_member(self, member: Member, *, deadline_s: float) -> None:
-        """Add a manager as a learner; the leader makes it a voter once it has caught up.
+        """Add a manager as a learner. The leader promotes it to a voter once it has caught up.
 
-        Returns when that is committed, or was before. The manager may be started before or
-        afterwards. Raises NotLeader and ChangePending (nothing was done), ProposalUnknown, and
-        Rejected.
+        Returns once the change is committed, or immediately if it already was. The manager may be
+        started before or after this call.
+
+        Raises:
+            NotLeader: This node is not the leader. The request had no effect.
+            ChangePending: A previous change is not committed yet. The request had no effect.
+            ProposalUnknown: The change may or may not be applied.
+            Rejected: The manager was removed, or conflicts with an existing member.
         """
         await self._running.membership.add(member, deadline_s)
 
     async def remove_member(self, raft_id: int, *, deadline_s: float) -> None:
-        """Remove a manager for good: it is refused from then on, and its raft id never used again.
+        """Remove a manager permanently. It is rejected from then on, and its Raft ID is never
+        reused.
 
-        Raises as `add_member`; also Rejected if the reachable ones among the rest would be no
-        majority. A leader that is asked to remove itself transfers leadership and raises NotLeader.
+        Raises:
+            NotLeader: This node is not the leader. A leader that is asked to remove itself
+                transfers leadership and raises this too.
+            ChangePending: A previous change is not committed yet. The request had no effect.
+            ProposalUnknown: The change may or may not be applied.
+            Rejected: The manager is unknown, or the reachable remaining voters would not form a
+                majority.
         """
         await self._running.membership.remove(raft_id, deadline_s)

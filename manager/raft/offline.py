@@ -1,10 +1,11 @@
-"""Work on the disk of a manager that isn't running.
+"""Operations on the disk of a manager that is not running.
 
-`bootstrap` gives a new manager a state to begin with. `Survivor` goes on with one manager when a
-majority is lost for good. Nothing else helps then: without a majority no entry is committed, not
-even a change of members. So the survivor starts again from its own state, as if it had received a
-snapshot that names it as the only member. Entries that it lacks are lost; entries in its log that
-were never acknowledged stay, since they look like all others.
+`bootstrap` writes the initial state of a new manager. `OfflineNode` forces a new single-manager
+cluster after quorum is permanently lost. This is the only remedy, because without a quorum no entry
+can be committed, not even a membership change. The surviving manager restarts from its own state,
+as if it had received a snapshot that lists it as the only member. Entries that it is missing are
+lost. Unacknowledged entries in its log are retained, because they cannot be distinguished from the
+rest.
 """
 
 from __future__ import annotations
@@ -25,21 +26,27 @@ from skep.runtime.env import Disk, Env, Random
 
 
 async def bootstrap(disk: Disk, rng: Random, index: int, state: Iterable[bytes]) -> None:
-    """Write the first snapshot to an empty disk: `state`, as if it came of `index` entries.
+    """Write `state` to an empty disk as the first snapshot, at log index `index`.
 
-    All founding members must get the same. `rng` must be the system's own. Raises OSError, and
-    Rejected where the disk has been used.
+    All initial members must receive the same state. `rng` must be the system's secure random
+    source.
+
+    Raises:
+        Rejected: The disk already contains a database.
+        OSError: The snapshot cannot be written.
     """
     if disk.read(journal.LABEL) is not None or disk.reader(snapshot_store.PATH) is not None:
-        raise Rejected(f"{disk.folder} holds a database already")
+        raise Rejected(f"{disk.folder} already contains a database")
     keys = KeyStore(disk, rng)
     await keys.open()
     await snapshot_store.write(disk, keys, snapshot.encode(Base(index), state))
 
 
 class Survivor:
-    """The disk of the manager from which a cluster is recovered. All entries of its log are applied
-    to `state`."""
+    """The disk of the stopped manager from which a cluster is recovered.
+
+    All entries in its log are applied to `state`.
+    """
 
     def __init__(  # noqa: PLR0913 - as many as a node needs
         self,
@@ -65,15 +72,22 @@ class Survivor:
 
     @property
     def last_entry(self) -> tuple[int, int]:
-        """The term and index of its last entry; the survivor with the highest lacks the least."""
+        """The term and index of the last entry. The survivor with the highest value has lost the
+        least.
+        """
         return self._journal.log.last_term, self._journal.log.last_index
 
     async def open(self) -> None:
-        """Read everything. Raises Fatal errors, and Rejected where there is no database."""
+        """Load the snapshot and replay the journal.
+
+        Raises:
+            Rejected: The disk contains no database.
+            Fatal: The journal or snapshot cannot be used.
+        """
         disk = self._disk
-        # Opening a journal creates it where there is none.
+        # Opening a journal would create it if it does not exist.
         if disk.read(journal.LABEL) is None and not disk.list(journal.FOLDER):
-            raise Rejected(f"{disk.folder} holds no database")
+            raise Rejected(f"no database found in {disk.folder}")
         await self._journal.open()
         await self._snapshots.recover(self._journal)
         log = self._journal.log
@@ -84,11 +98,13 @@ class Survivor:
                 self._state.apply(entry.index, entry.command[1:])
 
     async def go_on_alone(self) -> None:
-        """Make this manager the only member, durably: it leads once it is started."""
+        """Durably make this manager the only member, so that it becomes the leader when it
+        starts.
+        """
         log = self._journal.log
         term = max(self._journal.term, log.last_term) + LEAP
         base = Base(log.last_index + LEAP, term, members.alone(log.members, self._me))
-        # Each step is durable before the next, and does no harm without it.
+        # Each step is durable before the next one starts, and is harmless on its own.
         self._journal.set_hard_state(term, self._me)
         await self._journal.flush()
         await self._snapshots.replace(base.index, snapshot.encode(base, self._state.snapshot()))

@@ -1,9 +1,10 @@
-"""A running node: its components, and the steps in which they work.
+"""A running Raft node: its components, and the step loop that drives them.
 
-A frame or the timer wakes the replica. All that has gathered by then is one step: the engine ticks,
-new entries are sent, the journal begins to write. What a caller waits for is a step at once: on a
-busy manager the event loop would take tens of milliseconds to come back. The replica has no thread
-and no clock of its own, so that it runs unchanged in the simulator.
+A frame or the timer wakes the replica. Everything that has accumulated by then is handled in one
+step: the engine ticks, new entries are sent, and the journal starts writing. Work that a caller is
+waiting for runs immediately, because on a busy manager the next event loop iteration may be tens of
+milliseconds away. The replica has no thread or clock of its own, so it runs unchanged in the
+simulator.
 """
 
 from __future__ import annotations
@@ -31,10 +32,11 @@ from skep.manager.raft.storage.journal import Journal
 from skep.manager.raft.storage.snapshot_store import SnapshotStore
 from skep.runtime.env import Timer, Transport
 
-# The engine compares times with "later than": a timer must not fire exactly at its deadline.
+# The engine uses strict time comparisons, so a timer must not fire exactly at its deadline.
 TIMER_SLACK_S = 0.001
-# Followers apply nothing before they know that it is committed, but no caller waits for that. While
-# there are entries to send, they carry the commit index, which saves half of all frames.
+# Followers apply an entry only after learning that it is committed, but no caller waits for that.
+# Delaying the notification lets it piggyback on the next entries, which halves the number of
+# frames.
 COMMIT_NEWS_S = 0.01
 NEVER = float("inf")
 
@@ -42,11 +44,11 @@ logger = logging.getLogger(__name__)
 
 
 class StateFailed(Fatal):
-    """The state machine raised on a committed command."""
+    """The state machine raised an exception while applying a committed command."""
 
 
 class Replica:
-    """One node from its recovery to its end. `halt` is called with errors, which are all fatal."""
+    """A Raft node from recovery until shutdown. `halt` is called with any error; all are fatal."""
 
     def __init__(  # noqa: PLR0913 - it puts the node together
         self,
@@ -75,7 +77,7 @@ class Replica:
                 blocked=lambda peer: self.engine.disconnected(peer),
                 lost=self._link_lost,
                 received=self._received,
-                dismissed=lambda why: halt(RemovedFromCluster(why)),
+                dismissed=lambda reason: halt(RemovedFromCluster(reason)),
                 why_refused=why_refused,
             ),
         )
@@ -106,22 +108,25 @@ class Replica:
         self._send_commit_at = NEVER
 
     def wake(self) -> None:
-        """Have the next step made soon."""
+        """Schedule the next step."""
         self._woken.set()
 
     def send_now(self) -> None:
-        """As the leader: send new commands, and begin to write them. Nothing else of a step can be
-        due for them, and it would be a sixth of the work for a lone write."""
+        """Send new commands to the followers and start writing them. Leader only.
+
+        New commands need no other part of a step, which would be a sixth of the work for a single
+        write.
+        """
         self._at_once(self._replicate)
         self._journal.kick()
 
     def synced(self) -> None:
-        """The journal has written a batch."""
+        """Commit entries if the batch that the journal just wrote allows it."""
         if self.engine.can_commit:
             self._at_once(self._step)
 
     def end(self, why: str) -> None:
-        """Do nothing any more, and fail all callers. The tasks are cancelled by the caller."""
+        """Stop all activity and fail pending requests. The caller must cancel the tasks."""
         self._is_ended = True
         if self._timer is not None:
             self._timer.cancel()
@@ -144,7 +149,7 @@ class Replica:
         try:
             self._receiver.receive(peer, frame)
         except Exception as error:
-            # The caller is a link's task, which must not take the error for one of the link.
+            # The caller is a link's task, which must not mistake this for a link error.
             self._halt(error)
             return
         self._journal.kick()
@@ -158,7 +163,7 @@ class Replica:
             try:
                 result = self._state.apply(entry.index, entry.command[1:])
             except Exception as error:
-                raise StateFailed(f"applying entry {entry.index} failed: {error!r}") from error
+                raise StateFailed(f"failed to apply entry {entry.index}: {error!r}") from error
             self.leader.applied(entry.index, result)
         elif entry.command[:1] == MEMBERS:
             self.leader.applied(entry.index, None)
@@ -168,7 +173,7 @@ class Replica:
     # ----------------------------------------------------------------------------------- steps
 
     async def run(self) -> None:
-        """Make steps until cancelled. Raises Fatal errors."""
+        """Run steps until canceled. Any exception is fatal."""
         while True:
             await self._woken.wait()
             await self._env.turn()
@@ -180,7 +185,7 @@ class Replica:
             try:
                 work()
             except Exception as error:
-                # The caller must not take the error for one of its own.
+                # The caller must not mistake this for its own error.
                 self._halt(error)
 
     def _step(self) -> None:
@@ -217,7 +222,7 @@ class Replica:
         self._receiver.is_resend_due = False
 
     def _follow_members(self) -> None:
-        """Links follow the newest members; removed ones are dismissed once that is committed."""
+        """Dial the latest members, and evict removed members once their removal is committed."""
         log = self._journal.log
         if log.members is not self._members:
             self._members = log.members
@@ -229,18 +234,18 @@ class Replica:
             self.links.dismiss(committed.removed)
 
     def _announce(self) -> None:
-        now = Leadership(self.engine.term, self.engine.leader, self.leader.is_ready)
-        if now != self._announced:
-            self._announced = now
-            logger.info("leadership node=%s %s", self._env.node, now)
-            self._on_leadership(now)
+        leadership = Leadership(self.engine.term, self.engine.leader, self.leader.is_ready)
+        if leadership != self._announced:
+            self._announced = leadership
+            logger.info("leadership node=%s %s", self._env.node, leadership)
+            self._on_leadership(leadership)
 
     def _set_timer(self, deadline: float) -> None:
-        """Keep one timer. One that fires too early does no harm."""
-        at = max(deadline, self._env.now()) + TIMER_SLACK_S
-        if self._timer is not None and self._env.now() < self._timer_at <= at:
+        """Arm the replica's single timer. Firing too early is harmless."""
+        fire_at = max(deadline, self._env.now()) + TIMER_SLACK_S
+        if self._timer is not None and self._env.now() < self._timer_at <= fire_at:
             return
         if self._timer is not None:
             self._timer.cancel()
-        self._timer_at = at
-        self._timer = self._env.clock.call_at(at, self.wake)
+        self._timer_at = fire_at
+        self._timer = self._env.clock.call_at(fire_at, self.wake)

@@ -1,1 +1,1 @@
-"""The loop that all of the leader's reconcilers share."""
+"""The control loop shared by all of the leader's reconcilers."""

@@ -1,8 +1,8 @@
-"""The loop of the leader's reconcilers: keys in, transactions out.
+"""The control loop of the leader's reconcilers, which turns queued keys into transactions.
 
-A key, such as a service's id, says where something may have to change. The reconciler compares the
-state with what is wanted and writes one transaction. A write that failed is repeated by queueing
-the key again: it doesn't matter which run does the work.
+A key, such as a service ID, identifies something that may need to change. The reconciler compares
+its actual and desired state and writes one transaction. A failed write is retried by requeuing the
+key, since it does not matter which run does the work.
 """
 
 from __future__ import annotations
@@ -26,41 +26,45 @@ from skep.runtime.env import Env, Timer
 
 log = logging.getLogger(__name__)
 
-# One key per service at most; a cluster with more services than this is beyond what is promised.
+# There is at most one key per service, and clusters with more services are not supported.
 KEYS_LIMIT = 100_000
 RETRY_S = 0.1
 FIRST_FAULT_S = 1.0
 LONGEST_FAULT_S = 60.0
-# Rows that one pass may write; see `task_weight`. The rest of a command is for the few other rows
-# that a pass writes with its tasks.
+# Rows that one pass may write; see `task_weight`. The rest of the command is reserved for the few
+# other rows that a pass writes along with its tasks.
 CHANGES_LIMIT = COMMAND_CHANGES_LIMIT - 100
-# How long keys are reconciled before everything else in the process has its turn.
+# How long to reconcile keys before yielding to the event loop.
 LONGEST_BUSY_S = 0.01
-# Decisions of one pass that are logged one by one.
+# Maximum number of decisions that are logged individually per pass.
 LOGGED_LIMIT = 50
 
 
 def key_queue(name: str) -> Mailbox[Hashable]:
-    """A mailbox in which each key waits once."""
-    return Mailbox(name, KEYS_LIMIT, Overflow.COALESCE, key=lambda hint: hint)
+    """Return a mailbox that deduplicates queued keys."""
+    return Mailbox(name, KEYS_LIMIT, Overflow.COALESCE, key=lambda key: key)
 
 
 def log_first(logger: logging.Logger, lines: Iterable[str], count: int) -> None:
-    """Log the first of `count` decisions. Thousands of lines would cost more than the decisions."""
+    """Log the first few of `count` decisions. Logging thousands would cost more than making
+    them.
+    """
     for line in itertools.islice(lines, LOGGED_LIMIT):
         logger.info("%s", line)
     if count > LOGGED_LIMIT:
-        logger.info("and %d more like these", count - LOGGED_LIMIT)
+        logger.info("and %d more similar decisions", count - LOGGED_LIMIT)
 
 
 class Reconciler(Actor[Hashable]):
-    """An actor whose messages are keys. Subclasses define `all_keys`, `keys_for` and
-    `reconcile`."""
+    """An actor whose messages are keys to reconcile.
 
-    # The rows whose changes `keys_for` looks at.
+    Subclasses implement `all_keys`, `keys_for`, and `reconcile`.
+    """
+
+    # Row types whose changes are passed to `keys_for`.
     kinds: ClassVar[frozenset[type[Object]]]
     has_trigger: ClassVar[bool] = False
-    # Keys that are reconciled at the same time, if so many wait. Their writes share a command.
+    # Maximum number of queued keys that are reconciled concurrently. Their writes share a command.
     keys_at_once: ClassVar[int] = 1
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
@@ -75,23 +79,25 @@ class Reconciler(Actor[Hashable]):
         self._remove_trigger: Callable[[], object] = lambda: None
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The keys that a change of a row of `kinds` may concern."""
+        """Return the keys that a change to a row of `kinds` may affect."""
         raise AssertionError("keys_for must be defined")
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Every key there is, to be reconciled when the actor starts."""
+        """Return all keys, which are reconciled when the actor starts."""
         raise AssertionError("all_keys must be defined")
 
     async def reconcile(self, key: Hashable) -> None:
-        """Bring one key's state nearer to what is wanted."""
+        """Move one key's actual state toward its desired state."""
         raise AssertionError("reconcile must be defined")
 
     def trigger(self, tx: Transaction) -> None:
-        """Continue what a command begins, in the same command. A pass does the same later, if this
-        isn't possible. See `Store.add_trigger`."""
+        """Add follow-up writes to a pending command; see `Store.add_trigger`.
+
+        If that is not possible, a later pass makes the same writes.
+        """
 
     async def started(self) -> None:
-        """Queue every key, and from then on those that changes concern."""
+        """Queue all keys, and subscribe to changes to queue the keys that they affect."""
         await self._build_indexes()
         self._unsubscribe = (self.store.subscribe(self._changed, self.kinds),)
         if self.indexes:
@@ -102,7 +108,7 @@ class Reconciler(Actor[Hashable]):
             self.mailbox.send(key)
 
     async def stopped(self) -> None:
-        """Stop following changes."""
+        """Unsubscribe from changes, and cancel all timers."""
         for unsubscribe in self._unsubscribe:
             unsubscribe()
         self._remove_trigger()
@@ -110,22 +116,22 @@ class Reconciler(Actor[Hashable]):
             timer.cancel()
 
     async def handle(self, message: Hashable) -> None:
-        """Reconcile a key, and others that wait."""
+        """Reconcile a key, along with other queued keys up to the concurrency limit."""
         await self._build_indexes()
-        others = self.mailbox.take_waiting(self.keys_at_once - 1)
-        if others:
-            works = [self._handle(key) for key in (message, *others)]
-            await all_done(self.env, f"{self.mailbox.name}/key", works)
+        more_keys = self.mailbox.take_waiting(self.keys_at_once - 1)
+        if more_keys:
+            runs = [self._handle(key) for key in (message, *more_keys)]
+            await all_done(self.env, f"{self.mailbox.name}/key", runs)
         else:
             await self._handle(message)
 
     async def _handle(self, message: Hashable) -> None:
-        """Reconcile a key, and again soon if the write failed.
+        """Reconcile a key, and requeue it if the write fails.
 
-        A key whose run fails by a fault of ours is put off, for longer each time: one service that
-        can't be reconciled must not take the others down with it.
+        A key that fails with an unexpected exception is retried with exponential backoff, so that
+        one broken service cannot block the others.
         """
-        began = self.env.now()
+        started_at = self.env.now()
         try:
             await self.reconcile(message)
         except (Retryable, OutcomeUnknown) as error:
@@ -135,15 +141,15 @@ class Reconciler(Actor[Hashable]):
             raise
         except Exception:
             self._faults[message] = self._faults.get(message, 0) + 1
-            put_off_s = backoff_delay(self._faults[message] - 1, FIRST_FAULT_S, LONGEST_FAULT_S)
+            backoff_s = backoff_delay(self._faults[message] - 1, FIRST_FAULT_S, LONGEST_FAULT_S)
             log.exception(
-                "actor=%s key=%s failed, again in %g s", self.mailbox.name, message, put_off_s
+                "actor=%s key=%s failed, retrying in %g s", self.mailbox.name, message, backoff_s
             )
-            self.requeue_after(message, put_off_s)
+            self.requeue_after(message, backoff_s)
         else:
             self._faults.pop(message, None)
-        # A new leader has thousands of keys that need nothing, and must send heartbeats meanwhile.
-        self._busy_s += self.env.now() - began
+        # A new leader has thousands of keys that need no work, and must keep sending heartbeats.
+        self._busy_s += self.env.now() - started_at
         if self._busy_s > LONGEST_BUSY_S:
             self._busy_s = 0.0
             await self.env.clock.sleep(0.0)
@@ -156,21 +162,21 @@ class Reconciler(Actor[Hashable]):
             await self.store.update(write, term=self.term)
 
     def requeue_after(self, key: Hashable, delay_s: float) -> None:
-        """Queue a key later. An earlier time that was set for it stands."""
-        at = self.env.now() + max(delay_s, 0.0)
+        """Queue a key after a delay, unless it is already scheduled for an earlier time."""
+        due_at = self.env.now() + max(delay_s, 0.0)
         if key in self._timers:
-            known_at, timer = self._timers[key]
-            if known_at <= at:
+            scheduled_at, timer = self._timers[key]
+            if scheduled_at <= due_at:
                 return
             timer.cancel()
-        self._timers[key] = (at, self.env.clock.call_at(at, lambda: self._due(key)))
+        self._timers[key] = (due_at, self.env.clock.call_at(due_at, lambda: self._due(key)))
 
     def _due(self, key: Hashable) -> None:
         self._timers.pop(key, None)
         self.mailbox.send(key)
 
     async def _build_indexes(self) -> None:
-        """At first, and after a write has failed. Any other use would build them in one go."""
+        """Build any unbuilt indexes in batches. Any other access would build them all at once."""
         for index in self.indexes:
             await index.build(lambda: self.env.clock.sleep(0.0))
 
@@ -185,7 +191,7 @@ class Reconciler(Actor[Hashable]):
                 index.committed(len(changes))
 
     def _changed(self, changes: list[Change]) -> None:
-        # Whatever a lost node ran comes first.
+        # Keys affected by a node change go first, to replace a lost node's tasks quickly.
         keys: dict[Hashable, bool] = {}
         for change in changes:
             kind = type(change.row)

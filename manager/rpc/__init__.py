@@ -1,1 +1,1 @@
-"""Handshakes of streams, streams of many calls, and common errors."""
+"""Stream handshakes, call multiplexing, and common errors."""

@@ -1,7 +1,7 @@
-"""Many calls on one stream, each with the same meaning as on its own.
+"""Multiplexing of unary calls over one stream, with the same semantics as individual calls.
 
-Calls run side by side, and the answers of one commit leave in one frame. That takes a fraction of
-what gRPC takes for as many single calls.
+Calls run concurrently, and the responses for one commit are sent in one frame. This costs a
+fraction of what the same number of individual gRPC calls would.
 """
 
 from __future__ import annotations
@@ -29,14 +29,17 @@ from skep.runtime.env import Authorize, CallHandler, Env, Meter, Stream, Unmeter
 
 log = logging.getLogger(__name__)
 
-# Under way on one stream, answers that it hasn't taken included; the next calls wait in the
-# client's end. A quarter of the writers that the store lets wait.
+# Maximum calls in flight per stream, including unsent responses. Further calls wait on the client
+# side. This is a quarter of the store's write queue.
 CALLS_LIMIT = 256
 
 
 class CallStream:
-    """One client's stream of calls. `handlers` are found by full names; each call is passed to
-    `authorize` first, and charged to its caller using `meter`."""
+    """The server side of one client's multiplexed call stream.
+
+    `handlers` is keyed by full method name. Each call is passed to `authorize` first, and is
+    charged to its caller using `meter`.
+    """
 
     def __init__(
         self,
@@ -52,14 +55,15 @@ class CallStream:
         self._authorize = authorize
         self._stream = stream
         self._client = current_caller.get()
-        # Calls that the client has no answer to yet.
+        # Calls whose response has not been sent yet.
         self._open = 0
-        # Those of them that a manager forwards for limited users. They may wait for their user's
-        # turn, so they must not take the room of others. The meter limits their number.
+        # The subset that a manager forwarded for limited users. These may be throttled, so they
+        # must not use up other callers' capacity. The meter limits their number.
         self._on_behalf = 0
         self._releases: dict[int, Callable[[], None]] = {}
         self._has_room = asyncio.Event()
-        # Each answers one call after the other: a task for each call would cost a tenth of a write.
+        # Each worker handles calls sequentially. A task per call would add 10% to the cost of a
+        # write.
         self._workers: list[asyncio.Task[None]] = []
         self._idle: list[asyncio.Future[Call]] = []
         self._answers: deque[CallAnswer] = deque()
@@ -67,19 +71,23 @@ class CallStream:
         self._problem: BaseException | None = None
 
     async def run(self) -> None:
-        """Serve the client until it has all its answers or is gone. Raises StreamBroken, and
-        Rejected for invalid frames."""
-        reading = self._env.spawn("calls/reader", self._read())
-        reading.add_done_callback(self._reading_over)
+        """Serve the client until all responses are sent or it disconnects.
+
+        Raises:
+            StreamBroken: The connection was lost.
+            Rejected: The client sent an invalid frame.
+        """
+        reader = self._env.spawn("calls/reader", self._read())
+        reader.add_done_callback(self._reading_over)
         try:
-            while self._open or not reading.done():
+            while self._open or not reader.done():
                 await self._news.wait()
                 self._news.clear()
                 await self._send()
                 if self._problem is not None:
                     raise self._problem
         finally:
-            for task in (reading, *self._workers):
+            for task in (reader, *self._workers):
                 task.cancel()
             for release in self._releases.values():
                 release()
@@ -90,23 +98,23 @@ class CallStream:
         self._news.set()
 
     async def _send(self) -> None:
-        while answers := take_frame(self._answers):
-            await self._stream.send(codec.encode(AnswerBatch(answers=answers)))
-            self._open -= len(answers)
-            for answer in answers if self._releases else ():
-                if release := self._releases.pop(id(answer), None):
+        while responses := take_frame(self._answers):
+            await self._stream.send(codec.encode(AnswerBatch(answers=responses)))
+            self._open -= len(responses)
+            for response in responses if self._releases else ():
+                if release := self._releases.pop(id(response), None):
                     release()
             self._has_room.set()
 
     async def _read(self) -> None:
-        # Spawned tasks needn't inherit it.
+        # Spawned tasks do not necessarily inherit the caller.
         current_caller.set(self._client)
         await self._meter.charge(self._receive_calls())
 
     async def _receive_calls(self) -> None:
         while (frame := await self._stream.receive()) is not None:
-            # A stream may outlive its client's certificate. The client then opens another one, with
-            # the newest.
+            # A stream may outlive its client's certificate. The client then reconnects with the new
+            # one.
             self._authorize(METHOD, b"")
             for call in codec.decode(CallBatch, frame).calls:
                 while self._open - self._on_behalf >= CALLS_LIMIT:
@@ -131,15 +139,15 @@ class CallStream:
             method = full_name(call.method)
             if self._client is not None:
                 current_caller.set(caller_of(method, self._client, call.caller))
-            answer = CallAnswer(id=call.id, data=await self._charge(method, call))
-            if release := self._meter.hold_response(len(answer.data)):
-                # The client chooses the ids of its calls, and may repeat them.
-                self._releases[id(answer)] = release
-            return answer
+            response = CallAnswer(id=call.id, data=await self._charge(method, call))
+            if release := self._meter.hold_response(len(response.data)):
+                # Call IDs are chosen by the client and may not be unique.
+                self._releases[id(response)] = release
+            return response
         except asyncio.CancelledError as error:
             task = asyncio.current_task()
             if task is None or task.cancelling():
-                raise  # The stream is over.
+                raise  # The stream is closing.
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
         except Exception as error:
             return CallAnswer(id=call.id, failure=_failure(call.method, error))
@@ -158,13 +166,13 @@ class CallStream:
     async def _call(self, method: str, call: Call) -> bytes:
         handler = self._handlers.get(method)
         if handler is None:
-            raise CallError(Code.UNIMPLEMENTED, f"there is no call {call.method[:100]!r}")
+            raise CallError(Code.UNIMPLEMENTED, f"unknown method {call.method[:100]!r}")
         self._authorize(method, call.data)
         return await handler(call.data)
 
 
 def _failure(method: str, error: BaseException) -> CallFailure:
-    found = failure_of(error)
-    if found.code == Code.INTERNAL.name:
+    failure = failure_of(error)
+    if failure.code == Code.INTERNAL.name:
         log.error("call=%s failed", method, exc_info=error)
-    return found
+    return failure

@@ -1,4 +1,4 @@
-"""The errors by which most calls are refused. `field` is the path of the field at fault."""
+"""Constructors for common call errors. `field` is the path of the offending field."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from skep.errors import CallError, Code
 
 
 def failed_precondition(why: str, field: str = "") -> CallError:
-    """The request is valid, but not in the state that the cluster is in."""
+    """Return the error for a valid request that the cluster's current state does not allow."""
     return CallError(Code.FAILED_PRECONDITION, why, {"field": field} if field else None)
 
 
 def already_exists(why: str, field: str = "") -> CallError:
-    """Something else has the name, the port or the identity."""
+    """Return the error for a name, port, or identity that is already in use."""
     return CallError(Code.ALREADY_EXISTS, why, {"field": field} if field else None)
 
 
@@ -24,7 +24,7 @@ def duplicate_error(node: Node, duplicate: Duplicate | None = None) -> CallError
         Code.FAILED_PRECONDITION,
         f"this machine is a duplicate of node {node.name} ({node.current_machine.address}). To "
         f"make it the node, run 'skep node accept-duplicate {node.name}' on a manager. To discard "
-        "it, run 'skep leave --force' here. Warning: that deletes this machine's volumes, so first "
-        "check which machine has the current data",
+        "it, run 'skep leave --force' here. Warning: that deletes this machine's volumes, so "
+        "first check which machine has the current data",
         {DUPLICATE: FORMER_NODE if was_node else "copy"},
     )

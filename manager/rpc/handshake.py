@@ -1,4 +1,4 @@
-"""The first message of a stream that a node opens: which node it is, of which cluster."""
+"""The handshake with which a node identifies itself and its cluster when it opens a stream."""
 
 from __future__ import annotations
 
@@ -22,18 +22,25 @@ H = TypeVar("H", RegisterRequest, FollowRequest, ExecHeader, LogsHeader)
 async def receive_handshake(
     env: Env, stream: Stream, read: Callable[[bytes], H | None], format_: int, cluster: ClusterId
 ) -> H:
-    """Read the first message and check it. `read` finds it in the first frame. Raises CallError,
-    StreamBroken, Rejected."""
+    """Receive and validate a stream's first message, which `read` extracts from the first frame.
+
+    Raises:
+        CallError: The handshake timed out, or has the wrong format, cluster, or node ID.
+        StreamBroken: The stream closed before the handshake.
+        Rejected: The frame cannot be decoded.
+    """
     try:
         frame = await env.clock.within(HANDSHAKE_DEADLINE_S, stream.receive())
     except TimeoutError:
-        raise CallError(Code.DEADLINE_EXCEEDED, "no first message came") from None
+        raise CallError(Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake") from None
     if frame is None:
-        raise StreamBroken("closed before its first message")
+        raise StreamBroken("stream closed before the handshake")
     message = read(frame)
     if message is None or message.format != format_:
-        theirs = "another message" if message is None else f"format {message.format}"
-        raise failed_precondition(f"this manager speaks format {format_}, and got {theirs}")
+        received = "a different message" if message is None else f"format {message.format}"
+        raise failed_precondition(
+            f"invalid handshake: this manager expects format {format_}, but got {received}"
+        )
     if message.cluster_id != cluster:
         raise CallError(
             Code.PERMISSION_DENIED, f"this is cluster {cluster}, not {message.cluster_id}"
@@ -42,6 +49,6 @@ async def receive_handshake(
     if caller is not None and caller.identity.name != message.node_id:
         raise CallError(
             Code.PERMISSION_DENIED,
-            f"node {caller.identity.name} can't speak for {message.node_id}",
+            f"node {caller.identity.name} cannot act as {message.node_id}",
         )
     return message

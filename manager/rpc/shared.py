@@ -1,4 +1,4 @@
-"""One port for several components: streams that a transport serves beside those of its user."""
+"""A transport wrapper that lets several components share one port."""
 
 from __future__ import annotations
 
@@ -9,18 +9,17 @@ from skep.runtime.env import Channel, Listener, Service, StreamHandler, Transpor
 
 
 class WithStreams:
-    """A transport that also serves these streams wherever it listens. See
-    `skep.runtime.env.Transport`."""
+    """A `skep.runtime.env.Transport` that serves additional streams on every listener."""
 
     def __init__(self, transport: Transport, streams: Mapping[str, StreamHandler]) -> None:
         self._transport = transport
         self._streams = streams
 
     async def listen(self, address: str, service: Service) -> Listener:
-        """Serve both."""
-        both = replace(service, streams={**service.streams, **self._streams})
-        return await self._transport.listen(address, both)
+        """Serve `service` together with the additional streams."""
+        combined = replace(service, streams={**service.streams, **self._streams})
+        return await self._transport.listen(address, combined)
 
     def channel(self, address: str) -> Channel:
-        """As without them."""
+        """Return a channel from the underlying transport."""
         return self._transport.channel(address)

@@ -1,1 +1,1 @@
-"""One manager, put together from its parts."""
+"""The assembly of a manager from its components."""

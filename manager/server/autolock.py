@@ -1,8 +1,8 @@
-"""Keeps a manager's disk locked with the cluster's unlock key.
+"""Autolock, which keeps a manager's data keys encrypted with the cluster's unlock key.
 
-Every manager follows the key's row in its own database. One that was down meanwhile is unlocked
-with the key that it had, and gets the new one once it has caught up. Rows that are older
-than the last one that it followed, which it sees again after each start, change nothing.
+Each manager watches the unlock key's row in its local database. A manager that was down during a
+rotation is unlocked with its old key, and switches to the new one once it has caught up. Rows older
+than the last one applied, which are replayed after every restart, are ignored.
 """
 
 from __future__ import annotations
@@ -19,17 +19,19 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# A full disk is the likely reason, which takes longer than this to mend.
+# The likely cause is a full disk, which takes longer than this to fix.
 RETRY_S = 5.0
 
 
 def no_identity(is_locked: bool) -> None:
-    """Does nothing, for managers whose private key isn't on disk."""
+    """Do nothing. The default for managers that do not store a private key on disk."""
 
 
 class Autolock(Actor[Hashable]):
-    """Follows the row of the unlock key. `protect_identity` is called with whether to encrypt the
-    manager's private key."""
+    """An actor that applies changes to the unlock key.
+
+    `protect_identity` is called with whether the manager's private key should be encrypted.
+    """
 
     def __init__(
         self, env: Env, store: Store, keys: KeyStore, protect_identity: Callable[[bool], None]
@@ -41,30 +43,30 @@ class Autolock(Actor[Hashable]):
         self._unsubscribe: Callable[[], None] = lambda: None
 
     async def started(self) -> None:
-        """Follow the row, and finish what a crash may have interrupted."""
+        """Watch the unlock key, and finish any change that a crash interrupted."""
         self._protect_identity(bool(self._keys.lock))
         self._unsubscribe = self._store.subscribe(lambda _: self.mailbox.send("lock"), (UnlockKey,))
         self.mailbox.send("lock")
 
     async def stopped(self) -> None:
-        """Stop following."""
+        """Stop watching the unlock key."""
         self._unsubscribe()
 
     async def handle(self, message: Hashable) -> None:
-        """Lock the disk as the newest row says."""
+        """Apply the latest unlock key to the files on disk."""
         row = next(iter(self._store.tables.all(UnlockKey)), None)
         if row is None or row.version <= self._keys.lock_version:
             return
         try:
-            # Until the data keys are locked, what decrypts the private key can be read: it comes
-            # last where there is a lock, and first where there is none any more.
+            # The secret that decrypts the private key is readable until the data keys are locked.
+            # So encrypt the private key last when locking, and decrypt it first when unlocking.
             if not row.key:
                 self._protect_identity(False)
             await self._keys.set_lock(row.key, row.version)
             if row.key:
                 self._protect_identity(True)
         except OSError as error:
-            log.warning("autolock node=%s not changed yet why=%s", self.env.node, error)
+            log.warning("autolock node=%s update failed, retrying why=%s", self.env.node, error)
             await self.env.clock.sleep(RETRY_S)
             self.mailbox.send("lock")
             return

@@ -1,4 +1,4 @@
-"""One manager, put together from its parts: the same in production and in the simulator."""
+"""The assembly of a manager from its components, shared by production and the simulator."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ SESSION = "skep.v1.Workers/Session"
 
 
 class ManagerNode:
-    """One manager: its store, its Raft node, the leader's components, and what it serves."""
+    """A manager: its store, its Raft node, the leader's components, and its API."""
 
     def __init__(  # noqa: PLR0913 - the root of one process's object graph
         self,
@@ -77,7 +77,7 @@ class ManagerNode:
         self._env = env
         self.config = config
         me = config.founding.get(config.raft_id)
-        assert me is not None, "a manager is one of those that its database begins with"
+        assert me is not None, "a manager must be one of its database's initial members"
         self._me = me
         self.store = Store(env)
         self.endpoints = EndpointServer(env, self.store, config.cluster_id)
@@ -105,8 +105,8 @@ class ManagerNode:
         )
         self.store.attach(self.raft)
         self._authorizer.members = lambda: self.raft.members
-        news = Freshness(env, self.store, self.leader)
-        self._authorizer.get_news = partial(news.wait, has_written=True)
+        barrier = Freshness(env, self.store, self.leader)
+        self._authorizer.get_news = partial(barrier.wait, has_written=True)
         self._authorizer.has_leader = lambda: self.leader.address is not None
         self._audit = AuditLog(env, self.store, self.leader)
         self._authorizer.on_refused = self._audit.refused
@@ -116,7 +116,7 @@ class ManagerNode:
         self._status = StatusReporter(env, self.store, self.leader, self.endpoints, config.node_id)
         self._history = History(env, self.store, self.leader, me.control_address, history)
         self._sizes = sizes
-        # Each is built once: these hold no state that a restart could mend.
+        # These actors are created once, because they hold no state that a restart would fix.
         children = (
             Child("leadership", self.components.mailbox, lambda: self.components),
             Child("status", self._status.mailbox, lambda: self._status),
@@ -129,7 +129,12 @@ class ManagerNode:
         self._served = Service()
 
     async def start(self) -> None:
-        """Recover the database, take part in Raft, and answer calls. Raises OSError, Fatal."""
+        """Recover the database, join Raft, and start serving calls.
+
+        Raises:
+            OSError: An address cannot be bound.
+            Fatal: The database cannot be used.
+        """
         self._receive_datagrams()
         await self.raft.start()
         self.endpoints.start()
@@ -142,7 +147,7 @@ class ManagerNode:
         self._env.spawn("history", self._history.run())
 
     async def stop(self) -> None:
-        """Stop the leader's components, hand leadership over, and end. Tasks go on running."""
+        """Stop the leader's components, transfer leadership, and shut down. Tasks keep running."""
         if self._datagrams is not None:
             self._datagrams.close()
         if self._listener is not None:
@@ -154,37 +159,40 @@ class ManagerNode:
 
     @property
     def address(self) -> str:
-        """The control address that was bound."""
+        """The bound address of the control API."""
         assert self._listener is not None
         return self._listener.address
 
     @property
     def gateway(self) -> Gateway:
-        """Answers requests by Docker's API."""
+        """The Docker Engine API handler."""
         assert self._gateway is not None
         return self._gateway
 
     def page(self, identity: Identity) -> PageContext:
-        """The context of the web page; `identity` is this manager's own. Call it after `start`."""
+        """Return the web UI's context. `identity` is this manager's identity. Call `start`
+        first.
+        """
         attend = self._authorizer.attend
         return PageContext(self._env, self.store, self._served, attend, identity)
 
     async def _serve_manager(self, stream: Stream) -> None:
-        """Serve another manager's calls on a connection like those of Raft."""
+        """Serve another manager's calls over the Raft transport."""
         if stream.certificate:
             current_caller.set(replace(read_caller(stream.certificate), address=stream.peer))
         service = self._served
         if service.authorize is None or service.recognize is None:
-            raise CallError(Code.UNAVAILABLE, "this manager is just starting; try again")
+            raise CallError(Code.UNAVAILABLE, "this manager is still starting; try again")
         await service.recognize()
         service.authorize(CALLS)
-        # The other manager sends calls only after this first, empty answer.
+        # The other manager waits for this empty response before it sends calls.
         await stream.send(codec.encode(AnswerBatch()))
         await service.streams[CALLS](stream)
 
     def _receive_datagrams(self) -> None:
-        """Take workers' heartbeats as datagrams, too. Where the port is taken, they come on the
-        streams of their sessions."""
+        """Listen for worker heartbeats over UDP. If the port is in use, workers use their session
+        streams.
+        """
         address = self._bound(self._me.control_address)
         if self._env.datagrams is not None:
             try:
@@ -192,14 +200,14 @@ class ManagerNode:
                 self._datagrams = self._env.datagrams.listen(address, received)
                 self.components.takes_datagrams = True
             except OSError as error:
-                log.warning("heartbeats=%s not by datagram why=%s", address, error)
+                log.warning("heartbeats=%s failed to listen for datagrams why=%s", address, error)
 
     def _bound(self, address: str) -> str:
         host = self.config.listen
         return show_address((host, parse_address(address)[1])) if host else address
 
     def _service(self) -> Service:
-        """All calls that this manager serves."""
+        """Return the service with all calls and streams that this manager serves."""
         env, store, leader, config = self._env, self.store, self.leader, self.config
         note, authorize = self._audit.note, self._authorizer.authorize
         meter, guard = UserMeter(env), self._authorizer.guard

@@ -1,4 +1,4 @@
-"""Makes lists and documents for `skep`, as this manager's API describes the objects."""
+"""Server-side rendering of the lists and documents that the CLI displays."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from skep.runtime.env import Service as Served
 
 METHOD = "skep.v1.Control/Show"
 
-# A hundred rows take 10 ms. Callers that get no answer make long lists themselves.
+# Rendering 100 rows takes 10 ms. Beyond these limits, clients render the list themselves.
 LIMITS: dict[type[Object], int] = {
     Task: 500,
     Node: 500,
@@ -30,12 +30,12 @@ LIMITS: dict[type[Object], int] = {
     Secret: 200,
 }
 REFS_LIMIT = 100
-# The most that one call reads. Turning this much into documents takes about 0.15 s.
+# Maximum data read per call. Rendering this much takes about 0.15 s.
 READ_LIMIT_BYTES = 1024**2
 
 
 class _ReadBudget:
-    """Stops the calls that one `Show` makes once their responses are too large together."""
+    """A limit on the total size of the responses that one `Show` call reads."""
 
     def __init__(self) -> None:
         self._size = 0
@@ -57,48 +57,55 @@ class _ReadBudget:
 
 
 class Shows:
-    """Handler of `Show`. Each call that it makes is authorized as one of its caller's."""
+    """The handler of `Show`. Its internal calls are authorized as the original caller."""
 
     def __init__(self, env: Env, store: Store, served: Callable[[], Served], address: str) -> None:
-        """`served` returns what this manager serves, at `address`."""
+        """Initialize the handler. `served` returns the service that this manager serves at
+        `address`.
+        """
         self._env = env
         self._store = store
         self._served = served
         self._address = address
 
     def handlers(self) -> Mapping[str, CallHandler]:
-        """The handler by its method."""
+        """Return the handlers by method name."""
         return {METHOD: self._show}
 
     async def _show(self, data: bytes) -> bytes:
         request = codec.decode(ShowRequest, data)
         caller, tables = current_caller.get(), self._store.tables
         if caller is None:
-            raise CallError(Code.PERMISSION_DENIED, "this call needs a certificate")
+            raise CallError(Code.PERMISSION_DENIED, "this call requires a certificate")
         if any(tables.count(kind) > limit for kind, limit in LIMITS.items()):
             raise CallError(Code.UNIMPLEMENTED, "the cluster has too many objects for this call")
         if request.command == "node.ls" and any(node.jobs_end_ns for node in tables.all(Node)):
-            # The list says until when, by the clock and the time zone of the user's machine.
-            raise CallError(Code.UNIMPLEMENTED, "jobs end on drained nodes; list them yourself")
+            # The list shows the deadline, which depends on the client's clock and time zone.
+            raise CallError(
+                Code.UNIMPLEMENTED,
+                "jobs are finishing on drained nodes; the client must render this list",
+            )
         if len(request.refs) > REFS_LIMIT:
-            raise CallError(Code.INVALID_ARGUMENT, f"refs: more than {REFS_LIMIT}")
-        # Most managers never need this.
+            raise CallError(Code.INVALID_ARGUMENT, f"refs: must have at most {REFS_LIMIT} items")
+        # Imported lazily, because most managers never need it.
         from skep.client.errors import ClientError, to_call
         from skep.listing.reads import READS
         from skep.manager.webui.client import connect
 
         read = READS.get(request.command)
         if read is None:
-            raise CallError(Code.UNIMPLEMENTED, f"{request.command!r} is not shown by managers")
+            raise CallError(
+                Code.UNIMPLEMENTED, f"{request.command!r} cannot be rendered by a manager"
+            )
         budget = _ReadBudget()
         async with connect(
             self._env, budget.limit(self._served()), caller, self._address
         ) as cluster:
             try:
-                found = await read(cluster, request)
+                result = await read(cluster, request)
             except ClientError as error:
                 budget.check()
                 raise to_call(error) from None
-        # Some reads leave out what they fail to get.
+        # Some reads ignore errors and return partial results.
         budget.check()
-        return codec.encode(ShowResponse(json=msgspec.json.encode(found).decode()))
+        return codec.encode(ShowResponse(json=msgspec.json.encode(result).decode()))

@@ -1,14 +1,14 @@
-"""The database of a manager: one writer, many readers.
+"""A manager's database, with one writer and many readers.
 
-`update(fn)` runs `fn` in a transaction over the current state and commits what it wrote. Functions
-that wait at the same time run one after the other, each over what the previous ones wrote, and
-become one Raft command. So many callers share one disk sync, and each sees the newest state.
+`update(fn)` runs `fn` in a transaction on the current state and commits its writes. Functions that
+are queued at the same time run sequentially, each on top of the previous ones' writes, and are
+combined into one Raft command. Many callers thus share one fsync, and each sees the latest state.
 
-The leader's components may add triggers, which continue in the same command what it begins. A new
-task therefore has its addresses and its node when it is first written, not two commands later.
+The leader's components may register triggers, which add follow-up writes to the same command. A new
+task therefore has its addresses and node when it is first written, rather than two commands later.
 
-Readers use `tables` directly: nothing changes between two awaits. Subscribers are called with the
-changes of each commit when it is applied, in order.
+Readers access `tables` directly, since nothing changes between two awaits. Subscribers receive the
+changes of each commit, in order, as it is applied.
 """
 
 from __future__ import annotations
@@ -45,44 +45,45 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 Trigger = Callable[[Transaction], object]
-"""Writes what follows from the earlier writes of a command (`Transaction.base_writes`)."""
+"""Adds follow-up writes for the earlier writes of a command (`Transaction.base_writes`)."""
 
 _Subscriber = tuple[Callable[[list[Change]], None], frozenset[type[Object]] | None]
 
 _TASK = KINDS[Task]
 
-# Urgent writes that may queue; more would only take longer.
+# Maximum number of queued urgent writes. A longer queue would only add latency.
 WRITERS_LIMIT = 1024
 COMMIT_DEADLINE_S = 5.0
-# A commit takes as much processor time as several calls, so many should share it: that gives a
-# quarter more calls a second, with 16 clients as with 256. A call takes a few turns of the loop to
+# A commit costs as much CPU time as several calls, so the store waits briefly to batch them. This
+# raises throughput by 25% with both 16 and 256 clients. A call takes a few event loop iterations to
 # arrive.
 GATHER_S = 0.005
 QUIET_TURNS = 3
-# Nothing else happens while functions run, heartbeats included. Further ones wait for the next
-# command.
+# Transaction functions block everything else, including heartbeats. After this long, the remaining
+# functions wait for the next command.
 RUN_LIMIT_S = 0.1
-# If a command had so many writes that can wait, and only such are left, the next one waits for some
-# times as long as it took: the busier the manager, the more of them share one.
+# If a command had this many deferrable writes and only deferrable writes remain, the next command
+# is delayed by a multiple of the last one's duration. The busier the manager, the larger the
+# batches.
 MANY = 8
 WAIT_FACTOR = 4
 WAIT_LIMIT_S = 0.5
 
 
 class NotLeading(Retryable):
-    """This manager doesn't lead, or no longer in the caller's term."""
+    """This manager is not the leader, or no longer in the caller's term."""
 
 
 class WriterQueueFull(Retryable):
-    """Too many writers wait; try again in a moment."""
+    """Too many writes are queued. The caller should retry shortly."""
 
 
 class Unsettled(Retryable):
-    """Nothing was done: the outcome of an earlier write isn't known yet."""
+    """The outcome of an earlier write is not known yet. The request had no effect."""
 
 
 class OutcomeUnknown(CallError):
-    """The write may or may not have been committed; a retry needs the same request id."""
+    """The write may or may not have been committed. A retry must use the same request ID."""
 
     def __init__(self, message: str) -> None:
         super().__init__(Code.UNKNOWN, message)
@@ -90,7 +91,7 @@ class OutcomeUnknown(CallError):
 
 @dataclass(slots=True)
 class _Write(Generic[T]):
-    """A function that writes, its caller, and what that gets once it is certain."""
+    """A queued transaction function, and the outcome that its caller receives after the commit."""
 
     fn: Callable[[Transaction], T]
     term: int | None
@@ -105,19 +106,20 @@ class _Write(Generic[T]):
 
 
 class Store:
-    """The database of one manager, and its state machine for Raft."""
+    """One manager's database, which is also its Raft state machine."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
         self._database = Database()
         self._raft: RaftNode | None = None
-        # Those that can wait are deferred: all others come first.
+        # Deferrable writes run only after all urgent writes.
         self._urgent: deque[_Write[Any]] = deque()
         self._deferred: deque[_Write[Any]] = deque()
         self._is_writing = False
-        # Whether the last command had several urgent writes, and whether it pays to wait for more.
+        # Whether the last command had several urgent writes, and whether it is worth waiting for
+        # more.
         self._is_shared = self._should_wait = False
-        # Until when deferred writes wait if no other comes.
+        # Deferred writes wait until this time, unless an urgent write arrives.
         self._wait_until: float = env.now()
         self._unsettled_term: int | None = None
         self._stamped_at = env.now()
@@ -139,15 +141,15 @@ class Store:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether `tables` have all that was committed before the present leader's term."""
+        """Whether `tables` contains everything committed before the current leader's term."""
         return self._raft is not None and self._raft.has_caught_up
 
     @property
     def wall_ns(self) -> int:
-        """The wall time, but never before the newest stamp in the database.
+        """The current wall time, but never earlier than the latest timestamp in the database.
 
-        If this machine's clock is behind that stamp, time goes on from there: otherwise all delays
-        would last until the clock has caught up.
+        If this machine's clock is behind that timestamp, time advances from the timestamp instead.
+        Otherwise, every delay would last until the clock caught up.
         """
         since_ns = int((self._env.now() - self._stamped_at) * SECOND_NS)
         return max(self._env.wall(), self._database.wall_ns + since_ns)
@@ -156,7 +158,7 @@ class Store:
         """Set the Raft node that replicates this store."""
         self._raft = raft
 
-    # ------------------------------------------------------------------- the state machine
+    # ------------------------------------------------------------------- state machine
 
     def apply(self, index: int, command: bytes) -> object:
         """Apply a committed command."""
@@ -164,17 +166,17 @@ class Store:
         self._stamped_at = self._env.now()
         self.window.add(index, changes)
         kinds = {type(change.row) for change in changes}
-        for callback, wanted in tuple(self._subscribers.values()):
-            if wanted is None or not wanted.isdisjoint(kinds):
+        for callback, watched_kinds in tuple(self._subscribers.values()):
+            if watched_kinds is None or not watched_kinds.isdisjoint(kinds):
                 callback(changes)
         return index
 
     def snapshot(self) -> Iterator[bytes]:
-        """The whole state in pieces; see `pieces`."""
+        """Return the whole state in chunks; see `snapshot_chunks`."""
         return pieces(self._database)
 
     def loading(self) -> Loader:
-        """Begin to load a snapshot, which replaces the state when it is finished."""
+        """Start loading a snapshot, which replaces the state once it is fully loaded."""
         return Loader(self._replace)
 
     def _replace(self, database: Database) -> None:
@@ -185,38 +187,54 @@ class Store:
         for callback, _ in tuple(self._subscribers.values()):
             callback([])
 
-    # -------------------------------------------------------------------------- for readers
+    # -------------------------------------------------------------------------- reads
 
     def subscribe(
         self, callback: Callable[[list[Change]], None], kinds: Iterable[type[Object]] | None = None
     ) -> Callable[[], None]:
-        """Call `callback` with the changes of each commit, or only of those that change a row of
-        `kinds`. It is also called, with no changes, when a snapshot has replaced all rows. Returns
-        a function that ends that."""
-        number = self._next_subscriber
+        """Register a callback that receives the changes of each commit.
+
+        Args:
+            callback: Called after each commit. It is also called with no changes when a snapshot
+                replaces all rows.
+            kinds: If set, skip commits that change no row of these kinds.
+
+        Returns:
+            A function that unsubscribes the callback.
+        """
+        subscriber_id = self._next_subscriber
         self._next_subscriber += 1
-        self._subscribers[number] = callback, None if kinds is None else frozenset(kinds)
-        return lambda: self._subscribers.pop(number, None) and None
+        self._subscribers[subscriber_id] = callback, None if kinds is None else frozenset(kinds)
+        return lambda: self._subscribers.pop(subscriber_id, None) and None
 
     async def read_barrier(self, deadline_s: float) -> None:
-        """Wait until `tables` have every write that was acknowledged before the call."""
+        """Wait until `tables` contains every write that was acknowledged before this call."""
         assert self._raft is not None
         await self._raft.read_index(deadline_s=deadline_s)
 
-    # -------------------------------------------------------------------------- for writers
+    # -------------------------------------------------------------------------- writes
 
     async def update(
         self, fn: Callable[[Transaction], T], *, term: int | None = None, can_wait: bool = False
     ) -> T:
-        """Run `fn` in a transaction, commit what it wrote, and return what it returned.
+        """Run `fn` in a transaction, commit its writes, and return its result.
 
-        `fn` must be a pure function of the transaction. What it raises is raised here, and nothing
-        is written. With `term`, the write is refused in any other term, so that an actor of a
-        deposed leader can't write later. With `can_wait`, it may be held back for a moment to share
-        a command with others. Raises NotLeading, WriterQueueFull, OutcomeUnknown.
+        Args:
+            fn: A pure function of the transaction. If it raises, nothing is written and the
+                exception is propagated.
+            term: If set, reject the write in any other term, so that a deposed leader's actors
+                cannot write later.
+            can_wait: Whether the write may be delayed briefly to share a command with others.
+
+        Raises:
+            NotLeading: This manager is not the leader, or not in `term`.
+            WriterQueueFull: Too many writes are queued.
+            OutcomeUnknown: The write may or may not have been committed.
         """
         if len(self._urgent) >= WRITERS_LIMIT and not can_wait:
-            raise WriterQueueFull(f"{WRITERS_LIMIT} writes are waiting; try again in a moment")
+            raise WriterQueueFull(
+                f"too many pending writes (limit: {WRITERS_LIMIT}); try again shortly"
+            )
         done: asyncio.Future[T] = asyncio.Future()
         (self._deferred if can_wait else self._urgent).append(_Write(fn, term, can_wait, done))
         if self._urgent or len(self._deferred) == 1:
@@ -226,11 +244,13 @@ class Store:
     def add_trigger(
         self, trigger: Trigger, kinds: Iterable[type[Object]], *, term: int
     ) -> Callable[[], None]:
-        """Run a function at the end of each command of this term that writes a row of `kinds`;
-        returns a function that ends it.
+        """Run `trigger` at the end of each command in `term` that writes a row of `kinds`.
 
-        Its writes are left out if they don't fit, or if it fails. Its owner must then make them
-        later.
+        The trigger's writes are dropped if it fails or they do not fit into the command. Its owner
+        must then make them later.
+
+        Returns:
+            A function that removes the trigger.
         """
         self._triggers[trigger] = term, frozenset(kinds)
 
@@ -261,23 +281,23 @@ class Store:
                 await self._env.turn()
                 await self._settle()
                 await self._gather()
-                began = self._env.now()
+                started_at = self._env.now()
                 await self._write_some()
-                ended = self._env.now()
-                wait_s = min(WAIT_FACTOR * (ended - began), WAIT_LIMIT_S)
-                self._wait_until = ended + wait_s if self._should_wait else ended
+                finished_at = self._env.now()
+                wait_s = min(WAIT_FACTOR * (finished_at - started_at), WAIT_LIMIT_S)
+                self._wait_until = finished_at + wait_s if self._should_wait else finished_at
         except asyncio.CancelledError:
             self._fail_waiting(Unsettled("this manager is stopping"))
             raise
         except Exception as error:
-            self._fail_waiting(Fatal(f"the store's writer died: {error}"))
+            self._fail_waiting(Fatal(f"the store's writer failed: {error}"))
             raise
         finally:
             self._is_writing = False
             self._write_when_due()
 
     async def _gather(self) -> None:
-        """If there are several writers, wait for those whose calls are just arriving."""
+        """If there are several writers, wait briefly for calls that are just arriving."""
         if not self._is_shared:
             return
         until, quiet = self._env.now() + GATHER_S, 0
@@ -287,10 +307,10 @@ class Store:
             quiet = quiet + 1 if self._waiting == waiting else 0
 
     async def _settle(self) -> None:
-        """After a write with an unknown outcome, commit an empty command.
+        """Commit an empty command after a write with an unknown outcome.
 
-        The next write must run over a state that has the earlier one, or never will. In a new term
-        that is certain: its leader has applied all that came before.
+        The next write must run on a state that either contains the earlier write or never will. A
+        new term guarantees this, because its leader has applied all earlier entries.
         """
         assert self._raft is not None
         term = self._raft.term
@@ -301,16 +321,16 @@ class Store:
             empty = encode_command(self._next_stamp(), [])
             await self._raft.propose(empty, term=term, deadline_s=COMMIT_DEADLINE_S)
         except Retryable as error:
-            self._fail_waiting(Unsettled(f"an earlier write is still under way: {error}"))
+            self._fail_waiting(Unsettled(f"an earlier write is still in progress: {error}"))
             return
         self._unsettled_term = None
 
     def _next_stamp(self) -> int:
-        """Strictly growing, so that creation times show the order of commits."""
+        """Return a strictly increasing timestamp, so that creation times reflect commit order."""
         return max(self.wall_ns, self._database.wall_ns + 1)
 
     async def _write_some(self) -> None:
-        """Run waiting functions until the command is full, and commit it."""
+        """Run queued functions until the command is full, and commit it."""
         assert self._raft is not None
         term = self._raft.term
         batch: list[_Write[Any]] = []
@@ -323,7 +343,9 @@ class Store:
         while self._waiting and (self._env.now() < until or not batch):
             write = (self._urgent or self._deferred)[0]
             if write.term not in terms:
-                self._take().fail(NotLeading("this manager doesn't lead (any more)"))
+                self._take().fail(
+                    NotLeading("this manager is not the leader, or has lost leadership")
+                )
                 continue
             inner = Transaction(outer, now_ns)
             try:
@@ -333,7 +355,9 @@ class Store:
                 added = inner.changes()
                 added_size = sum(map(wire_size, added))
                 if is_too_big(len(added), added_size):
-                    raise Rejected("the change is too big for one command; split it")
+                    raise Rejected(
+                        "the change is too large for one command; split it into smaller changes"
+                    )
             except Exception as error:
                 write.error = error
                 batch.append(self._take())
@@ -356,28 +380,30 @@ class Store:
     def _run_triggers(
         self, outer: Transaction, changes: list[WireChange], term: int
     ) -> list[WireChange]:
-        """The changes with those of all triggers, if all fit."""
-        later = Transaction(outer, outer.now_ns)
-        for trigger, (its_term, kinds) in tuple(self._triggers.items()):
-            if its_term == term and not (kinds.isdisjoint(outer.kinds) and later.is_empty):
-                inner = Transaction(later, outer.now_ns)
+        """Return `changes` extended with the writes of all triggers, or unchanged if those do not
+        fit.
+        """
+        triggered = Transaction(outer, outer.now_ns)
+        for trigger, (trigger_term, kinds) in tuple(self._triggers.items()):
+            if trigger_term == term and not (kinds.isdisjoint(outer.kinds) and triggered.is_empty):
+                inner = Transaction(triggered, outer.now_ns)
                 try:
                     trigger(inner)
                 except Exception:
                     log.exception("trigger=%s failed", trigger)
                     continue
-                later.merge(inner)
-        if later.is_empty:
+                triggered.merge(inner)
+        if triggered.is_empty:
             return changes
-        extended = _with_later(changes, later.changes())
+        extended = _with_later(changes, triggered.changes())
         size = sum(map(wire_size, extended))
         return changes if is_too_big(len(extended), size) else extended
 
     async def _commit(self, batch: list[_Write[Any]], command: bytes | None, term: int) -> None:
-        """Commit a batch, and answer its callers, also those whose functions raised an error.
+        """Commit a batch and respond to its callers, including those whose functions raised.
 
-        An error, too, is certain only then: its reason may be a write of the same batch, or a state
-        that another leader has changed by now.
+        An error is not final until then either, because it may have been caused by a write in the
+        same batch, or by state that another leader has since changed.
         """
         assert self._raft is not None
         try:
@@ -411,16 +437,18 @@ class Store:
 
 
 def _outcome(error: Exception) -> Exception:
-    """The store's error for one of Raft's."""
+    """Convert a Raft error into the corresponding store error."""
     match error:
         case ProposalUnknown():
-            return OutcomeUnknown(f"the write may or may not have happened: {error}")
+            return OutcomeUnknown(f"the write may or may not have been committed: {error}")
         case NotLeader():
             return NotLeading(str(error))
     return error
 
 
 def _with_later(changes: list[WireChange], later: list[WireChange]) -> list[WireChange]:
-    """Both, without tasks that are written again."""
-    again = {change.id for change in later if change.kind == _TASK}
-    return [each for each in changes if each.kind != _TASK or each.id not in again] + later
+    """Concatenate two lists of changes, omitting task writes that the second list overwrites."""
+    rewritten = {change.id for change in later if change.kind == _TASK}
+    return [
+        earlier for earlier in changes if earlier.kind != _TASK or earlier.id not in rewritten
+    ] + later

@@ -1,1 +1,1 @@
-"""The projection, kept up to date commit by commit."""
+"""The endpoint projection of the store, updated on every commit."""

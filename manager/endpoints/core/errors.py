@@ -1,7 +1,7 @@
-"""Limits the errors that a manager keeps of one netproxy.
+"""Limits on the errors that a manager retains for each netproxy.
 
-They travel to the leader with every status report, and one about all ports becomes a problem of
-every service that publishes a port.
+These errors are sent to the leader with every status report, and an error that affects all ports is
+reported for every service that publishes a port.
 """
 
 from __future__ import annotations
@@ -17,13 +17,16 @@ TOTAL_LENGTH_LIMIT = 64 * 1024
 ERRORS_LIMIT = 1000
 SERVICE_ERRORS_LIMIT = 10
 ALL_PORTS_ERRORS_LIMIT = 3
-OVERFLOW = f"{ALL_PORTS}: there are more errors than managers keep; see this node's netproxy log"
+OVERFLOW = f"{ALL_PORTS}: too many errors to report; see this node's netproxy log"
 
 
 def limit_errors(errors: Iterable[str]) -> tuple[str, ...]:
-    """Return the first errors about each subject. If those are still too many, the last one is
-    `OVERFLOW`, so that no service seems to work because its error was dropped."""
-    kept: list[str] = []
+    """Return the first few errors for each subject.
+
+    If the result would still be too large, it is truncated and ends with `OVERFLOW`, so that no
+    service appears healthy only because its error was dropped.
+    """
+    retained: list[str] = []
     counts, total_length = Counter[str](), 0
     for error in errors:
         subject, _ = split_subject(error)
@@ -32,7 +35,7 @@ def limit_errors(errors: Iterable[str]) -> tuple[str, ...]:
             continue
         counts[subject] += 1
         total_length += min(len(error), LENGTH_LIMIT)
-        if len(kept) >= ERRORS_LIMIT or total_length > TOTAL_LENGTH_LIMIT:
-            return (*kept, OVERFLOW)
-        kept.append(error[:LENGTH_LIMIT])
-    return tuple(kept)
+        if len(retained) >= ERRORS_LIMIT or total_length > TOTAL_LENGTH_LIMIT:
+            return (*retained, OVERFLOW)
+        retained.append(error[:LENGTH_LIMIT])
+    return tuple(retained)

@@ -1,9 +1,9 @@
-"""Endpoints by version: a projection of the store, and when each entry last changed.
+"""A versioned projection of the store's endpoints that tracks when each entry last changed.
 
-Nothing is queued for followers. When one at version v is ready for more, it gets the difference
-from v to now, so that a slow one skips what came and went. It concerns what the follower's node
-needs (`node_view`). All managers find the same by the same version, since a follower may turn to
-another one at any time.
+Nothing is queued for subscribers. When a subscriber at version v is ready for more, it receives the
+difference between v and the current version, so a slow subscriber skips intermediate states. The
+difference is limited to what the subscriber's node needs (see `node_view`). Every manager computes
+the same state for a given version, because a subscriber may switch managers at any time.
 """
 
 from __future__ import annotations
@@ -37,24 +37,26 @@ from skep.manager.services.revisions import spec_of, stack_name
 from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
 
-# Endpoints of one frame, about 100 bytes each: small beside the heartbeats that must get through.
+# Endpoints per frame, at about 100 bytes each. Frames must be small enough not to delay heartbeats.
 FRAME_ENDPOINTS = 1000
-# Removed services that are remembered for followers; one that was away for longer gets everything.
+# Maximum number of tombstones for removed services. A subscriber that is further behind receives
+# the full state.
 REMOVED_LIMIT = 10_000
 K = TypeVar("K")
 V = TypeVar("V")
 
 
 class _Entries(Generic[K, V]):
-    """Entries by id, and at which version each last changed, the newest last: they are found
-    without a look at the rest."""
+    """Entries by ID, ordered by the version of their last change so that recent changes need no
+    full scan.
+    """
 
     def __init__(self, entries: Iterable[tuple[K, V | None]] = ()) -> None:
         self.present: dict[K, V] = {key: entry for key, entry in entries if entry is not None}
         self.changed: dict[K, int] = {}
 
     def set(self, key: K, entry: V | None, version: int) -> bool:
-        """Replace or remove an entry; whether that changes anything."""
+        """Replace or remove an entry, and return whether it changed."""
         if entry == self.present.get(key):
             return False
         if entry is None:
@@ -66,8 +68,9 @@ class _Entries(Generic[K, V]):
         return True
 
     def since(self, version: int | None) -> list[K]:
-        """The entries that were changed or removed after a version, the oldest first; those that
-        there are for None."""
+        """Return the keys changed or removed after `version`, oldest first, or all current keys if
+        it is None.
+        """
         if version is None:
             return list(self.present)
         newer = itertools.takewhile(lambda item: item[1] > version, reversed(self.changed.items()))
@@ -75,8 +78,12 @@ class _Entries(Generic[K, V]):
 
 
 class EndpointFeed:
-    """The endpoints of all services, with their networks and nodes, as of `version`. Anything in
-    them last changed at `last_change`."""
+    """The endpoints of all services, with their networks and nodes.
+
+    Attributes:
+        version: Store version that the feed reflects.
+        last_change: Version at which any entry last changed.
+    """
 
     def __init__(self) -> None:
         self.version = 0
@@ -89,7 +96,9 @@ class EndpointFeed:
         self._here = NodeNetworks()
 
     def reset(self, view: View, version: int) -> None:
-        """Start over from a whole state, which followers of earlier versions get whole."""
+        """Rebuild the feed from `view`. Subscribers at earlier versions will receive the full
+        state.
+        """
         self.version = self.last_change = self._floor = version
         self._services = _Entries((row.id, _project(view, row)) for row in view.all(Service))
         self._nodes = _Entries((row.id, project_node(row)) for row in view.all(Node))
@@ -98,7 +107,7 @@ class EndpointFeed:
         self._here = NodeNetworks(view.all(Task))
 
     def apply(self, view: View, changes: Iterable[Change], version: int) -> bool:
-        """Follow one commit; whether any entry changed."""
+        """Apply one commit, and return whether any entry changed."""
         self.version = version
         services: dict[ServiceId, None] = {}
         is_changed = False
@@ -113,7 +122,7 @@ class EndpointFeed:
         if is_changed:
             self.last_change = version
         if self._portions.ingress != (ingress := self._ingress()):
-            # This happens about once in a cluster's life.
+            # This happens about once in a cluster's lifetime.
             self._portions = Portions(self._services.present.values(), ingress)
             self._floor = version
         if len(self._services.changed) > len(self._services.present) + REMOVED_LIMIT:
@@ -124,69 +133,75 @@ class EndpointFeed:
         return is_changed
 
     def _follow(self, view: View, change: Change, services: dict[ServiceId, None]) -> bool:
-        """Follow one change, but for its services, which are added to `services`; whether anything
-        else differs now."""
-        found: Iterable[ServiceId] = ()
+        """Apply one change, and return whether anything other than a service changed.
+
+        Affected services are added to `services` for the caller to recompute.
+        """
+        affected: Iterable[ServiceId] = ()
         is_changed = False
         match change.row:
             case Task(service_id=service_id) as task:
-                found = (service_id,)
-                now = None if change.action is WatchAction.REMOVE else task
+                affected = (service_id,)
+                new = None if change.action is WatchAction.REMOVE else task
                 old = change.old if isinstance(change.old, Task) else None
-                is_changed = self._here.apply(old, now, self.version)
+                is_changed = self._here.apply(old, new, self.version)
             case Service(id=service_id):
-                found = (service_id,)
+                affected = (service_id,)
             case Node(id=node_id):
                 node = view.get(Node, node_id)
-                shown = None if node is None else project_node(node)
-                if is_changed := self._nodes.set(node_id, shown, self.version):
+                node_entry = None if node is None else project_node(node)
+                if is_changed := self._nodes.set(node_id, node_entry, self.version):
                     # Hostnames may contain the node's name.
-                    found = (s.id for s in view.all(Service) if _has_templated_hostname(s))
+                    affected = (s.id for s in view.all(Service) if _has_templated_hostname(s))
             case Network(id=network_id, name=name):
                 network = view.get(Network, network_id)
                 entry = None if network is None else project_network(network)
                 if is_changed := self._networks.set(network_id, entry, self.version):
-                    found = (s.id for s in view.all(Service) if _uses(s, name))
-        services.update(dict.fromkeys(found))
+                    affected = (s.id for s in view.all(Service) if _uses(s, name))
+        services.update(dict.fromkeys(affected))
         return is_changed
 
     def changed_at(self, service_id: ServiceId) -> int:
-        """The version at which a service's endpoints last changed, as far as known."""
+        """Return the version at which a service's endpoints last changed, or the oldest tracked
+        version.
+        """
         return self._services.changed.get(service_id, self._floor)
 
     def serves(self, task: Task) -> bool:
-        """Whether a task is among the endpoints now."""
+        """Return whether a task is currently one of its service's endpoints."""
         service = self._services.present.get(task.service_id)
         if service is None:
             return False
-        # They are sorted by id.
+        # Endpoints are sorted by task ID.
         place = bisect_left(service.endpoints, task.id, key=lambda endpoint: endpoint.task_id)
-        found = service.endpoints[place : place + 1]
-        return bool(found) and found[0].task_id == task.id
+        matches = service.endpoints[place : place + 1]
+        return bool(matches) and matches[0].task_id == task.id
 
     def update_since(self, version: int, node_id: NodeId, *, has_router: bool) -> list[bytes]:
-        """The frames that take a node's netproxy from `version` to now. They hold everything that
-        the node needs where `version` is too old, or was never this feed's."""
+        """Return the frames that bring a node's netproxy from `version` to the current version.
+
+        If `version` is too old or unknown to this feed, the frames contain the node's full state.
+        """
         is_complete = version < self._floor or version > self.version or version == 0
         since = None if is_complete else version
-        here = self._here.of(node_id)
-        # Others on these networks haven't changed, but the node sees them now, or no more.
+        node_networks = self._here.of(node_id)
+        # Services on these networks have not changed, but their visibility to the node has.
         moved = () if since is None else self._here.moved_since(node_id, since)
         services, removed_services = [], []
         for service_id in dict.fromkeys((*self._services.since(since), *self._portions.on(moved))):
-            portion = self._portions.get(service_id)
-            data = portion and portion.for_node(here, has_router=has_router)
-            if portion and data:
-                services.append((portion.size, data))
+            encoded = self._portions.get(service_id)
+            data = encoded and encoded.for_node(node_networks, has_router=has_router)
+            if encoded and data:
+                services.append((encoded.size, data))
             else:
                 removed_services.append(service_id)
         networks = {
-            each: self._networks.present.get(each)
-            if each in here or each in self._portions.ingress
+            key: self._networks.present.get(key)
+            if key in node_networks or key in self._portions.ingress
             else None
-            for each in (*self._networks.since(since), *moved)
+            for key in (*self._networks.since(since), *moved)
         }
-        nodes = {each: self._nodes.present.get(each) for each in self._nodes.since(since)}
+        nodes = {key: self._nodes.present.get(key) for key in self._nodes.since(since)}
         frame = EndpointUpdate(
             from_version=since or 0, version=self.version, is_complete=is_complete
         )
@@ -202,22 +217,26 @@ class EndpointFeed:
         return [
             codec.encode(
                 replace(
-                    first if place == 0 else frame,
-                    # What is encoded already is written as it is.
+                    first if index == 0 else frame,
+                    # msgspec embeds pre-encoded values verbatim.
                     services=cast("tuple[ServiceEndpoints, ...]", tuple(chunk)),
-                    is_partial=place < len(chunks) - 1,
+                    is_partial=index < len(chunks) - 1,
                 )
             )
-            for place, chunk in enumerate(chunks)
+            for index, chunk in enumerate(chunks)
         ]
 
     def _ingress(self) -> frozenset[NetworkId]:
-        return frozenset(i for i, each in self._networks.present.items() if each.is_ingress)
+        return frozenset(
+            network_id
+            for network_id, network in self._networks.present.items()
+            if network.is_ingress
+        )
 
     @property
     def has_labels(self) -> bool:
         """Whether any service has labels for the ingress router."""
-        return any(each.router_labels for each in self._services.present.values())
+        return any(service.router_labels for service in self._services.present.values())
 
     def _forget_removed(self) -> None:
         for service_id, version in tuple(self._services.changed.items()):
@@ -231,31 +250,32 @@ def _absent(entries: Mapping[K, object | None]) -> tuple[K, ...]:
 
 
 def _chunks(services: Iterable[tuple[int, msgspec.Raw]]) -> list[list[msgspec.Raw]]:
-    """The services of each frame, by the number of their endpoints; there is always one."""
+    """Split services into frames by endpoint count. Always return at least one frame."""
     chunks: list[list[msgspec.Raw]] = [[]]
-    room = FRAME_ENDPOINTS
+    capacity = FRAME_ENDPOINTS
     for size, data in services:
-        if room < size and chunks[-1]:
+        if capacity < size and chunks[-1]:
             chunks.append([])
-            room = FRAME_ENDPOINTS
+            capacity = FRAME_ENDPOINTS
         chunks[-1].append(data)
-        room -= size
+        capacity -= size
     return chunks
 
 
 def _project(view: View, service: Service) -> ServiceEndpoints | None:
-    tasks, places = view.tasks_of_service(service.id), _places(view, service)
+    tasks, attachments = view.tasks_of_service(service.id), _places(view, service)
     stack = stack_name(view, service)
-    return project_service(service, tasks, places, _Hostnames(view, stack).of, stack)
+    return project_service(service, tasks, attachments, _Hostnames(view, stack).of, stack)
 
 
 class _Hostnames:
-    """The hostnames that one service sets for its containers."""
+    """A resolver for the custom container hostnames of one service."""
 
     def __init__(self, view: View, stack: str) -> None:
         self._view = view
         self._stack = stack
-        # By revision. Most set none, and services may have thousands of tasks.
+        # Cached by revision: most revisions set no hostname, and a service may have thousands of
+        # tasks.
         self._specs: dict[int, ServiceSpec | None] = {}
 
     def of(self, task: Task) -> str:
@@ -271,8 +291,10 @@ class _Hostnames:
 
 
 def _places(view: View, service: Service) -> Iterable[NetworkPlace]:
-    """The networks of the present spec that netproxies know, in its order: every manager must send
-    the same, however long it has been running."""
+    """Yield the current spec's networks that are visible to netproxies, in spec order.
+
+    The order must be the same on every manager, regardless of how long it has been running.
+    """
     for use in service.spec.task.networks:
         network = view.named(Network, use.network)
         if network is not None and project_network(network) is not None:

@@ -1,7 +1,7 @@
-"""The part of the services that each node needs: its netproxy is sent nothing else.
+"""The subset of services that each node needs. A netproxy receives nothing else.
 
-A stolen worker's key shows the services on the networks of that node's tasks, and of others
-only those with published ports, by which every node leads to them on the ingress network.
+A stolen worker key therefore exposes only the services on the networks of that node's tasks, plus
+services with published ports, which every node routes to over the ingress network.
 """
 
 from __future__ import annotations
@@ -18,9 +18,15 @@ from skep.domain.rows.objects import Attachment, Task
 
 
 class NodeNetworks:
-    """The networks of each node's tasks, and at which version each last came or went. Ended tasks
-    count while they have a row, so that nothing changes for a service whose tasks restart. `gone`
-    are the networks that nodes don't have any more, and which followers may have yet to forget."""
+    """The networks used by each node's tasks, and the version at which each was added or removed.
+
+    Finished tasks count for as long as their row exists, so restarting a service's tasks changes
+    nothing.
+
+    Attributes:
+        tombstone_count: Number of networks that were removed from a node but are still tracked for
+            subscribers that have not seen the removal.
+    """
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
         self._tasks: dict[NodeId, Counter[NetworkId]] = {}
@@ -30,48 +36,58 @@ class NodeNetworks:
             self._count(task, 1, 0)
 
     def of(self, node_id: NodeId) -> Set[NetworkId]:
-        """A node's networks."""
+        """Return the networks of a node."""
         return self._tasks[node_id].keys() if node_id in self._tasks else frozenset()
 
     def moved_since(self, node_id: NodeId, version: int) -> list[NetworkId]:
-        """The networks that have come to a node, or gone, after a version."""
-        return [each for each, at in self._moved.get(node_id, {}).items() if at > version]
+        """Return the networks that were added to or removed from a node after `version`."""
+        return [
+            network_id
+            for network_id, changed_at in self._moved.get(node_id, {}).items()
+            if changed_at > version
+        ]
 
     def apply(self, old: Task | None, new: Task | None, version: int) -> bool:
-        """Follow a change of a task; whether its node has other networks now."""
+        """Apply a task change, and return whether its node's networks changed."""
         if old is not None and new is not None and _place(old) == _place(new):
             return False
-        has_come = new is not None and self._count(new, 1, version)
-        has_gone = old is not None and self._count(old, -1, version)
-        return has_come or has_gone
+        has_added = new is not None and self._count(new, 1, version)
+        has_removed = old is not None and self._count(old, -1, version)
+        return has_added or has_removed
 
     def forget_gone(self) -> None:
-        """Forget which networks have gone."""
+        """Discard the records of networks that were removed from nodes."""
         self.gone = 0
-        for node_id, moved in tuple(self._moved.items()):
-            kept = {each: at for each, at in moved.items() if each in self.of(node_id)}
-            self._moved[node_id] = kept
-            if not kept:
+        for node_id, versions in tuple(self._moved.items()):
+            retained = {
+                network_id: changed_at
+                for network_id, changed_at in versions.items()
+                if network_id in self.of(node_id)
+            }
+            self._moved[node_id] = retained
+            if not retained:
                 del self._moved[node_id]
 
     def _count(self, task: Task, step: int, version: int) -> bool:
-        """Add a task (1) or remove it (-1); whether its node has other networks now."""
+        """Add (`step` 1) or remove (`step` -1) a task, and return whether its node's networks
+        changed.
+        """
         if task.node_id is None or not task.attachments:
             return False
         tasks = self._tasks.setdefault(task.node_id, Counter())
-        moved = self._moved.setdefault(task.node_id, {})
+        versions = self._moved.setdefault(task.node_id, {})
         is_changed = False
-        for network_id in dict.fromkeys(each.network_id for each in task.attachments):
-            was_there = network_id in tasks
+        for network_id in dict.fromkeys(attachment.network_id for attachment in task.attachments):
+            was_present = network_id in tasks
             tasks[network_id] += step
             if not tasks[network_id]:
                 del tasks[network_id]
                 self.gone += 1
-            elif was_there:
+            elif was_present:
                 continue
-            elif network_id in moved:
+            elif network_id in versions:
                 self.gone -= 1
-            moved[network_id] = version
+            versions[network_id] = version
             is_changed = True
         if not tasks:
             del self._tasks[task.node_id]
@@ -79,7 +95,11 @@ class NodeNetworks:
 
 
 class Portions:
-    """All services, and those on each network. `ingress` are the networks that all nodes are on."""
+    """The encoded endpoints of all services, indexed by network.
+
+    Attributes:
+        ingress: Networks that every node is attached to.
+    """
 
     def __init__(
         self, services: Iterable[ServiceEndpoints] = (), ingress: Set[NetworkId] = frozenset()
@@ -95,29 +115,32 @@ class Portions:
         old = self._portions.pop(service_id, None)
         new = None if service is None else Portion(service, self.ingress)
         before = frozenset() if old is None else old.networks
-        now = frozenset() if new is None else new.networks
+        after = frozenset() if new is None else new.networks
         if new is not None:
             self._portions[service_id] = new
-        for network_id in now - before:
+        for network_id in after - before:
             self._on.setdefault(network_id, {})[service_id] = None
-        for network_id in before - now:
+        for network_id in before - after:
             del self._on[network_id][service_id]
             if not self._on[network_id]:
                 del self._on[network_id]
 
     def get(self, service_id: ServiceId) -> Portion | None:
-        """A service's portion, if there is one."""
+        """Return a service's encoded endpoints, or None if the service is unknown."""
         return self._portions.get(service_id)
 
     def on(self, networks: Iterable[NetworkId]) -> Iterator[ServiceId]:
-        """The services on any of these networks."""
+        """Yield the services attached to any of the given networks."""
         for network_id in networks:
             yield from self._on.get(network_id, ())
 
 
 class Portion:
-    """One service's endpoints, encoded for nodes: once for all that need the same of it. `size`
-    counts them."""
+    """The endpoints of one service, encoded once for all nodes that need the same subset.
+
+    Attributes:
+        size: Number of endpoints, plus one for the service itself.
+    """
 
     def __init__(self, service: ServiceEndpoints, ingress: Set[NetworkId]) -> None:
         self.size = 1 + len(service.endpoints) + len(service.others)
@@ -129,34 +152,36 @@ class Portion:
         self._encoded: dict[tuple[frozenset[NetworkId], bool], msgspec.Raw | None] = {}
 
     def for_node(self, networks: Set[NetworkId], *, has_router: bool) -> msgspec.Raw | None:
-        """The part for a node on these networks; None if it needs nothing of the service."""
+        """Return the subset for a node on the given networks, or None if it does not need the
+        service.
+        """
         key = self.networks.intersection(networks), has_router
         if key not in self._encoded:
-            found = self._for_networks(*key)
-            self._encoded[key] = None if found is None else msgspec.Raw(codec.encode(found))
+            subset = self._for_networks(*key)
+            self._encoded[key] = None if subset is None else msgspec.Raw(codec.encode(subset))
         return self._encoded[key]
 
     def _for_networks(
         self, shared: frozenset[NetworkId], has_router: bool
     ) -> ServiceEndpoints | None:
         service, is_routed = self._service, bool(self._service.router_labels)
-        # Without a port or a route, tasks on the ingress network are ending. Clients of a port that
-        # was removed may still be connected to them.
+        # Without a port or a route, tasks on the ingress network are terminating. Clients of a
+        # removed port may still be connected to them.
         is_public = bool(service.ports) or (self._is_on_ingress and not is_routed)
         if not (shared or is_public or (is_routed and has_router)):
             return None
         if is_routed and not has_router:
-            # Labels may have passwords.
+            # Labels may contain passwords.
             service = replace(service, router_labels=(), claims=(), created_ns=0)
         if shared == self.networks:
             return service
-        known = shared | self._ingress
+        visible = shared | self._ingress
         return replace(
             service,
-            networks=tuple(each for each in service.networks if each.network_id in known),
-            vips=tuple(each for each in service.vips if each.network_id in known),
-            endpoints=tuple(_on(known, service.endpoints)),
-            others=tuple(each for each in _on(known, service.others) if each.attachments),
+            networks=tuple(item for item in service.networks if item.network_id in visible),
+            vips=tuple(item for item in service.vips if item.network_id in visible),
+            endpoints=tuple(_on(visible, service.endpoints)),
+            others=tuple(item for item in _on(visible, service.others) if item.attachments),
         )
 
 
@@ -165,14 +190,16 @@ def _place(task: Task) -> tuple[NodeId | None, tuple[Attachment, ...]]:
 
 
 def _networks_of(service: ServiceEndpoints) -> Iterator[NetworkId]:
-    yield from (place.network_id for place in service.networks)
+    yield from (network.network_id for network in service.networks)
     yield from (vip.network_id for vip in service.vips)
     for endpoint in (*service.endpoints, *service.others):
-        yield from (each.network_id for each in endpoint.attachments)
+        yield from (attachment.network_id for attachment in endpoint.attachments)
 
 
 def _on(known: Set[NetworkId], endpoints: Iterable[Endpoint]) -> Iterator[Endpoint]:
-    """The endpoints with their addresses on known networks only."""
+    """Yield the endpoints with only their addresses on the given networks."""
     for endpoint in endpoints:
-        attachments = tuple(each for each in endpoint.attachments if each.network_id in known)
+        attachments = tuple(
+            attachment for attachment in endpoint.attachments if attachment.network_id in known
+        )
         yield replace(endpoint, attachments=attachments)

@@ -1,6 +1,6 @@
-"""Files for nodes with an ingress router: all certificates, and answers for authorities.
+"""Files for nodes that run an ingress router: all certificates and ACME challenge responses.
 
-Private keys go to no other node.
+Private keys are never sent to other nodes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from skep.manager.store.core.tables import View
 
 
 class Routers:
-    """The nodes with a router, and its files."""
+    """The nodes that run an ingress router, and the files that the router needs."""
 
     def __init__(self) -> None:
         self._files = RouterFiles()
@@ -25,11 +25,11 @@ class Routers:
         self._nodes: frozenset[NodeId | None] = frozenset()
 
     def files_for(self, node_id: NodeId) -> RouterFiles | None:
-        """The files for a node; None if it has no router."""
+        """Return the router files for a node, or None if it does not run a router."""
         return self._files if node_id in self._nodes else None
 
     def reset(self, view: View) -> None:
-        """Start over from a whole state."""
+        """Rebuild all state from `view`."""
         self._services = frozenset(
             row.id for row in view.all(Service) if ingress.is_router(row.spec)
         )
@@ -37,7 +37,7 @@ class Routers:
         self._files = _files(view)
 
     def apply(self, view: View, changes: Iterable[Change]) -> bool:
-        """Follow one commit; whether any node may need something else."""
+        """Apply one commit, and return whether the router nodes or their files changed."""
         before = (self._nodes, self._files)
         for change in changes:
             match change.row:
@@ -58,11 +58,11 @@ class Routers:
 
 
 def _files(view: View) -> RouterFiles:
-    found = sorted(view.all(Secret), key=lambda secret: secret.name)
+    secrets = sorted(view.all(Secret), key=lambda secret: secret.name)
     routers = (row.spec for row in view.all(Service) if ingress.is_router(row.spec))
     return RouterFiles(
-        certificates=tuple(_certificates(found)),
-        challenges=pairs(_answers(found)),
+        certificates=tuple(_certificates(secrets)),
+        challenges=pairs(_answers(secrets)),
         ports=next(map(ingress.ports_of, routers), ()),
     )
 

@@ -1,1 +1,1 @@
-"""The transactions of joining, renewing and removing."""
+"""Transactions for joining, renewing, and removing nodes."""

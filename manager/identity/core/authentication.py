@@ -1,9 +1,9 @@
-"""Which callers the database knows.
+"""Authentication of callers against the database.
 
-A certificate alone opens nothing, since it may have been signed with a stolen key of the root. The
-database has the public key of each identity, and knows which root signed its newest certificate. A
-connection proves that its caller has the private key. Nodes and users that have renewed their
-certificates therefore keep the connections that they opened with earlier ones.
+A certificate alone grants no access, because it could have been signed with a stolen root key. The
+database records each identity's public key and the root that signed its latest certificate, and the
+connection proves possession of the private key. Nodes and users can therefore keep their open
+connections after renewing a certificate.
 """
 
 from __future__ import annotations
@@ -22,49 +22,64 @@ _JOINING = {Role.JOIN_WORKER: Role.WORKER, Role.JOIN_MANAGER: Role.MANAGER}
 
 
 def why_unknown(view: View, caller: Caller, members: Members, *, is_local: bool) -> str:
-    """Why a caller of this cluster is refused; empty if it isn't. Callers without a key are this
-    process itself. `is_local`: see `ManagerConfig`."""
+    """Return why a caller from this cluster fails authentication, or "" if it passes.
+
+    A caller without a key is this process itself. `is_local` has the same meaning as in
+    `ManagerConfig`.
+    """
     identity = caller.identity
     authority = view.get(Authority, identity.cluster_id)
     if identity.role in _JOINING:
         key = None if authority is None else authority.join_key(_JOINING[identity.role])
         return "" if _is_token(caller, key) else _NO_TOKEN
     role = identity.role.renews or identity.role
-    who = f"{role.value} {identity.name}"
+    subject = f"{role.value} {identity.name}"
     recorded = view.get(Certificate, identity_id(role, identity.name))
     if role.is_person:
-        why = _why_no_user(view, caller, recorded, is_local=is_local)
+        reason = _why_no_user(view, caller, recorded, is_local=is_local)
     elif recorded is None:
         is_known = _is_founder(view, caller, members, is_local=is_local)
-        why = "" if is_known else f"there is no {who} in this cluster"
+        reason = "" if is_known else f"{subject} not found in this cluster"
     else:
-        why = f"{who} has a newer key" if _is_other(caller, recorded) else ""
+        reason = f"{subject} has a newer key" if _is_other(caller, recorded) else ""
     serial = rotation.FIRST_SERIAL if recorded is None else recorded.authority_serial
     is_outdated = authority is not None and not rotation.is_trusted(authority, serial)
-    if not why and caller.key and is_outdated:
-        hint = f"skep user rotate {identity.name}" if role.is_person else "the node must join again"
-        why = f"the certificate of {who} is of a root that is no longer trusted; {hint}"
-    return why
+    if not reason and caller.key and is_outdated:
+        hint = (
+            f"skep user rotate {identity.name}"
+            if role.is_person
+            else "the node must rejoin the cluster"
+        )
+        reason = (
+            f"the certificate of {subject} was signed by a root CA that is no longer trusted; "
+            f"{hint}"
+        )
+    return reason
 
 
-_NO_TOKEN = "this join token is no longer valid; ask for the current one"
+_NO_TOKEN = "this join token is no longer valid; use the current token"
 
 
 def _is_token(caller: Caller, key: JoinKey | None) -> bool:
-    """Whether it has the key of the present token, whose name managers show to all callers."""
+    """Return whether the caller has the current join token's key. The token's name alone is
+    public.
+    """
     if key is None or caller.identity.name != key.id:
         return False
     return not caller.key or caller.key == read_caller(key.certificate).key
 
 
 def _is_founder(view: View, caller: Caller, members: Members, *, is_local: bool) -> bool:
-    """Whether it is a node that founded the cluster, whose certificates are older than the
-    database. A worker's key is recorded when it first registers."""
+    """Return whether the caller is one of the initial nodes, with certificates that predate the
+    database.
+
+    A worker's key is recorded when it first registers.
+    """
     name, key = caller.identity.name, caller.key
-    own = [member for member in members.members if member.node_id == name]
+    matching = [member for member in members.members if member.node_id == name]
     if caller.identity.role in (Role.WORKER, Role.RENEW_WORKER):
-        return is_local or bool(own) or view.get(Node, name) is not None
-    return any(is_local or not key or member.raft_id == raft_id_of(key) for member in own)
+        return is_local or bool(matching) or view.get(Node, name) is not None
+    return any(is_local or not key or member.raft_id == raft_id_of(key) for member in matching)
 
 
 def _is_other(caller: Caller, recorded: Certificate | None) -> bool:
@@ -75,12 +90,12 @@ def _why_no_user(
     view: View, caller: Caller, recorded: Certificate | None, *, is_local: bool
 ) -> str:
     identity = caller.identity
-    who = f"{identity.role.value} {identity.name}"
+    subject = f"{identity.role.value} {identity.name}"
     user = view.get(User, identity.name)
     if user is None or user.role.certified is not identity.role:
-        return f"there is no {who} in this cluster (any more)"
+        return f"{subject} not found in this cluster; the user may have been removed"
     if _is_other(caller, recorded) or (user.serials and caller.serial not in user.serials):
-        return f"{who} has a newer certificate; import the newest file"
+        return f"{subject} has a newer certificate; import the latest file"
     if recorded is None and not (is_local or user.serials):
-        return f"{who} has no certificate yet: skep user rotate {identity.name}"
+        return f"{subject} has no certificate yet; issue one with: skep user rotate {identity.name}"
     return ""

@@ -1,4 +1,4 @@
-"""Nodes that join, change their role, and leave."""
+"""Transactions for nodes that join, change roles, or leave."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from skep.manager.store.core.tables import Tables, View
 from skep.manager.store.core.transaction import Transaction
 from skep.runtime.env import ID_ALPHABET, ID_LENGTH
 
-# Ten times the largest cluster. Without a limit, a token would be enough to fill the database with
-# nodes, and with what is kept of those that have left.
+# Ten times the largest cluster. Without a limit, a join token would be enough to fill the database
+# with nodes and revocations.
 NODES_LIMIT = 10_000
 ADDRESS_LIMIT = 64
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}")
-# For an identity without a row about its certificate: no certificate lives longer unless its
-# authority was configured so, and then there is a row.
+# Lifetime assumed for an identity without a certificate row. A certificate is valid for longer only
+# if the CA was configured that way, in which case it has a row.
 LONGEST_LIFE_NS = 90 * 86_400 * SECOND_NS
 
 
 def node_id_of(key: str) -> NodeId:
-    """The node id for a public key with this SHA-256, in hexadecimal digits."""
+    """Derive a node ID from the hex-encoded SHA-256 digest of a public key."""
     number, digits = int(key[:32], 16), []
     for _ in range(ID_LENGTH):
         number, digit = divmod(number, len(ID_ALPHABET))
@@ -36,58 +36,68 @@ def node_id_of(key: str) -> NodeId:
 
 
 def raft_id_of(key: str) -> int:
-    """The Raft id for a public key with this SHA-256: below 2**62, and not 0. A removed manager
-    comes back with another key, and so with another id."""
+    """Derive a nonzero Raft ID below 2**62 from the hex-encoded SHA-256 digest of a public key.
+
+    A removed manager rejoins with a new key, and therefore with a new ID.
+    """
     return int(key[:16], 16) % ((1 << 62) - 1) + 1
 
 
 def check_name(name: str) -> None:
-    """Refuse an invalid node name. Raises Rejected."""
+    """Raise Rejected if a node name is invalid."""
     if not _NAME.fullmatch(name):
         raise Rejected(
-            f"name: {name[:64]!r} can't be a node's name; use letters, digits, '-', '_' and dots",
+            f"name: invalid node name {name[:64]!r}: must contain only letters, digits, '-', '_' "
+            "and '.'",
             field="name",
         )
 
 
 def check_room(tables: Tables) -> None:
-    """Refuse another node if there are too many, including those that have left. Raises
-    CallError."""
+    """Raise CallError if the node limit has been reached. Removed nodes count toward the limit."""
     if tables.count(Node) + tables.count(Revocation) >= NODES_LIMIT:
         raise CallError(
             Code.RESOURCE_EXHAUSTED,
-            f"{NODES_LIMIT} nodes have joined lately; if they aren't yours, make another token: "
-            "skep join-token worker --rotate",
+            f"too many nodes have joined recently (limit: {NODES_LIMIT}); if you do not recognize "
+            "them, rotate the join token: skep join-token worker --rotate",
         )
 
 
 def check_new(view: View, node_id: NodeId, name: str) -> None:
-    """Refuse a node whose key or name can't join. Raises CallError, Rejected."""
+    """Verify that a node can join with the given ID and name.
+
+    Raises:
+        Rejected: The name is invalid.
+        CallError: The node's key was revoked, or the name is in use.
+    """
     check_name(name)
     if view.get(Revocation, identity_id(Role.WORKER, node_id)) is not None:
-        raise removed("a node with this key was removed from the cluster; join with another key")
-    other = view.named(Node, name)
-    if other is not None and other.id != node_id:
+        raise removed("a node with this key was removed from the cluster; join with a new key")
+    existing = view.named(Node, name)
+    if existing is not None and existing.id != node_id:
         raise already_exists(
-            f"a node named {name!r} exists already ({other.state.value}, "
-            f"{other.description.address}); join with --name OTHER, or run "
-            f"'skep node rm {name}' first if it was this machine"
+            f"a node named {name!r} already exists ({existing.state.value}, "
+            f"{existing.description.address}); join with --name OTHER, or run 'skep node rm "
+            f"{name}' first if it was this machine"
         )
 
 
 def check_machine(view: View, address: str) -> None:
-    """Refuse a node on another machine if the present ones share one: their data plane can't reach
-    it. Raises CallError."""
+    """Raise CallError if a remote node tries to join a single-machine cluster, whose data plane
+    cannot reach it.
+    """
     nodes = (node.description for node in view.all(Node) if node.description.engines)
-    if not address.startswith("127.") and any(each.plane == "relay" for each in nodes):
+    if not address.startswith("127.") and any(
+        description.plane == "relay" for description in nodes
+    ):
         raise failed_precondition(
-            "the nodes of this cluster have the relay data plane, which serves one machine alone; "
-            "'skep init' makes clusters of several"
+            "this cluster uses the relay data plane, which supports only a single machine; use "
+            "'skep init' to create a multi-machine cluster"
         )
 
 
 def join(tx: Transaction, request: JoinRequest, issued: IssuedIdentity, key: str) -> Node:
-    """Write the row of a node that joins as a worker."""
+    """Record a node that is joining as a worker, and return its row."""
     node_id = NodeId(issued.identity.name)
     check_new(tx, node_id, request.name)
     record_certificate(tx, issued, key)
@@ -106,7 +116,11 @@ def join(tx: Transaction, request: JoinRequest, issued: IssuedIdentity, key: str
 
 
 def desire_role(tx: Transaction, node_id: NodeId, role: NodeRole) -> Node:
-    """Write the role that an administrator wants a node to have. Raises CallError if it is gone."""
+    """Set a node's desired role, and return the updated row.
+
+    Raises:
+        CallError: The node was removed.
+    """
     node = tx.get(Node, node_id)
     if node is None:
         raise removed(f"node {node_id} was removed from this cluster")
@@ -117,7 +131,7 @@ def desire_role(tx: Transaction, node_id: NodeId, role: NodeRole) -> Node:
 
 
 def record_certificate(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
-    """Write the newest certificate of a node's or user's identity."""
+    """Record the latest certificate of a node or user."""
     row = Certificate(
         id=identity_id(issued.identity.role, issued.identity.name),
         key=key,
@@ -132,7 +146,7 @@ def record_certificate(tx: Transaction, issued: IssuedIdentity, key: str) -> Non
 
 
 def record_founder(tx: Transaction, caller: Caller | None) -> None:
-    """Record the key of a worker whose certificate is older than the database."""
+    """Record the key of a worker whose certificate predates the database."""
     if caller is None or not caller.key or not any(tx.all(Authority)):
         return
     id_ = identity_id(Role.WORKER, caller.identity.name)
@@ -146,7 +160,11 @@ def record_founder(tx: Transaction, caller: Caller | None) -> None:
 
 
 def renew(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
-    """Write a renewed certificate. Raises CallError if the node was removed meanwhile."""
+    """Record a renewed certificate.
+
+    Raises:
+        CallError: The node has been removed.
+    """
     identity = issued.identity
     if tx.get(Node, identity.name) is None or is_revoked(tx, identity.role, identity.name):
         raise removed(f"{identity.role.value} {identity.name} was removed from this cluster")
@@ -154,26 +172,28 @@ def renew(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
 
 
 def is_revoked(view: View, role: Role, name: str) -> bool:
-    """Whether an identity is refused."""
+    """Return whether an identity has been revoked."""
     return view.get(Revocation, identity_id(role, name)) is not None
 
 
 def admit_manager(tx: Transaction, issued: IssuedIdentity, key: str) -> None:
-    """Write a node's identity as a manager, in place of an earlier one."""
+    """Record a node's manager identity, replacing any previous one."""
     welcome_back(tx, NodeId(issued.identity.name))
     record_certificate(tx, issued, key)
 
 
 def welcome_back(tx: Transaction, node_id: NodeId) -> None:
-    """Stop refusing a node as a manager."""
-    former = identity_id(Role.MANAGER, node_id)
-    if tx.get(Revocation, former) is not None:
-        tx.remove(Revocation, former)
+    """Delete the revocation of a node's manager identity, if there is one."""
+    revocation_id = identity_id(Role.MANAGER, node_id)
+    if tx.get(Revocation, revocation_id) is not None:
+        tx.remove(Revocation, revocation_id)
 
 
 def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: str) -> None:
-    """Refuse a node's identities from now on, and delete refusals that have expired. A cluster
-    without an authority has issued none."""
+    """Revoke a node's identities for the given roles, and delete expired revocations.
+
+    Does nothing in a cluster without a CA, which has issued no certificates.
+    """
     authority = next(iter(tx.all(Authority)), None)
     if authority is None:
         return
@@ -185,10 +205,11 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
         certificate = tx.get(Certificate, id_)
         expires_ns, key = tx.now_ns + LONGEST_LIFE_NS, ""
         if certificate is not None:
-            # The database's time stays ahead if a leader's clock ever was: a certificate that has
-            # expired by it may still be accepted, but not for longer than a new one.
-            at_most_ns = tx.now_ns + authority.node_life_s * SECOND_NS
-            expires_ns, key = max(certificate.expires_ns, at_most_ns), certificate.key
+            # Database time stays ahead if a leader's clock was ever ahead. A certificate that has
+            # expired in database time may thus still be accepted, but not for longer than a new
+            # certificate would be.
+            max_expires_ns = tx.now_ns + authority.node_life_s * SECOND_NS
+            expires_ns, key = max(certificate.expires_ns, max_expires_ns), certificate.key
             tx.remove(Certificate, id_)
         if tx.get(Revocation, id_) is None:
             tx.create(Revocation(id=id_, expires_ns=expires_ns, reason=reason, key=key))
@@ -196,7 +217,7 @@ def revoke(tx: Transaction, node_id: NodeId, roles: tuple[Role, ...], reason: st
 
 
 def demote(tx: Transaction, node_id: NodeId, reason: str) -> None:
-    """Refuse a node as a manager, also if it was to be one."""
+    """Revoke a node's manager identity, and cancel any pending promotion."""
     revoke(tx, node_id, (Role.MANAGER,), reason)
     node = tx.get(Node, node_id)
     if node is not None and node.desired_role is NodeRole.MANAGER:
@@ -204,5 +225,5 @@ def demote(tx: Transaction, node_id: NodeId, reason: str) -> None:
 
 
 def removed(why: str) -> CallError:
-    """The error for a node that was removed from the cluster."""
+    """Return the error for a node that was removed from the cluster."""
     return CallError(Code.PERMISSION_DENIED, why, {REMOVED: "1"})

@@ -1,8 +1,9 @@
-"""Replaces the root certificate while the cluster works.
+"""Online rotation of the root CA.
 
-The new root signs from the start, and is trusted beside the old one, which also signs it: so nodes
-that don't know it yet accept its certificates. Every node renews its own. After the last one, the
-old root is dropped, and every node renews once more. All progress is in the rows.
+The new root signs all certificates from the start. It is trusted alongside the old root and is
+cross-signed by it, so nodes that do not know the new root yet still accept its certificates. Every
+node renews its certificate. Once all have done so, the old root is dropped and every node renews
+again. All progress is stored in the database.
 """
 
 from __future__ import annotations
@@ -22,18 +23,21 @@ FIRST_SERIAL = 1
 
 
 def is_trusted(authority: Authority, serial: int) -> bool:
-    """Whether certificates are still trusted that were issued at an earlier `Authority.serial`.
-    Each rotation counts twice, when it begins and when it ends; its root signs from the first."""
+    """Return whether certificates issued at the given `Authority.serial` are still trusted.
+
+    A rotation increments the serial twice, at its start and at its end. The new root signs from the
+    first increment on.
+    """
     return serial // 2 >= authority.serial // 2 - is_rotating(authority)
 
 
 def is_rotating(authority: Authority) -> bool:
-    """Whether two roots are trusted."""
+    """Return whether a rotation is in progress, so that two roots are trusted."""
     return bool(authority.cross_signed)
 
 
 def identities_of(node: Node) -> Iterator[Role]:
-    """The identities that a node has."""
+    """Yield the roles for which a node has an identity."""
     if node.runs_tasks:
         yield Role.WORKER
     if node.control_address:
@@ -41,28 +45,34 @@ def identities_of(node: Node) -> Iterator[Role]:
 
 
 def outdated(view: View, authority: Authority) -> tuple[str, ...]:
-    """The names of nodes with a certificate of an earlier state of the authority."""
+    """Return the names of nodes with a certificate that predates the CA's current serial."""
     return tuple(sorted(node.name for node in _outdated(view, authority)))
 
 
 def finish(tx: Transaction) -> None:
-    """Drop the old root if no node needs it any more."""
+    """Drop the old root if no node still needs it."""
     authority = next(iter(tx.all(Authority)), None)
     if authority is not None and is_rotating(authority) and not any(_outdated(tx, authority)):
         _drop(tx, authority)
 
 
 def finish_without_lost(tx: Transaction) -> None:
-    """Drop the old root although nodes that are down still need it: they have to join again. Raises
-    CallError if there are others that need it, or if it is gone."""
+    """Drop the old root even if nodes that are down still need it. Those nodes must rejoin.
+
+    Raises:
+        CallError: No rotation is in progress, or a node that is not down still needs the old root.
+    """
     authority = next(iter(tx.all(Authority)), None)
     if authority is None or not is_rotating(authority):
-        raise failed_precondition("the root certificate isn't being replaced: skep ca rotate")
+        raise failed_precondition(
+            "no root CA rotation is in progress; start one with: skep ca rotate"
+        )
     up = [node.name for node in _outdated(tx, authority) if node.state is not NodeState.DOWN]
     if up:
         raise failed_precondition(
-            f"{', '.join(sorted(up))} would have to join again, and will have a new certificate in "
-            "a few seconds; try again then. If a manager doesn't run there: skep node demote"
+            f"{', '.join(sorted(up))} would have to rejoin, but will receive a new certificate in "
+            "a few seconds; try again then. If a manager is not running there, use: skep node "
+            "demote"
         )
     _drop(tx, authority)
 

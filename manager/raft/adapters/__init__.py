@@ -1,7 +1,7 @@
-"""The consensus engine, PySyncObj, and the TCP links.
+"""Adapters for the PySyncObj consensus engine and the TCP links.
 
-Importing PySyncObj replaces `socket.inet_ntop`, for the whole process, by a function that works on
-Windows alone. So it is imported here, before anything else, and the real function restored.
+Importing PySyncObj replaces `socket.inet_ntop` process-wide with a function that works only on
+Windows. It is therefore imported here first, and the original function is restored.
 """
 
 import _socket

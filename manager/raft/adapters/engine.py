@@ -1,11 +1,11 @@
-"""PySyncObj behind an interface of Skep's own.
+"""A wrapper that hides PySyncObj behind a Skep interface.
 
-Skep uses its elections, replication and commit rule, and replaces what surrounds them: journal,
-transport, snapshots, clock, random numbers. That needs private names, so the version is pinned
-exactly; see `pinned`, which lists them.
+Skep uses PySyncObj's elections, replication, and commit rule, and replaces everything around them:
+the journal, transport, snapshots, clock, and random numbers. This relies on private names, so the
+exact version is pinned. `pinned` lists those names.
 """
 
-# Overridden and stubbed members have the engine's names.
+# Overridden and stubbed members must use the engine's names.
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ from skep.manager.raft.core.log import LogEntry
 from skep.manager.raft.core.model import Settings
 from skep.manager.raft.storage.journal import Journal
 
-# More than the largest command, so that the engine never splits one, which it does by pickle.
+# Larger than the largest command, so that the engine never splits one, which it would do using
+# pickle.
 APPEND_BYTES = 2 * 1024 * 1024
 
 _NEVER = 10**9
@@ -50,21 +51,21 @@ _NEVER = 10**9
 
 @dataclass(frozen=True, slots=True)
 class EngineHooks:
-    """Functions that the engine calls."""
+    """Callbacks invoked by the engine."""
 
     send: Send
     snapshot_wanted: Callable[[int], None]
-    """A peer needs entries that this log no longer holds."""
+    """Called when a peer needs entries that are no longer in the log."""
     apply: Callable[[LogEntry], None]
-    """Apply the next committed entry."""
+    """Called to apply the next committed entry."""
     candidate: Callable[[int], None]
-    """This node has become a candidate in a term."""
+    """Called with the term when this node becomes a candidate."""
 
 
 def _engine_class(
     module: types.ModuleType, journal: Journal, hooks: EngineHooks, nodes: MemberNodes
 ) -> type[Any]:
-    """A subclass of this copy's SyncObj, with Skep's overrides."""
+    """Return a subclass of the module copy's SyncObj with Skep's overrides."""
 
     class Overridden(module.SyncObj):  # type: ignore[misc, name-defined]
         _commit_index = 1
@@ -91,7 +92,7 @@ def _engine_class(
 
         @_SyncObj__otherNodes.setter
         def _SyncObj__otherNodes(self, _none: set[Node]) -> None:
-            """Ignore what the constructor sets: the log has the members."""
+            """Ignore the constructor's value: membership is read from the log."""
 
         @property
         def _SyncObj__readonlyNodes(self) -> frozenset[Node]:
@@ -99,17 +100,17 @@ def _engine_class(
 
         @_SyncObj__readonlyNodes.setter
         def _SyncObj__readonlyNodes(self, _none: set[Node]) -> None:
-            """Likewise."""
+            """Ignore the constructor's value: membership is read from the log."""
 
         def _SyncObj__doApplyCommand(self, _command: bytes) -> None:
-            place = self.raftLastApplied + 1 - journal.log.first_index
-            hooks.apply(journal.log.entries[place])
+            offset = self.raftLastApplied + 1 - journal.log.first_index
+            hooks.apply(journal.log.entries[offset])
 
     return Overridden
 
 
 class Engine:
-    """Elections, replication and commitment of one node, stepped from outside."""
+    """The election, replication, and commit logic of one node, driven by calls to `tick`."""
 
     def __init__(
         self, context: Context, journal: Journal, hooks: EngineHooks, applied_index: int
@@ -138,7 +139,7 @@ class Engine:
         assert self._raft._SyncObj__raftLog is stub
         missing = [name for name in PRIVATE_ATTRIBUTES if not hasattr(self._raft, name)]
         if missing:
-            raise EngineMismatch(f"PySyncObj lacks {', '.join(missing)}")
+            raise EngineMismatch(f"PySyncObj is missing {', '.join(missing)}")
         self._raft._SyncObj__raftLastApplied = applied_index
         self._forget_followers()
 
@@ -161,7 +162,9 @@ class Engine:
         )
 
     def _forget_followers(self) -> None:
-        """Forget the progress of an earlier term: followers may have truncated their logs since."""
+        """Discard the progress of a previous term, because followers may have truncated their
+        logs.
+        """
         raft, journal = self._raft, self._journal
         raft._SyncObj__raftNextIndex = defaultdict(lambda: journal.log.last_index + 1)
         raft._SyncObj__raftMatchIndex = defaultdict(int)
@@ -171,7 +174,7 @@ class Engine:
         if new == self._states.LEADER:
             self._forget_followers()
         if old == self._states.LEADER:
-            # The deadline dates from before this node led: it would be a candidate again at once.
+            # The deadline predates this node's leadership and would trigger an immediate election.
             self.postpone_election()
 
     # ----------------------------------------------------------------------------------- state
@@ -183,29 +186,28 @@ class Engine:
 
     @property
     def leader(self) -> int | None:
-        """The leader of the term, where known."""
+        """The leader of the current term, if known."""
         node = self._raft._getLeader()
         return None if node is None else int(node.id)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads, ready or not."""
+        """Whether this node is the leader, even if it is not ready yet."""
         return bool(self._raft._SyncObj__raftState == self._states.LEADER)
 
     @property
     def commit_index(self) -> int:
-        """The last committed entry."""
+        """The index of the last committed entry."""
         return int(self._raft._commit_index)
 
     @property
     def applied_index(self) -> int:
-        """The last applied entry."""
+        """The index of the last applied entry."""
         return int(self._raft.raftLastApplied)
 
     @property
     def can_commit(self) -> bool:
-        """Whether the next `tick` would commit an entry: as the leader, this node has one on disk,
-        and so have enough others."""
+        """Whether this node is the leader and the next entry is durable on it and on a majority."""
         index = self.commit_index + 1
         if not self.is_leader or self._journal.durable_index < index:
             return False
@@ -215,7 +217,7 @@ class Engine:
 
     @property
     def next_deadline(self) -> float:
-        """When `tick` is due even if nothing happens."""
+        """The time at which `tick` must be called next if nothing else happens."""
         if self.is_leader:
             return float(self._raft._SyncObj__newAppendEntriesTime)
         return float(self._raft._SyncObj__raftElectionDeadline)
@@ -231,17 +233,19 @@ class Engine:
         return bool(self._raft._SyncObj__transferInProgress)
 
     def matched_index(self, peer: int) -> int:
-        """On the leader: the last entry known to be durable at `peer`, or 0."""
+        """Return the last index known to be durable on `peer`, or 0. Leader only."""
         return int(self._raft._SyncObj__raftMatchIndex[self._node(peer)])
 
     def last_answer_at(self, peer: int) -> float:
-        """On the leader: when `peer` last answered, or when it was first asked."""
+        """Return when `peer` last responded, or when it was first contacted. Leader only."""
         return float(self._raft._SyncObj__lastResponseTime[self._node(peer)])
 
     # --------------------------------------------------------------------------------- actions
 
     def tick(self, *, may_stand: bool) -> None:
-        """Do what is due: an election (if `may_stand`), committing, applying, heartbeats."""
+        """Run all pending work: an election (if `may_campaign`), commits, applies, and
+        heartbeats.
+        """
         deadline = self._raft._SyncObj__raftElectionDeadline
         if not may_stand:
             self._raft._SyncObj__raftElectionDeadline = float("inf")
@@ -251,12 +255,12 @@ class Engine:
         self._transport.sent_all()
 
     def replicate(self) -> None:
-        """Send every peer the entries that it lacks."""
+        """Send each peer the entries that it is missing."""
         self._raft._SyncObj__sendAppendEntries()
         self._transport.sent_all()
 
     def append(self, command: bytes) -> int:
-        """As the leader, append an entry, whose first byte is its kind; returns its index."""
+        """Append an entry and return its index. The first byte is the entry's kind. Leader only."""
         assert self.is_leader
         index = self._journal.log.last_index + 1
         self._journal.add(LogEntry(command, index, self.term))
@@ -268,36 +272,38 @@ class Engine:
         self._raft._SyncObj__raftElectionDeadline = self._clock() + timeout_s
 
     def stand_for_election(self) -> None:
-        """Have the next `tick` make this node a candidate."""
+        """Make this node a candidate on the next `tick`."""
         self._raft._SyncObj__raftElectionDeadline = float("-inf")
 
     def transfer(self, to: int | None) -> bool:
-        """Transfer leadership to `to`, or the best successor; False if that one lags behind."""
-        answers: list[int] = []
+        """Transfer leadership to `to` or to the best successor. Return False if the target is
+        behind.
+        """
+        results: list[int] = []
         node = self._best_successor() if to is None else self._node(to)
         if node is None:
             return False
-        self._raft.transferLeadership(node, lambda _result, error: answers.append(error))
-        return answers == [0]
+        self._raft.transferLeadership(node, lambda _result, error: results.append(error))
+        return results == [0]
 
     def _best_successor(self) -> Node | None:
-        """Of the voters with most of the log, the one that answered last."""
-        # The engine itself would choose by id.
+        """Return the most up-to-date voter, preferring the one that responded most recently."""
+        # The engine itself would choose by ID.
         matched = self._raft._SyncObj__raftMatchIndex
-        answered = self._raft._SyncObj__lastResponseTime
+        responded_at = self._raft._SyncObj__lastResponseTime
         voters = self._raft._SyncObj__otherNodes
-        return max(voters, key=lambda node: (matched[node], answered[node]), default=None)
+        return max(voters, key=lambda node: (matched[node], responded_at[node]), default=None)
 
     def connected(self, peer: int) -> None:
         """Allow messages to `peer`."""
         self._transport.connected(self._node(peer))
 
     def disconnected(self, peer: int) -> None:
-        """Hold back messages to `peer`."""
+        """Stop sending messages to `peer`."""
         self._transport.disconnected(self._node(peer))
 
     def install(self, index: int) -> None:
-        """Go on from a snapshot that was installed and ends with the entry `index`."""
+        """Resume from an installed snapshot whose last entry is `index`."""
         self._raft._commit_index = index
         self._raft._SyncObj__raftLastApplied = index
 
@@ -318,36 +324,37 @@ class Engine:
         )
 
     def receive_heartbeat(self, peer: int, term: int, commit: int) -> None:
-        """Note that the leader is alive; `commit` is 0 where unknown."""
+        """Process a heartbeat from the leader. `commit` is 0 if unknown."""
         self._receive(peer, type="append_entries", term=term, commit_index=commit)
 
     def receive_append_answer(
         self, peer: int, next_index: int, *, matched: bool, reset: bool
     ) -> None:
-        """Note a follower's answer of this term."""
+        """Process a follower's append response from the current term."""
         next_indexes, node = self._raft._SyncObj__raftNextIndex, self._node(peer)
         sent = next_indexes[node]
         self._receive(
             peer, type="next_node_idx", next_node_idx=next_index, success=matched, reset=reset
         )
-        # The engine goes back to the acknowledged entry, and would send again all that is on its
-        # way after it.
+        # The engine rewinds to the acknowledged entry, and would resend all later entries that are
+        # still in flight.
         if matched and not reset and self.is_leader:
             next_indexes[node] = max(next_indexes[node], sent)
 
     def receive_vote_request(self, peer: int, term: int, last: tuple[int, int]) -> None:
-        """Vote, or not, for a candidate whose last entry is `last` (index, term)."""
+        """Grant or deny a vote to a candidate whose last entry is `last` (index, term)."""
         self._receive(
             peer, type="request_vote", term=term, last_log_index=last[0], last_log_term=last[1]
         )
 
     def receive_vote(self, peer: int, term: int) -> None:
-        """Count a vote, which must not have been counted before."""
+        """Count a vote. The caller must filter out duplicates."""
         self._receive(peer, type="response_vote", term=term)
 
     def receive_term(self, peer: int, term: int) -> None:
         """Adopt a higher term, and step down."""
-        # A vote request of a candidate with an empty log: its term is adopted, its vote refused.
+        # Simulate a vote request from a candidate with an empty log: its term is adopted, but the
+        # vote is denied.
         self.receive_vote_request(peer, term, (-1, -1))
 
     def receive_timeout_now(self, peer: int, term: int) -> None:

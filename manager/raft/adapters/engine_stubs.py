@@ -1,6 +1,6 @@
-"""Replacements of PySyncObj's own journal, sets of nodes, poller, serializer and pickle."""
+"""Replacements for PySyncObj's journal, node sets, poller, serializer, and pickle module."""
 
-# Stubs have the engine's names.
+# Stubs must use the engine's names.
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -16,8 +16,11 @@ from skep.manager.raft.storage.journal import Journal
 
 
 class NodeStub(int, Node):  # type: ignore[misc]
-    """A node that is its raft id. The engine hashes nodes 40 times for each command, and its own
-    class does that in Python. The order of a set of integers doesn't depend on a hash seed."""
+    """A node represented by its Raft ID.
+
+    The engine hashes nodes 40 times per command, and its own node class hashes in Python. In
+    addition, the iteration order of a set of integers does not depend on the hash seed.
+    """
 
     @property
     def id(self) -> int:
@@ -25,7 +28,7 @@ class NodeStub(int, Node):  # type: ignore[misc]
 
 
 class JournalStub:
-    """The journal with the interface that the engine expects."""
+    """An adapter that gives the journal the interface that the engine expects."""
 
     def __init__(
         self, journal: Journal, candidate: Callable[[int], None], me: int, commit_index: int
@@ -60,7 +63,9 @@ class JournalStub:
         return self._journal.voted_for
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Not stored: after a restart the node learns it from the leader, or by winning."""
+        """Do nothing: a restarted node learns the commit index from the leader or by being
+        elected.
+        """
 
     def getRaftCommitIndex(self) -> int:
         return self._commit_index
@@ -69,10 +74,10 @@ class JournalStub:
 
 
 class MemberNodes:
-    """The other members as the engine's sets of nodes.
+    """The other members, as the node sets that the engine expects.
 
-    The engine reads them from the log each time, so that it never misses a change, nor one that was
-    taken back.
+    The sets are derived from the log on every access, so the engine never misses a membership
+    change or its rollback.
     """
 
     def __init__(self, journal: Journal, me: int) -> None:
@@ -100,30 +105,30 @@ class MemberNodes:
 
 
 class PollerStub:
-    """Returns at once: the engine has no sockets."""
+    """A poller that returns immediately, because the engine has no sockets."""
 
     def poll(self, _timeout: float) -> None: ...
 
 
 class SerializerStub:
-    """Takes and sends no snapshots; Skep does that itself."""
+    """A serializer that never creates or sends snapshots, because Skep handles them itself."""
 
     def __init__(self, busy: int) -> None:
         self._busy = busy
 
     def checkSerializing(self) -> tuple[int, None]:
-        """Always busy, so that the engine never begins a snapshot."""
+        """Always report busy, so that the engine never starts a snapshot."""
         return self._busy, None
 
     def getTransmissionData(self, _node: object) -> None:
-        """No data: the engine then sends a heartbeat, which shows who needs a snapshot."""
+        """Return no data. The engine then sends a heartbeat, which reveals who needs a snapshot."""
         return
 
     def cancelTransmisstion(self, _node: object) -> None: ...
 
 
 class PickleStub:
-    """Fails on any use."""
+    """A pickle replacement that fails on any use."""
 
     def __getattr__(self, name: str) -> Any:
-        raise AssertionError(f"pickle.{name} must never be reached")
+        raise AssertionError(f"pickle.{name} must never be called")

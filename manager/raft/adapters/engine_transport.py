@@ -1,4 +1,4 @@
-"""PySyncObj's transport: turns its messages, which are dictionaries, into frames."""
+"""A PySyncObj transport that converts the engine's dictionary messages into frames."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from skep.manager.raft.core import codec
 
 
 class EngineTransport(Transport):  # type: ignore[misc]
-    """The transport with which the engine sends."""
+    """The transport through which the engine sends messages."""
 
     def __init__(
         self, send: codec.Send, snapshot_wanted: Callable[[int], None], term: Callable[[], int]
@@ -29,10 +29,10 @@ class EngineTransport(Transport):  # type: ignore[misc]
             case "append_entries":
                 self._send_append(node, message)
             case "next_node_idx":
-                answer = codec.AppendAnswer(
+                response = codec.AppendAnswer(
                     self._term(), message["next_node_idx"], message["success"], message["reset"]
                 )
-                self._send(node.id, answer)
+                self._send(node.id, response)
             case "request_vote":
                 last_index, last_term = message["last_log_index"], message["last_log_term"]
                 request = codec.VoteRequest(message["term"], last_index, last_term, pre=False)
@@ -42,7 +42,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
             case "timeout_now":
                 self._send(node.id, codec.TimeoutNow(message["term"]))
             case kind:
-                raise AssertionError(f"the engine sends {kind}, which it never should")
+                raise AssertionError(f"unexpected message type from the engine: {kind}")
         return True
 
     def connected(self, node: Any) -> None:
@@ -56,7 +56,9 @@ class EngineTransport(Transport):  # type: ignore[misc]
         self._onNodeDisconnected(node)
 
     def sent_all(self) -> None:
-        """Called when the engine has sent all it had; see `_send_append`."""
+        """Resume the nodes that `_send_append` paused. Call this after the engine has finished
+        sending.
+        """
         while self._held_back:
             node = self._held_back.pop()
             if node in self._connected:
@@ -67,14 +69,14 @@ class EngineTransport(Transport):  # type: ignore[misc]
         if "serialized" in message:
             self._send(peer, codec.Heartbeat(term))
             self._snapshot_wanted(peer)
-            # Without a snapshot to send, the engine would repeat this for a heartbeat's time. It
-            # stops for a node that isn't connected.
+            # Without a snapshot to send, the engine would repeat this for a whole heartbeat
+            # interval. Marking the node as disconnected stops it.
             self._held_back.add(node)
             self._onNodeDisconnected(node)
             return
         prev_index, prev_term = message["prevLogIdx"], message["prevLogTerm"]
         entries = message["entries"]
-        # At least one frame, since an empty one is the heartbeat.
+        # Send at least one frame, because an empty append is the heartbeat.
         for start in range(0, max(len(entries), 1), codec.ENTRIES_LIMIT):
             part = entries[start : start + codec.ENTRIES_LIMIT]
             frame_entries = tuple(codec.Entry(entry.term, entry.command) for entry in part)

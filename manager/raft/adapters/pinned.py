@@ -1,7 +1,7 @@
-"""The release of PySyncObj that Skep runs on, and the private names that it uses of it.
+"""The pinned PySyncObj release, and the private names in it that Skep depends on.
 
-A node refuses to start if the installed sources differ. Each node executes the engine's main module
-into a private copy and replaces the module's globals there. So several nodes can run in one
+A node does not start if the installed sources differ. Each node loads a private copy of the
+engine's main module and replaces that copy's globals. Several nodes can therefore run in one
 process, each with its own clock, and the shared module is never patched.
 """
 
@@ -34,14 +34,14 @@ MODULE_GLOBALS = (
     "pickle",
 )
 PRIVATE_METHODS = (
-    "_SyncObj__doApplyCommand",  # overridden: applies our commands, and never unpickles
-    "_SyncObj__sendAppendEntries",  # called: replicate at once, not at the next heartbeat
-    "_SyncObj__generateRaftTimeout",  # called: a new election timeout
+    "_SyncObj__doApplyCommand",  # overridden: applies commands without unpickling
+    "_SyncObj__sendAppendEntries",  # called: replicates without waiting for a heartbeat
+    "_SyncObj__generateRaftTimeout",  # called: draws a new election timeout
     "_isLeader",
     "_getLeader",
 )
 PRIVATE_ATTRIBUTES = (
-    "_SyncObj__raftCommitIndex",  # overridden by a property: a leader's entries not yet synced
+    "_SyncObj__raftCommitIndex",  # overridden: excludes the leader's unsynced entries
     "_SyncObj__raftCurrentTerm",  # read
     "_SyncObj__raftState",  # read
     "_SyncObj__raftLastApplied",  # written after a snapshot
@@ -49,35 +49,37 @@ PRIVATE_ATTRIBUTES = (
     "_SyncObj__newAppendEntriesTime",  # read: the timer
     "_SyncObj__otherNodes",  # overridden by a property: the other voters
     "_SyncObj__readonlyNodes",  # overridden by a property: the learners
-    # Replaced by dictionaries with initial values for new members:
+    # Replaced by dictionaries with default values for new members:
     "_SyncObj__raftNextIndex",  # read and written: undoes a rewind
     "_SyncObj__raftMatchIndex",  # read: which members have caught up
-    "_SyncObj__lastResponseTime",  # read: which members can be reached
+    "_SyncObj__lastResponseTime",  # read: which members are reachable
     "_SyncObj__transferInProgress",  # read
 )
 
 
 class EngineMismatch(Fatal):
-    """The installed PySyncObj is not the one that this release was made for."""
+    """The installed PySyncObj is not the pinned release."""
 
 
 def self_check() -> None:
-    """Raise EngineMismatch unless PySyncObj is exactly the pinned one."""
+    """Raise EngineMismatch unless the installed PySyncObj is exactly the pinned release."""
     if VERSION != PINNED_VERSION:
-        raise EngineMismatch(f"PySyncObj is {VERSION}; only {PINNED_VERSION} is known to be safe")
-    folder = Path(pysyncobj.__file__).parent
+        raise EngineMismatch(
+            f"unsupported PySyncObj version {VERSION}; only {PINNED_VERSION} is known to be safe"
+        )
+    directory = Path(pysyncobj.__file__).parent
     for name, expected in PINNED_SOURCES.items():
-        if hashlib.sha256((folder / name).read_bytes()).hexdigest() != expected:
-            raise EngineMismatch(f"PySyncObj's {name} is not that of release {PINNED_VERSION}")
+        if hashlib.sha256((directory / name).read_bytes()).hexdigest() != expected:
+            raise EngineMismatch(f"PySyncObj's {name} does not match release {PINNED_VERSION}")
     module = private_copy()
     missing = [name for name in MODULE_GLOBALS if not hasattr(module, name)]
     missing += [name for name in PRIVATE_METHODS if not hasattr(module.SyncObj, name)]
     if missing:
-        raise EngineMismatch(f"PySyncObj lacks {', '.join(missing)}")
+        raise EngineMismatch(f"PySyncObj is missing {', '.join(missing)}")
 
 
 def private_copy() -> types.ModuleType:
-    """A copy of the engine's main module, whose globals may be replaced."""
+    """Load a copy of the engine's main module whose globals can be replaced."""
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     assert spec is not None
     assert spec.loader is not None

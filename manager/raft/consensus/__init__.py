@@ -1,1 +1,1 @@
-"""A node's behaviour as follower, candidate and leader, and its links to the others."""
+"""A node's behavior as follower, candidate, and leader, and its links to peers."""

@@ -1,7 +1,8 @@
-"""The reserve of disk space: a manager that is short of space refuses new commands.
+"""The disk space reserve: a manager that is low on space rejects new commands.
 
-The rest is for commands already accepted, for entries of another leader, and for the next snapshot,
-which shortens the journal. Reads go on. A leader that is short of space transfers leadership.
+The remaining space is for commands that were already accepted, for entries from another leader, and
+for the next snapshot, which compacts the journal. Reads continue to work. A leader that is low on
+space transfers leadership.
 """
 
 from __future__ import annotations
@@ -14,17 +15,16 @@ from skep.manager.raft.core.model import MIB, DiskNearlyFull
 from skep.manager.raft.storage.journal import Journal
 
 CHECK_S = 1.0
-# Commands are accepted again only with this much more than the reserve, so that the state doesn't
-# change with each write.
+# Hysteresis: commands are accepted again only once free space exceeds the reserve by this factor.
 ENOUGH = 1.25
-# If all managers are short of space, leadership moves no more often than this.
+# Minimum interval between leadership transfers, in case all managers are low on space.
 TRANSFER_S = 5.0
 
 logger = logging.getLogger(__name__)
 
 
 class DiskQuota:
-    """Watches the free space of one node's disk, as a task."""
+    """A monitor of the free space on one node's disk."""
 
     def __init__(self, context: Context, engine: Engine, journal: Journal) -> None:
         self._env = context.env
@@ -37,43 +37,45 @@ class DiskQuota:
         self._why = ""
 
     def check(self) -> None:
-        """Raises DiskNearlyFull while new commands are refused."""
+        """Raise DiskNearlyFull if new commands are currently rejected."""
         if self._why:
             raise DiskNearlyFull(self._why)
 
     async def watch(self) -> None:
-        """Check the disk again and again."""
-        last_at = float("-inf")
+        """Check the disk periodically, and transfer leadership while it is low on space."""
+        transferred_at = float("-inf")
         while True:
             await self._check_disk()
-            is_due = self._env.now() - last_at >= TRANSFER_S
+            is_due = self._env.now() - transferred_at >= TRANSFER_S
             if self._why and is_due and self._transfer():
-                last_at = self._env.now()
+                transferred_at = self._env.now()
             await self._env.clock.sleep(CHECK_S)
 
     def _transfer(self) -> bool:
-        """Have another voter lead, each time the next one, once all entries are applied."""
+        """Transfer leadership to the next voter in round-robin order, if all entries are
+        applied.
+        """
         engine, log = self._engine, self._journal.log
-        others = log.members.other_voters(self._me)
-        is_quiet = engine.applied_index == log.last_index
-        if not others or not engine.is_leader or not is_quiet:
+        voters = log.members.other_voters(self._me)
+        is_idle = engine.applied_index == log.last_index
+        if not voters or not engine.is_leader or not is_idle:
             return False
         self._next_successor += 1
-        return engine.transfer(others[self._next_successor % len(others)])
+        return engine.transfer(voters[self._next_successor % len(voters)])
 
     async def _check_disk(self) -> None:
         try:
             free = await self._env.disk.free_bytes()
         except OSError as error:
-            # The next write will show.
+            # If the disk is broken, the next write will fail.
             logger.warning("disk node=%s why=%s", self._env.node, error)
             return
         self._stats.disk_free_bytes = free
         was_low = bool(self._why)
         is_low = free < self._reserve_bytes * (ENOUGH if was_low else 1.0)
         self._why = (
-            f"the disk of manager {self._env.node} is nearly full: {free // MIB} MB free in"
-            f" {self._env.disk.folder}; free some space"
+            f"the disk of manager {self._env.node} is nearly full: {free // MIB} MB free in "
+            f"{self._env.disk.folder}; free some space"
             if is_low
             else ""
         )

@@ -1,9 +1,9 @@
-"""PreVote (Ongaro's thesis, 9.6), and the counting of votes.
+"""PreVote (Ongaro's thesis, section 9.6) and vote counting.
 
-Before a node becomes a candidate it asks the others whether they would vote for it. So a node that
-was cut off for a while doesn't raise the term and depose a working leader when it returns. Only
-voters become candidates, and only their votes count; but every member answers, since a new voter
-may not know yet that it is one.
+Before becoming a candidate, a node asks its peers whether they would vote for it. This prevents a
+node that returns from a partition from raising the term and deposing a healthy leader. Only voters
+become candidates and only their votes count, but every member responds, because a new voter may not
+know yet that it has been promoted.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from skep.manager.raft.storage.journal import Journal
 
 
 class Elections:
-    """One node's part in elections."""
+    """The election state of one node."""
 
     def __init__(
         self, context: Context, engine: Engine, journal: Journal, send: codec.Send
@@ -36,7 +36,9 @@ class Elections:
         self._why = ""
 
     def may_stand(self) -> bool:
-        """Whether the engine may become a candidate now. Asks the other voters where necessary."""
+        """Return whether the engine may become a candidate now, starting a pre-vote if
+        necessary.
+        """
         engine = self._engine
         if engine.is_leader:
             self._led_at = self._env.now()
@@ -57,17 +59,17 @@ class Elections:
         return False
 
     def after_tick(self) -> None:
-        """Forget the promises: they are good for one election."""
+        """Discard the pre-vote result, which is valid for only one election."""
         self._has_majority_promised = False
 
     def began(self, term: int) -> None:
-        """This node has become a candidate in `term`."""
+        """Record that this node has become a candidate in `term`."""
         self._stats.elections += 1
         self._stats.last_election = Election(term, self._env.wall(), self._why)
         self._votes.open(term, self._journal.log.members)
 
     def _reason(self) -> str:
-        """Why there is to be an election, for `Stats`."""
+        """Return the reason for the upcoming election, for `Stats`."""
         if self._engine.is_transfer_target:
             return "the previous leader transferred leadership"
         if self._led_at > self._leader_seen_at:
@@ -78,12 +80,12 @@ class Elections:
         return f"it had no contact with a leader for {silence_s:.1f} s"
 
     def leader_seen(self) -> None:
-        """The present leader has sent a message."""
+        """Record that a message was received from the current leader."""
         self._leader_seen_at = self._env.now()
         self._promises.open(0, self._journal.log.members)
 
     def receive_request(self, peer: int, request: codec.VoteRequest) -> None:
-        """Answer a request for a vote, or for the promise of one."""
+        """Respond to a vote or pre-vote request."""
         engine = self._engine
         if request.pre:
             seen_at = self._env.now() if engine.is_leader else self._leader_seen_at
@@ -100,14 +102,14 @@ class Elections:
             self._send(peer, codec.HigherTerm(engine.term))
         elif not request.pre:
             if request.term == engine.term and self._journal.voted_for == peer:
-                # The answer may have been lost. Repeating it doesn't give a second vote.
+                # The response may have been lost. Repeating it does not cast a second vote.
                 self._send(peer, codec.VoteAnswer(request.term, pre=False))
             else:
                 last = (request.last_index, request.last_term)
                 self._engine.receive_vote_request(peer, request.term, last)
 
     def receive_vote(self, peer: int, answer: codec.VoteAnswer) -> None:
-        """Count a vote, or the promise of one."""
+        """Count a vote or pre-vote."""
         engine, members = self._engine, self._journal.log.members
         if answer.pre:
             is_open = answer.term == engine.term + 1 and not engine.is_leader

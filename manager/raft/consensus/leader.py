@@ -1,8 +1,8 @@
-"""A node's behaviour as the leader: commit commands, serve reads, transfer leadership.
+"""A node's behavior as leader: committing commands, serving reads, and transferring leadership.
 
-A node that has won an election is ready once it has applied its own first entry of the term: only
-then does it know all that was committed before. When it loses leadership, all callers that wait get
-an error before it can lead again.
+A newly elected leader is ready once it has applied its first entry of the term, because only then
+does it know everything that was committed before. When it loses leadership, all waiting callers
+fail before it can become leader again.
 """
 
 from __future__ import annotations
@@ -19,24 +19,25 @@ from skep.manager.raft.context import Context
 from skep.manager.raft.core.log import COMMAND
 from skep.manager.raft.core.model import NotLeader, ProposalsFull, ProposalUnknown
 
-# How often to look whether all is committed and leadership is transferred.
+# Polling interval while waiting for pending commits or for a leadership transfer.
 POLL_S = 0.01
-# Longer than an election takes: a peer that doesn't lead by then may be dead, and another is asked.
+# Longer than an election takes. A peer that has not taken over by then may be down, so the transfer
+# is retried.
 ASK_AGAIN_S = 0.3
 
 
 class Steps(Protocol):
-    """See `Replica`."""
+    """The part of `Replica` that the leader uses to schedule work."""
 
     def wake(self) -> None:
-        """Have the next step made soon."""
+        """Schedule the next step."""
 
     def send_now(self) -> None:
-        """Send new commands to the followers, and begin to write them."""
+        """Send new commands to the followers and start writing them to disk."""
 
 
 class Leader:
-    """One node as the leader."""
+    """The leader role of one node."""
 
     def __init__(
         self,
@@ -59,39 +60,41 @@ class Leader:
         self._is_transferring = False
         self._is_closed = False
         self._is_ended = False
-        # Callers by the index of their entry. They may give up; the entry still counts until it is
-        # applied, by index and size.
+        # Waiting callers by entry index. A caller may time out, but its entry still counts toward
+        # the limits (in _proposed, as index and size) until it is applied.
         self._callers: dict[int, asyncio.Future[object]] = {}
         self._proposed: deque[tuple[int, int]] = deque()
         self._proposed_bytes = 0
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node leads and has applied its own first entry."""
+        """Whether this node is the leader and has applied its first entry of the term."""
         engine = self._engine
         return not self._is_ended and engine.is_leader and self._ready_term == engine.term
 
     @property
     def may_change_members(self) -> bool:
-        """Whether a change of members may be appended that no caller has asked for."""
+        """Whether the leader may append a membership change on its own initiative."""
         return self.is_ready and not self._is_transferring and not self._is_closed
 
     def check_term(self) -> None:
-        """Fail all callers if leadership was lost. Called before the node can lead again."""
+        """Fail all callers if leadership was lost. Must be called before the node can lead
+        again.
+        """
         engine = self._engine
         if self._term is not None and (not engine.is_leader or engine.term != self._term):
-            self._fail_all(f"leadership of term {self._term} is lost", engine.leader)
+            self._fail_all(f"lost leadership of term {self._term}", engine.leader)
             self._term = None
         if engine.is_leader:
             self._term = engine.term
 
     def first_applied(self, term: int) -> None:
-        """The first entry of `term`'s leader has been applied."""
+        """Record that the first entry of `term` has been applied."""
         if self._engine.is_leader and term == self._engine.term:
             self._ready_term = term
 
     def applied(self, index: int, result: object) -> None:
-        """The entry at `index` has been applied with this result."""
+        """Deliver the result of the applied entry at `index` to its caller."""
         while self._proposed and self._proposed[0][0] <= index:
             self._proposed_bytes -= self._proposed.popleft()[1]
         caller = self._callers.pop(index, None)
@@ -99,11 +102,11 @@ class Leader:
             caller.set_result(result)
 
     def close(self) -> None:
-        """Refuse new requests; those that wait go on."""
+        """Reject new requests, but let pending requests finish."""
         self._is_closed = True
 
     def end(self, why: str) -> None:
-        """Fail all callers, for good."""
+        """Fail all pending requests and reject all future ones."""
         self._is_closed = self._is_ended = True
         self._fail_all(why, None)
 
@@ -119,23 +122,23 @@ class Leader:
     # -------------------------------------------------------------------------------- requests
 
     def check(self, term: int) -> None:
-        """Raises NotLeader unless this node leads `term`, and is ready."""
+        """Raise NotLeader unless this node is the leader of `term` and is ready."""
         engine = self._engine
         if self._is_closed:
             raise NotLeader(None, "this manager is stopping")
         if not engine.is_leader or engine.term != term:
             raise NotLeader(None if engine.leader == self._me else engine.leader)
         if self._ready_term != term:
-            raise NotLeader(None, "this manager has only just been elected")
+            raise NotLeader(None, "this manager was just elected and is not ready yet")
         if self._is_transferring:
-            raise NotLeader(None, "this manager is handing leadership over")
+            raise NotLeader(None, "this manager is transferring leadership")
 
     async def propose(self, command: bytes, term: int, deadline_s: float) -> object:
         """Commit a command in exactly `term`; see `RaftNode.propose`."""
         size, settings = len(command), self._settings
         if size > settings.command_limit_bytes:
             limit = settings.command_limit_bytes
-            raise Rejected(f"a command of {size} bytes; the limit is {limit}")
+            raise Rejected(f"command is too large: {size} bytes (limit: {limit})")
         self.check(term)
         self._quota.check()
         if len(self._proposed) >= settings.proposals_limit:
@@ -149,12 +152,16 @@ class Leader:
         return result
 
     async def commit(self, entry: bytes, deadline_s: float) -> object:
-        """Append an entry, and wait until it is applied. Raises ProposalUnknown."""
+        """Append an entry and wait until it is applied.
+
+        Raises:
+            ProposalUnknown: The deadline passed, or leadership was lost.
+        """
         index = self._engine.append(entry)
         caller = self._callers[index] = asyncio.Future[object]()
         self._proposed.append((index, len(entry)))
         self._proposed_bytes += len(entry)
-        # Those that come while one is under way share a frame and a sync.
+        # Commands that arrive while another is in flight share a frame and an fsync.
         if len(self._proposed) == 1 and entry[:1] == COMMAND:
             self._steps.send_now()
         else:
@@ -171,26 +178,28 @@ class Leader:
         try:
             return await self._env.clock.within(deadline_s, read)
         except TimeoutError:
-            raise NotLeader(None, f"no majority has answered within {deadline_s} s") from None
+            raise NotLeader(None, f"no majority responded within {deadline_s} s") from None
 
     # -------------------------------------------------------------------------------- transfer
 
     async def transfer(self, to: int | None, deadline_s: float) -> None:
-        """Transfer leadership and go on as a follower; see `RaftNode.transfer_leadership`."""
+        """Transfer leadership and continue as a follower; see `RaftNode.transfer_leadership`."""
         self.check(self._engine.term)
         self._is_transferring = True
         try:
             if not await self.try_transfer(to, deadline_s):
-                raise Retryable(f"no other manager has taken over within {deadline_s} s")
+                raise Retryable(f"no other manager took over within {deadline_s} s")
         finally:
             self._is_transferring = False
 
     async def try_transfer(self, to: int | None, deadline_s: float) -> bool:
-        """Transfer leadership once all commands are applied; whether that succeeded in time."""
-        engine, ask_at = self._engine, float(self._env.now())
-        deadline = ask_at + deadline_s
+        """Transfer leadership once all commands are applied, and return whether it succeeded in
+        time.
+        """
+        engine, retry_at = self._engine, float(self._env.now())
+        deadline = retry_at + deadline_s
         while engine.is_leader and self._env.now() < deadline and not self._is_ended:
-            if self._env.now() >= ask_at and not self._proposed and engine.transfer(to):
-                ask_at = self._env.now() + ASK_AGAIN_S
+            if self._env.now() >= retry_at and not self._proposed and engine.transfer(to):
+                retry_at = self._env.now() + ASK_AGAIN_S
             await self._env.clock.sleep(POLL_S)
         return not engine.is_leader

@@ -1,13 +1,13 @@
-"""One link to every other manager: dialled, checked, pinged, limited.
+"""Links between managers: dialing, authentication, keepalives, and flow control.
 
-Of two managers the one with the lower raft id dials. After some time without a link the other one
-dials too, since a manager that has just joined doesn't know the addresses yet. An incoming link
-replaces an existing one, whose remaining frames are dropped, so that the frames of a peer stay in
-order.
+There is one link per pair of managers, dialed by the one with the lower Raft ID. The other one also
+dials after some time without a link, because a manager that has just joined does not know the
+addresses yet. An incoming link replaces an existing one, and the old link's remaining frames are
+dropped so that a peer's frames stay in order.
 
-Every manager of this cluster may connect, member or not: a change of members reaches some nodes
-later than others. Managers that were removed or have lost their disk are refused for good, and
-so are revoked certificates, under any raft id.
+Any manager of this cluster may connect even if it is not a member, because membership changes reach
+some nodes later than others. Managers that were removed or lost their disk are rejected
+permanently, as are revoked certificates under any Raft ID.
 """
 
 from __future__ import annotations
@@ -35,38 +35,40 @@ logger = logging.getLogger(__name__)
 
 
 class PeerCheck(Protocol):
-    """Says why a manager with a certificate can't take part, or "" if it can."""
+    """A check of whether a manager's certificate is allowed to participate in Raft."""
 
     def __call__(self, caller: Caller, raft_id: int, *, is_member: bool) -> str:
-        """`is_member`: whether `raft_id` is a member's, which has the certificate's node id."""
+        """Return why the peer is rejected, or "" if it is accepted.
+
+        `is_member` is true if `raft_id` belongs to a member with the certificate's node ID.
+        """
 
 
 class LinkStream(Stream, Protocol):
-    """A stream of the transport between managers, which can do more than a plain one."""
+    """A stream between managers that also supports non-blocking sends."""
 
     def send_now(self, frame: bytes) -> bool:
-        """Send a frame, unless that would have to wait: then nothing is sent, and the result is
-        False."""
+        """Send a frame without blocking. If that is not possible, send nothing and return False."""
 
 
 @dataclass(frozen=True, slots=True)
 class LinkHooks:
-    """Functions that links call. The first argument of most is the raft id of the peer."""
+    """Callbacks for link events. Most take the peer's Raft ID as their first argument."""
 
     ready: Callable[[int], None]
-    """Frames can be sent."""
+    """Called when frames can be sent."""
     blocked: Callable[[int], None]
-    """Too much is queued: send nothing until `ready`."""
+    """Called when the send queue is full. Send nothing until `ready` is called."""
     lost: Callable[[int], None]
-    """The link has ended; frames that were on their way may be lost."""
+    """Called when the link closes. Frames in flight may have been lost."""
     received: Callable[[int, codec.AnyFrame], None]
     dismissed: Callable[[str], None]
-    """The cluster refuses this node for good; the text says why."""
+    """Called with the reason when the cluster permanently rejects this node."""
     why_refused: PeerCheck
 
 
 class _Link:
-    """A stream in use, and what is queued for it."""
+    """An open stream and its send queue."""
 
     def __init__(self, stream: LinkStream, journal: str, now: float) -> None:
         self.stream = stream
@@ -86,13 +88,13 @@ class _Link:
         self.work.set()
 
     def end(self) -> None:
-        """Have the task that serves it close it; no more frames are received or sent."""
+        """Tell the serving task to close the link. No more frames are sent or received."""
         self.drained.set()
         self.ended.set()
 
 
 class Links:
-    """The links of one node."""
+    """The links from one node to its peers."""
 
     def __init__(
         self, context: Context, transport: Transport, journal: Journal, hooks: LinkHooks
@@ -114,17 +116,17 @@ class Links:
 
     @property
     def address(self) -> str:
-        """The address that was bound."""
+        """The bound listen address."""
         assert self._listener is not None
         return self._listener.address
 
     async def start(self, listen: str) -> None:
-        """Listen. Raises OSError."""
+        """Start listening. Raises OSError if the address cannot be bound."""
         self._listener = await self._transport.listen(listen, Service(streams={METHOD: self._take}))
         self._tasks.spawn("raft-pings", self._keep_alive)
 
     def follow_members(self) -> None:
-        """Dial members that are new. Links to former members end by themselves."""
+        """Start dialing new members. Links to former members close on their own."""
         for member in self._journal.log.members.members:
             peer = member.raft_id
             if peer != self._me and peer not in self._dialling:
@@ -132,13 +134,13 @@ class Links:
                 self._tasks.spawn(f"raft-dial-{peer}", partial(self._dial, peer))
 
     def dismiss(self, removed: tuple[int, ...]) -> None:
-        """Refuse these for good: their removal is committed."""
+        """Permanently reject peers whose removal has been committed."""
         self._removed = removed
         for peer in removed:
             self.send(peer, codec.Refused(self._why_refused(peer, ""), is_final=True))
 
     async def stop(self) -> None:
-        """Close everything. Dialling ends with the node's tasks."""
+        """Close the listener and all links. Dialing stops when the node's tasks are canceled."""
         self._is_stopped = True
         if self._listener is not None:
             await self._listener.close()
@@ -146,16 +148,19 @@ class Links:
             link.end()
 
     def is_up(self, peer: int) -> bool:
-        """Whether there is a link to `peer`."""
+        """Return whether there is a link to `peer`."""
         return peer in self._links
 
     def journal_of(self, peer: int) -> str:
-        """The id of a linked peer's journal; empty where unknown."""
+        """Return the journal ID of a connected peer, or "" if unknown."""
         link = self._links.get(peer)
         return "" if link is None else link.journal
 
     def send(self, peer: int, frame: codec.AnyFrame) -> None:
-        """Send a frame; without a link it is dropped. What it promises is made durable before."""
+        """Send a frame, or drop it if there is no link.
+
+        A frame that acknowledges persistent state is held until that state is durable.
+        """
         if codec.is_promise(frame):
             self._journal.when_durable(partial(self._queue, peer, frame))
         else:
@@ -163,11 +168,11 @@ class Links:
 
     def _queue(self, peer: int, frame: codec.AnyFrame) -> None:
         link = self._links.get(peer)
-        # The engine stops at the first limit; what still comes is small answers.
+        # The engine stops at the first limit, so only small responses are queued beyond it.
         if link is None or link.queued_bytes > 2 * self._settings.link_limit_bytes:
             return
         data = codec.encode(frame)
-        # On a busy manager, the writer has its turn only after tens of milliseconds.
+        # On a busy manager, the writer task may not run for tens of milliseconds.
         if not link.queued_bytes and link.stream.send_now(data):
             return
         link.put(data)
@@ -177,23 +182,23 @@ class Links:
             self._hooks.blocked(peer)
 
     async def drained(self, peer: int) -> bool:
-        """Wait until little is queued for `peer`; False without a link."""
+        """Wait until the send queue for `peer` is short. Return False if the link is down."""
         link = self._links.get(peer)
         if link is None:
             return False
         await link.drained.wait()
         return self._links.get(peer) is link
 
-    # --------------------------------------------------------------------------- making a link
+    # --------------------------------------------------------------------------- link setup
 
     async def _dial(self, peer: int) -> None:
         settings = self._settings
-        patience_s = settings.dial_patience_s if peer < self._me else 0.0
+        delay_s = settings.dial_patience_s if peer < self._me else 0.0
         try:
             while (member := self._journal.log.members.get(peer)) is not None:
                 if (link := self._links.get(peer)) is not None:
                     await link.ended.wait()
-                await self._env.clock.sleep(patience_s)
+                await self._env.clock.sleep(delay_s)
                 if peer not in self._links:
                     await self._connect(member)
                 await self._env.clock.sleep(settings.redial_s * self._rng.uniform(0.5, 1.5))
@@ -217,7 +222,7 @@ class Links:
             logger.debug("link node=%s peer=%s why=%s", self._env.node, stream.peer, error)
 
     async def _use(self, stream: Stream, expected: int | None) -> None:
-        """Exchange hellos, and serve the link until it ends."""
+        """Perform the handshake and serve the link until it closes."""
         try:
             hello = await self._greet(stream, expected)
             if hello is not None and not self._is_stopped:
@@ -227,8 +232,8 @@ class Links:
             await stream.close()
 
     async def _greet(self, stream: Stream, expected: int | None) -> codec.Hello | None:
-        mine = codec.Hello(codec.VERSION, self._cluster, self._me, self._journal.identity)
-        await stream.send(codec.encode(mine))
+        own_hello = codec.Hello(codec.VERSION, self._cluster, self._me, self._journal.identity)
+        await stream.send(codec.encode(own_hello))
         deadline_s = self._settings.dial_deadline_s
         data = await self._env.clock.within(deadline_s, stream.receive())
         if data is None:
@@ -236,36 +241,36 @@ class Links:
         is_final = False
         try:
             hello = codec.check_hello(codec.decode(data), self._cluster, self._me, expected)
-            why = self._why_refused(hello.raft_id, hello.journal)
-            is_final = bool(why)
-            why = why or self._why_not_trusted(stream, hello.raft_id)
+            reason = self._why_refused(hello.raft_id, hello.journal)
+            is_final = bool(reason)
+            reason = reason or self._why_not_trusted(stream, hello.raft_id)
         except codec.FrameInvalid as error:
-            why = str(error)
-        if not why:
+            reason = str(error)
+        if not reason:
             return hello
-        logger.warning("link refused node=%s peer=%s why=%s", self._env.node, stream.peer, why)
-        await stream.send(codec.encode(codec.Refused(why, is_final)))
+        logger.warning("link rejected node=%s peer=%s why=%s", self._env.node, stream.peer, reason)
+        await stream.send(codec.encode(codec.Refused(reason, is_final)))
         return None
 
     def _why_not_trusted(self, stream: Stream, raft_id: int) -> str:
-        """Why the peer's certificate isn't good for this raft id; empty if it is."""
+        """Return why the peer's certificate is not valid for this Raft ID, or "" if it is valid."""
         if not stream.certificate:
             return ""
         caller, member = read_caller(stream.certificate), self._journal.log.members.get(raft_id)
         if member is not None and caller.identity.name != member.node_id:
-            return f"node {caller.identity.name} can't speak for {member.name}"
+            return f"node {caller.identity.name} cannot act as {member.name}"
         return self._hooks.why_refused(caller, raft_id, is_member=member is not None)
 
     def _why_refused(self, peer: int, journal: str) -> str:
         return members.why_refused(self._journal.log.members, self._removed, peer, journal)
 
-    # ---------------------------------------------------------------------------- using a link
+    # ---------------------------------------------------------------------------- link I/O
 
     async def _serve(self, peer: int, link: _Link) -> None:
-        older = self._links.get(peer)
+        previous = self._links.get(peer)
         self._links[peer] = link
-        if older is not None:
-            older.end()
+        if previous is not None:
+            previous.end()
             self._hooks.lost(peer)
         self._hooks.ready(peer)
         logger.info("link up node=%s peer=%s address=%s", self._env.node, peer, link.stream.peer)
@@ -294,7 +299,7 @@ class Links:
                 if isinstance(frame, codec.Refused):
                     if frame.is_final:
                         self._hooks.dismissed(frame.why)
-                    raise codec.FrameInvalid(f"the other side refused: {frame.why}")
+                    raise codec.FrameInvalid(f"rejected by the peer: {frame.why}")
                 if not isinstance(frame, codec.Ping) and peer not in self._removed:
                     self._hooks.received(peer, frame)
         except (StreamBroken, CallError) as error:
@@ -327,18 +332,20 @@ class Links:
                 self._hooks.ready(peer)
 
     async def _keep_alive(self) -> None:
-        """Ping every link, and close those that are silent or no longer trusted."""
+        """Ping all links periodically, and close links that are silent or no longer trusted."""
         while True:
             await self._env.clock.sleep(self._settings.ping_s)
             await self._env.turn()
             for peer, link in list(self._links.items()):
-                why = ""
+                reason = ""
                 if self._env.now() - link.last_frame_at > self._settings.link_silence_s:
-                    why = "silent"
+                    reason = "silent"
                 elif peer not in self._removed:
-                    why = self._why_not_trusted(link.stream, peer)
-                if why:
-                    logger.warning("link closed node=%s peer=%s why=%s", self._env.node, peer, why)
+                    reason = self._why_not_trusted(link.stream, peer)
+                if reason:
+                    logger.warning(
+                        "link closed node=%s peer=%s why=%s", self._env.node, peer, reason
+                    )
                     link.end()
                 elif not link.queue:
                     link.put(codec.encode(codec.Ping()))

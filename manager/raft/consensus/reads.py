@@ -1,7 +1,8 @@
-"""ReadIndex (Ongaro's thesis, 6.4): reads that see every write acknowledged before them.
+"""Linearizable reads using ReadIndex (Ongaro's thesis, section 6.4).
 
-A read notes the commit index and waits until a majority has confirmed, in a round that began after
-the read came in, that it knows no newer leader. Reads that come in during a round share the next.
+A read records the commit index and waits until a majority confirms that it knows of no newer
+leader, in a round that started after the read arrived. Reads that arrive during a round share the
+next round.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from skep.manager.raft.core.guard import is_majority
 from skep.manager.raft.core.model import NotLeader
 from skep.manager.raft.storage.journal import Journal
 
-# A read costs nothing but memory; with this many waiting, no majority answers.
+# Pending reads only cost memory. If this many are waiting, no majority is responding.
 READS_LIMIT = 65_536
 
 
 @dataclass(slots=True)
 class _Round:
-    """One question to the other voters, and the reads that wait for the answers."""
+    """One round of probes to the other voters, and the reads that are waiting for it."""
 
     number: int
     index: int
@@ -31,7 +32,7 @@ class _Round:
 
 
 class Reads:
-    """The reads that wait on a leader."""
+    """The pending reads on a leader."""
 
     def __init__(
         self, context: Context, engine: Engine, journal: Journal, send: codec.Send
@@ -48,15 +49,17 @@ class Reads:
         self._sent_at = 0.0
 
     def add(self) -> asyncio.Future[int]:
-        """Begin a read; the result is the index that it may see."""
+        """Start a read, and return a future for its read index."""
         if len(self._waiting) >= READS_LIMIT:
-            raise NotLeader(None, f"{READS_LIMIT} reads are waiting for a majority to answer")
+            raise NotLeader(None, f"{READS_LIMIT} reads are waiting for a majority to respond")
         read: asyncio.Future[int] = asyncio.Future()
         self._waiting.append(read)
         return read
 
     def pump(self) -> None:
-        """Begin the next round, or repeat an unanswered one. All that is committed is applied."""
+        """Start the next round, or resend an unconfirmed one. All committed entries must be
+        applied.
+        """
         if self._round is None and self._waiting:
             self._last_round += 1
             self._round = _Round(self._last_round, self._engine.applied_index, self._waiting)
@@ -75,7 +78,7 @@ class Reads:
             self._settle(self._round)
 
     def fail_all(self, leader: int | None) -> None:
-        """Fail all reads: leadership is lost."""
+        """Fail all pending reads because leadership was lost."""
         for read in (*(self._round.reads if self._round else ()), *self._waiting):
             if not read.done():
                 read.set_exception(NotLeader(leader))
@@ -92,6 +95,8 @@ class Reads:
                     read.set_result(current.index)
 
     def _is_confirmed(self, current: _Round) -> bool:
-        """Whether this node and those that have confirmed are a majority of the present voters."""
-        others = self._others()
-        return is_majority(len(current.confirmed_by.intersection(others)), len(others))
+        """Return whether this node and the confirming peers form a majority of the current
+        voters.
+        """
+        voters = self._others()
+        return is_majority(len(current.confirmed_by.intersection(voters)), len(voters))

@@ -1,4 +1,4 @@
-"""Handles received frames: the guard checks them, and the engine gets what is left."""
+"""Dispatch of received frames, which the guard validates before they reach the engine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from skep.manager.raft.storage.journal import Journal
 
 @dataclass(slots=True)
 class Receiver:
-    """Passes frames of peers on to the components that they concern."""
+    """Routes frames from peers to the components that handle them."""
 
     engine: Engine
     journal: Journal
@@ -23,11 +23,13 @@ class Receiver:
     snapshots: Snapshots
     send: codec.Send
     is_resend_due: bool = False
-    """A follower needs other entries than it was sent, or is back: replicate at once."""
+    """Whether to replicate immediately, because a follower reconnected or needs different
+    entries.
+    """
     _backtrack: guard.Backtrack = field(default_factory=guard.Backtrack)
 
     def receive(self, peer: int, frame: codec.AnyFrame) -> None:
-        """Act on one frame. Raises LogBroken."""
+        """Handle one frame. Raises LogBroken if the frame reveals a violated Raft invariant."""
         match frame:
             case codec.VoteRequest():
                 self.elections.receive_request(peer, frame)
@@ -44,10 +46,10 @@ class Receiver:
             case codec.AppendAnswer() | codec.SnapshotAnswer() | codec.ReadAnswer():
                 self._to_leader(peer, frame)
             case codec.Hello() | codec.Refused() | codec.Ping():
-                """Links deal with these."""
+                """These frames are handled by `Links`."""
 
     def needs_step(self, frame: codec.AnyFrame) -> bool:
-        """Whether a frame leaves work for the node that isn't urgent."""
+        """Return whether a frame leaves non-urgent work for the next step."""
         return (
             not isinstance(frame, codec.AppendAnswer)
             or not self.engine.is_leader
@@ -63,7 +65,9 @@ class Receiver:
             self.send(peer, codec.HigherTerm(self.engine.term))
             return
         if frame.term == self.engine.term and self.engine.is_leader:
-            raise guard.LogBroken(f"node {peer} leads term {frame.term}, and so does this one")
+            raise guard.LogBroken(
+                f"node {peer} and this node are both leaders of term {frame.term}"
+            )
         self.elections.leader_seen()
         match frame:
             case codec.Append():
@@ -92,8 +96,8 @@ class Receiver:
                 engine.receive_heartbeat(peer, frame.term, 0)
                 self._answer(peer, next_index, matched=False, reset=True)
         if not frame.entries and self.journal.durable < self.journal.sequence:
-            # The answer waits for the disk. Without a sign of life the leader would step down, and
-            # with slow disks everywhere so would the next one.
+            # The real response is waiting for the disk. Without a sign of life, the leader would
+            # step down, and if all disks are slow, so would its successor.
             self._answer(peer, 0, matched=False, reset=False)
 
     def _answer(self, peer: int, next_index: int, *, matched: bool, reset: bool) -> None:
@@ -109,11 +113,11 @@ class Receiver:
             return
         match frame:
             case codec.AppendAnswer():
-                answer = guard.check_append_answer(self.journal.log.last_index, frame)
+                response = guard.check_append_answer(self.journal.log.last_index, frame)
                 self.engine.receive_append_answer(
-                    peer, answer.next_index, matched=answer.matched, reset=answer.reset
+                    peer, response.next_index, matched=response.matched, reset=response.reset
                 )
-                self.is_resend_due |= answer.reset
+                self.is_resend_due |= response.reset
             case codec.SnapshotAnswer():
                 self.snapshots.receive_answer(peer, frame)
             case codec.ReadAnswer():

@@ -1,7 +1,7 @@
-"""Taking, sending and installing snapshots, and shortening the journal.
+"""Snapshot creation, transfer, and installation, and journal compaction.
 
-A snapshot is durable before anything relies on it, and never replaces newer state. Only one is
-written at a time; the log goes on meanwhile.
+A snapshot is durable before anything relies on it, and it never replaces newer state. Only one
+snapshot is written at a time, while the log continues to grow.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from skep.manager.raft.storage.journal import Journal
 from skep.manager.raft.storage.snapshot_store import SnapshotStore
 from skep.runtime.env import Reader
 
-# How long a follower without space for a snapshot waits before it asks for it again.
+# How long a follower that has no space for a snapshot waits before requesting it again.
 NO_SPACE_PAUSE_S = 5.0
 
 logger = logging.getLogger(__name__)
 
 
 class Snapshots:
-    """The snapshots of one running node."""
+    """The snapshot manager of a running node."""
 
     def __init__(
         self, context: Context, engine: Engine, journal: Journal, store: SnapshotStore, links: Links
@@ -49,40 +49,43 @@ class Snapshots:
         self._sending: dict[int, asyncio.Future[bool]] = {}
         self._sending_term = 0
 
-    # ---------------------------------------------------------------------------------- taking
+    # ---------------------------------------------------------------------------------- creating
 
     def take_if_due(self) -> None:
         """Take a snapshot if the log has grown enough since the last one."""
         applied, log, settings = self._engine.applied_index, self._journal.log, self._settings
         entries = applied - self._last_index
         size = log.size_bytes - self._size_at_last
-        # A peer that is receiving one will need the entries after it; but the log has a limit, too.
-        patience = 4 if self._sending else 1
+        # A peer that is receiving a snapshot will need the entries after it, so delay the next one,
+        # but not indefinitely.
+        factor = 4 if self._sending else 1
         is_due = (
-            entries >= settings.snapshot_entries * patience
-            or size >= settings.snapshot_bytes * patience
+            entries >= settings.snapshot_entries * factor
+            or size >= settings.snapshot_bytes * factor
         )
         if not is_due or entries <= 0 or self._writing.locked():
             return
         base = log.base_at(applied)
         if not base.members.voters():
-            return  # This node has just joined, and doesn't have the entry with the members yet.
+            return  # This node has just joined and has not received the membership entry yet.
         self._last_index = applied
         self._tasks.spawn("raft-snapshot", partial(self._save, base, self._store.state.snapshot()))
 
     async def _save(self, base: Base, pieces: Iterator[bytes]) -> None:
         async with self._writing:
             if base.index < self._store.index:
-                return  # A newer one was installed in the meantime.
+                return  # A newer snapshot was installed concurrently.
             if await self._write(base.index, snapshot.encode(base, pieces)):
                 self._journal.compact(self._cut(base.index))
                 self._stats.snapshots_taken += 1
                 logger.info("snapshot node=%s index=%s", self._env.node, base.index)
-            # Without space for this one, the next is due when the log has grown as much again.
+            # If there was no space, retry once the log has grown by the same amount again.
             self._size_at_last = self._journal.log.size_bytes
 
     async def _write(self, index: int, parts: Iterator[bytes]) -> bool:
-        """Write a snapshot; False if there is no space: then the previous one is still good."""
+        """Write a snapshot. Return False if the disk is full; the previous snapshot then remains
+        valid.
+        """
         with disk_errors_are_fatal(self._env.disk.folder, "writing a snapshot"):
             try:
                 await self._store.replace(index, parts)
@@ -94,12 +97,14 @@ class Snapshots:
         return True
 
     def _cut(self, index: int) -> int:
-        """Where to cut the log: some of the covered entries are kept, within limits."""
-        log, kept_bytes = self._journal.log, 0
+        """Return the index at which to compact the log, retaining a limited number of covered
+        entries.
+        """
+        log, retained_bytes = self._journal.log, 0
         lowest = max(log.first_index, index - self._settings.retained_entries)
         while index > lowest:
-            kept_bytes += len(log.entries[index - log.first_index].command)
-            if kept_bytes > self._settings.snapshot_bytes // 4:
+            retained_bytes += len(log.entries[index - log.first_index].command)
+            if retained_bytes > self._settings.snapshot_bytes // 4:
                 break
             index -= 1
         return index
@@ -107,30 +112,30 @@ class Snapshots:
     # --------------------------------------------------------------------------------- sending
 
     def send_to(self, peer: int) -> None:
-        """Send the snapshot to a peer that needs entries which the log no longer holds."""
+        """Send the snapshot to a peer that needs entries that are no longer in the log."""
         if self._sending_term != self._engine.term:
-            # Messages of an earlier term get no response.
+            # Chunks sent in a previous term will get no response.
             self._sending_term = self._engine.term
-            for each in self._sending:
-                self._settle(each, is_installed=False)
+            for receiver in self._sending:
+                self._settle(receiver, is_installed=False)
         if peer not in self._sending:
             self._sending[peer] = asyncio.Future()
             self._tasks.spawn(f"raft-snapshot-{peer}", partial(self._send_within_deadline, peer))
 
     def link_lost(self, peer: int) -> None:
-        """Give up sending to `peer`."""
+        """Abort any snapshot transfer to `peer`."""
         self._settle(peer, is_installed=False)
 
     def receive_answer(self, peer: int, answer: codec.SnapshotAnswer) -> None:
-        """A follower has installed the snapshot, or needs it again."""
+        """Handle a follower's response that it installed the snapshot or needs it again."""
         if answer.installed and answer.index <= self._journal.log.last_index:
             self._engine.receive_append_answer(peer, answer.index + 1, matched=True, reset=True)
         self._settle(peer, is_installed=answer.installed)
 
     def _settle(self, peer: int, *, is_installed: bool) -> None:
-        answered = self._sending.get(peer)
-        if answered is not None and not answered.done():
-            answered.set_result(is_installed)
+        outcome = self._sending.get(peer)
+        if outcome is not None and not outcome.done():
+            outcome.set_result(is_installed)
 
     async def _send_within_deadline(self, peer: int) -> None:
         try:
@@ -146,11 +151,11 @@ class Snapshots:
         try:
             with disk_errors_are_fatal(self._env.disk.folder, "reading the snapshot"):
                 reader = await self._store.reader()
-                assert reader is not None, "the log was cut without a snapshot"
+                assert reader is not None, "the log was compacted without a snapshot"
                 is_sent = await self._send_file(peer, reader, answered)
         except snapshot.SnapshotCorrupt as error:
-            logger.error("snapshot node=%s why=%s A new one is taken", self._env.node, error)
-            self._last_index = -4 * self._settings.snapshot_entries  # The next one is due at once.
+            logger.error("snapshot node=%s why=%s Taking a new snapshot", self._env.node, error)
+            self._last_index = -4 * self._settings.snapshot_entries  # Force a new snapshot.
             return
         finally:
             if reader is not None:
@@ -159,16 +164,20 @@ class Snapshots:
             self._stats.snapshots_sent += 1
 
     async def _send_file(self, peer: int, reader: Reader, answered: asyncio.Future[bool]) -> bool:
-        """Send a snapshot; False if it was given up. Raises SnapshotCorrupt.
+        """Send a snapshot, and return False if the transfer was aborted.
 
-        It is sent decrypted: links are encrypted, and the receiver has a data key of its own.
+        The snapshot is sent decrypted, because links are encrypted and the receiver has its own
+        data key.
+
+        Raises:
+            SnapshotCorrupt: The local snapshot file is corrupt.
         """
         term, size, offset = self._engine.term, reader.size(), 0
         base = await self._store.base_of(reader)
         decoder = snapshot.Decoder()
         while data := await reader.read(offset, self._settings.chunk_bytes):
             for _ in decoder.feed(data):
-                """Checked here, so that a damaged file isn't sent for ever."""
+                """Verify checksums here, so that a corrupt file is not resent forever."""
             is_leader = self._engine.is_leader and self._engine.term == term
             if not is_leader or answered.done() or not await self._links.drained(peer):
                 return False
@@ -182,13 +191,13 @@ class Snapshots:
     # ------------------------------------------------------------------------------ installing
 
     def receive_chunk(self, peer: int, chunk: codec.SnapshotChunk) -> None:
-        """Take a chunk of the leader's snapshot."""
+        """Handle a chunk of the leader's snapshot."""
         if self._is_covered(chunk.index, chunk.index_term):
             self._answer(peer, chunk.index, is_installed=True)
             return
         if self._is_installing:
-            # A snapshot of an earlier leader. Without an answer, the sender of this one would wait
-            # until its deadline.
+            # A previous leader's snapshot is still being installed. Without a response, the sender
+            # would wait until its deadline.
             if chunk.offset + len(chunk.data) == chunk.size:
                 self._answer(peer, chunk.index, is_installed=False)
             return
@@ -210,11 +219,13 @@ class Snapshots:
             self._is_installing = False
 
     async def _install_if_new(self, received: snapshot.Received) -> bool:
-        """Install a snapshot unless the log has caught up with it; False: it must be sent again."""
+        """Install a snapshot unless the log already covers it. Return False if it must be
+        resent.
+        """
         index, term = received.index, received.term
         if self._is_covered(index, term):
             return True
-        # Loaded while the disk writes, and used only once it is durable.
+        # Load the snapshot while it is being written, but use it only once it is durable.
         written: asyncio.Future[bool] = asyncio.Future()
         self._tasks.spawn("raft-keep", partial(self._write_received, received, written))
         try:
@@ -243,11 +254,11 @@ class Snapshots:
         try:
             written.set_result(await self._write(received.index, received.parts()))
         except snapshot.SnapshotCorrupt:
-            written.set_result(False)  # Loading it fails, too, and logs why.
+            written.set_result(False)  # Loading fails too, and logs the reason.
 
     def _is_covered(self, index: int, term: int) -> bool:
         return guard.is_covered(self._journal.log, self._engine.commit_index, index, term)
 
     def _answer(self, peer: int, index: int, *, is_installed: bool) -> None:
-        answer = codec.SnapshotAnswer(self._engine.term, index, installed=is_installed)
-        self._links.send(peer, answer)
+        response = codec.SnapshotAnswer(self._engine.term, index, installed=is_installed)
+        self._links.send(peer, response)

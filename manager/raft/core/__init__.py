@@ -1,1 +1,1 @@
-"""The rules of the replicated log, without waiting, clocks or I/O."""
+"""The rules of the replicated log, free of I/O, clocks, and blocking."""

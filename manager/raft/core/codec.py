@@ -1,7 +1,7 @@
-"""The frames that managers send each other: typed, versioned, of limited size.
+"""The frames exchanged between managers, which are typed, versioned, and limited in size.
 
-Structs are encoded as maps by field name: a new field has a default, and older releases skip it. A
-frame that can't be decoded closes the link.
+Structs are encoded as maps keyed by field name. A new field must have a default, and older releases
+ignore it. A frame that cannot be decoded closes the link.
 """
 
 from __future__ import annotations
@@ -14,27 +14,29 @@ import msgspec
 from skep.errors import Rejected
 
 VERSION = 2
-# Managers of version 1 sent each other calls in protobuf.
+# In version 1, managers called each other using protobuf.
 OLDEST_VERSION = 2
 
-# An append carries up to 2 MiB of commands, and the one that exceeds them (1.5 MiB).
+# An append carries up to 2 MiB of commands, plus the command that crosses that limit (1.5 MiB).
 FRAME_LIMIT_BYTES = 4 * 1024 * 1024
-# Limits what the field names of many tiny entries add to a frame.
+# Bounds the overhead that the field names of many tiny entries add to a frame.
 ENTRIES_LIMIT = 4096
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class FrameInvalid(Rejected):
-    """A peer sent something that isn't a valid frame."""
+    """A peer sent an invalid frame."""
 
 
 class Frame(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=False):
-    """Base of all frames."""
+    """The base class of all frames."""
 
 
 class Hello(Frame, frozen=True, tag="hello"):
-    """First on every link, both ways: the sender's cluster, raft id and journal."""
+    """The first frame in each direction of a link, with the sender's cluster, Raft ID, and journal
+    ID.
+    """
 
     version: Number
     cluster: str
@@ -43,9 +45,9 @@ class Hello(Frame, frozen=True, tag="hello"):
 
 
 class Refused(Frame, frozen=True, tag="refused"):
-    """The answer to a refused hello, for the other side's log.
+    """The response to a rejected hello, which the peer logs.
 
-    `is_final`: this manager will always be refused, with its present disk.
+    If `is_final` is set, the peer will always be rejected while it has its current disk.
     """
 
     why: str
@@ -53,18 +55,18 @@ class Refused(Frame, frozen=True, tag="refused"):
 
 
 class Ping(Frame, frozen=True, tag="ping"):
-    """A sign of life on an idle link."""
+    """A keepalive on an idle link."""
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One entry of an append; its index follows from its place."""
+    """One entry of an append. Its index is implied by its position."""
 
     term: Number
     command: bytes
 
 
 class Append(Frame, frozen=True, tag="append"):
-    """AppendEntries: `entries` follow the entry (prev_index, prev_term)."""
+    """An AppendEntries request. `entries` follow the entry (prev_index, prev_term)."""
 
     term: Number
     commit: Number
@@ -74,16 +76,17 @@ class Append(Frame, frozen=True, tag="append"):
 
 
 class Heartbeat(Frame, frozen=True, tag="heartbeat"):
-    """A sign of life for a follower that waits for a snapshot: says nothing about the log."""
+    """A keepalive for a follower that is waiting for a snapshot. It carries no log information."""
 
     term: Number
 
 
 class AppendAnswer(Frame, frozen=True, tag="append_answer"):
-    """Answer to Append and Heartbeat.
+    """The response to Append and Heartbeat.
 
-    `matched`: everything before `next_index` is here and durable, as the leader of `term` has it.
-    `reset`: go on from `next_index`. Neither: only a sign of life.
+    If `matched` is set, all entries before `next_index` are durable on the sender and match the
+    leader of `term`. If `reset` is set, the leader should resume from `next_index`. If neither is
+    set, the frame is only a keepalive.
     """
 
     term: Number
@@ -93,7 +96,7 @@ class AppendAnswer(Frame, frozen=True, tag="append_answer"):
 
 
 class VoteRequest(Frame, frozen=True, tag="vote_request"):
-    """RequestVote; with `pre`, only asks whether the vote would be given."""
+    """A RequestVote request or, if `pre` is set, a PreVote request."""
 
     term: Number
     last_index: Number
@@ -102,43 +105,43 @@ class VoteRequest(Frame, frozen=True, tag="vote_request"):
 
 
 class VoteAnswer(Frame, frozen=True, tag="vote_answer"):
-    """The vote is given. A refusal has no answer."""
+    """A granted vote. A denied vote has no response."""
 
     term: Number
     pre: bool
 
 
 class HigherTerm(Frame, frozen=True, tag="higher_term"):
-    """The answer to a frame of an earlier term."""
+    """The response to a frame from an earlier term."""
 
     term: Number
 
 
 class TimeoutNow(Frame, frozen=True, tag="timeout_now"):
-    """The leader transfers leadership: become a candidate at once."""
+    """A leadership transfer request: the recipient should start an election immediately."""
 
     term: Number
 
 
 class ReadProbe(Frame, frozen=True, tag="read_probe"):
-    """ReadIndex: asks whether the sender still leads."""
+    """A ReadIndex request to confirm that the sender is still the leader."""
 
     term: Number
     round: Number
 
 
 class ReadAnswer(Frame, frozen=True, tag="read_answer"):
-    """ReadIndex: the sender knows no higher term."""
+    """A ReadIndex confirmation that the sender knows of no higher term."""
 
     term: Number
     round: Number
 
 
 class SnapshotChunk(Frame, frozen=True, tag="snapshot_chunk"):
-    """A piece of the file that holds the snapshot (index, index_term) and has `size` bytes.
+    """A chunk of the snapshot file for entry (index, index_term). `size` is the whole file's size.
 
-    `crc` is 0: the file has checksums of its own. Releases before those expect the state's checksum
-    here, and so refuse what they couldn't read.
+    `crc` is always 0, because the file contains its own checksums. Releases that predate those
+    checksums expect the state's checksum here, and so reject a file that they could not read.
     """
 
     term: Number
@@ -151,7 +154,11 @@ class SnapshotChunk(Frame, frozen=True, tag="snapshot_chunk"):
 
 
 class SnapshotAnswer(Frame, frozen=True, tag="snapshot_answer"):
-    """`installed`: everything up to `index` is durable here. Else: send it again."""
+    """The response to a snapshot transfer.
+
+    If `installed` is set, everything up to `index` is durable on the sender. Otherwise, the
+    snapshot must be resent.
+    """
 
     term: Number
     index: Number
@@ -176,32 +183,32 @@ AnyFrame = (
 )
 
 Send = Callable[[int, AnyFrame], None]
-"""Sends a frame to the peer of a raft id."""
+"""Sends a frame to the peer with the given Raft ID."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(AnyFrame)
 
 
 def encode(frame: AnyFrame) -> bytes:
-    """The bytes of a frame."""
+    """Encode a frame."""
     data = _encoder.encode(frame)
     assert len(data) <= FRAME_LIMIT_BYTES, f"{type(frame).__name__} of {len(data)} bytes"
     return data
 
 
 def decode(data: bytes) -> AnyFrame:
-    """The frame of some bytes. Raises FrameInvalid."""
+    """Decode a frame. Raises FrameInvalid if it is malformed or too large."""
     if len(data) > FRAME_LIMIT_BYTES:
-        raise FrameInvalid(f"a frame of {len(data)} bytes; the limit is {FRAME_LIMIT_BYTES}")
+        raise FrameInvalid(f"frame is too large: {len(data)} bytes (limit: {FRAME_LIMIT_BYTES})")
     try:
         frame: AnyFrame = _decoder.decode(data)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise FrameInvalid(f"not a frame: {error}") from error
+        raise FrameInvalid(f"invalid frame: {error}") from error
     return frame
 
 
 def is_promise(frame: AnyFrame) -> bool:
-    """Whether the receiver relies on what the sender has on disk."""
+    """Return whether the recipient of a frame relies on the sender's state being on disk."""
     match frame:
         case VoteRequest(pre=pre) | VoteAnswer(pre=pre):
             return not pre
@@ -211,18 +218,23 @@ def is_promise(frame: AnyFrame) -> bool:
 
 
 def check_hello(frame: AnyFrame, cluster: str, me: int, expected: int | None) -> Hello:
-    """The hello of a peer that may connect: `expected`, or any but `me` where that is None.
+    """Validate a peer's first frame and return it.
 
-    Raises FrameInvalid, which says why it may not.
+    The peer's Raft ID must be `expected` or, if that is None, any ID other than `me`.
+
+    Raises:
+        FrameInvalid: The peer is not allowed to connect.
     """
     if isinstance(frame, Refused):
-        raise FrameInvalid(f"the other side refused: {frame.why}")
+        raise FrameInvalid(f"rejected by the peer: {frame.why}")
     if not isinstance(frame, Hello):
         raise FrameInvalid(f"expected a hello, got {type(frame).__name__}")
     if not OLDEST_VERSION <= frame.version <= VERSION:
-        raise FrameInvalid(f"speaks version {frame.version} of the Raft protocol, not {VERSION}")
+        raise FrameInvalid(
+            f"unsupported Raft protocol version {frame.version} (expected {VERSION})"
+        )
     if frame.cluster != cluster:
         raise FrameInvalid(f"belongs to cluster {frame.cluster!r}, not {cluster!r}")
     if frame.raft_id == me or expected not in (None, frame.raft_id):
-        raise FrameInvalid(f"raft id {frame.raft_id} is not expected here")
+        raise FrameInvalid(f"unexpected Raft ID {frame.raft_id}")
     return frame

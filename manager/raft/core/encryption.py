@@ -1,9 +1,9 @@
-"""Encryption of a manager's files: AES-256-GCM, with a key of its own for each file.
+"""Encryption of a manager's files with AES-256-GCM, using a separate key for each file.
 
-A file's key is derived (HKDF-SHA256) from the manager's data key and a random salt at the beginning
-of the file. Each batch begins with a random nonce and counts on from there. No counter is kept from
-one batch to the next, so no nonce is used twice after a crash, nor when a disk or a running virtual
-machine is copied and both copies go on.
+A file's key is derived with HKDF-SHA256 from the manager's data key and a random salt at the start
+of the file. Each batch starts with a random nonce and increments it. No counter is carried between
+batches, so a nonce is never reused after a crash, or when a disk or running virtual machine is
+cloned and both copies continue.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ SALT_BYTES = 32
 NONCE_BYTES = 12
 TAG_BYTES = 16
 OVERHEAD_BYTES = NONCE_BYTES + TAG_BYTES
-"""What encryption adds to a record."""
+"""The number of bytes that encryption adds to a record."""
 
 _PURPOSE = b"skep manager file"
 _NONCES = 1 << (8 * NONCE_BYTES)
 
 
 class WrongKey(Fatal):
-    """The data was encrypted with another key, or changed without the key."""
+    """The data was encrypted with a different key, or has been tampered with."""
 
 
 class Cipher:
-    """Encrypts and decrypts the records of one file. `rng` must be the system's own."""
+    """The cipher for the records of one file. `rng` must be the system's secure random source."""
 
     def __init__(self, secret: bytes, salt: bytes, rng: Random) -> None:
         assert (len(secret), len(salt)) == (KEY_BYTES, SALT_BYTES)
-        # Imported here, since the command line imports this module and rarely encrypts.
+        # Imported lazily, because the CLI imports this module but rarely encrypts.
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
         from cryptography.hazmat.primitives.hashes import SHA256
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -48,10 +48,10 @@ class Cipher:
         self._rng = rng
 
     def nonces(self) -> Iterator[bytes]:
-        """The nonces of one batch.
+        """Return the nonces for one batch.
 
-        The first is drawn at once: in the disk's thread, drawing would release the interpreter's
-        lock and then wait for the loop to get it back.
+        The first nonce is drawn immediately. In the disk thread, drawing it would release the GIL
+        and then wait for the event loop to give it back.
         """
         first = self._rng.getrandbits(8 * NONCE_BYTES)
         return (
@@ -59,28 +59,28 @@ class Cipher:
         )
 
     def encrypt(self, data: bytes, nonce: bytes, place: bytes) -> bytes:
-        """Encrypt data for one place in the file; decrypting it needs the same `place`."""
+        """Encrypt data for one position in the file. Decryption requires the same `position`."""
         sealed: bytes = self._aead.encrypt(nonce, data, place)
         return nonce + sealed
 
     def decrypt(self, data: bytes, place: bytes) -> bytes:
-        """Decrypt what `encrypt` returned. Raises WrongKey."""
+        """Decrypt the output of `encrypt`. Raises WrongKey if authentication fails."""
         from cryptography.exceptions import InvalidTag
 
         if len(data) < OVERHEAD_BYTES:
-            raise WrongKey("it is too short to be encrypted")
+            raise WrongKey("the ciphertext is too short")
         try:
             plain: bytes = self._aead.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], place)
         except InvalidTag:
-            raise WrongKey("it was encrypted with another key") from None
+            raise WrongKey("it was encrypted with a different key") from None
         return plain
 
 
-# The encrypted file of a snapshot, in pieces, so that any part of it can be read alone.
+# An encrypted snapshot file consists of blocks, so that any part can be read independently.
 #
-#     SKEPENC1, id of the data key (16), salt (32), checksum of these (4), then pieces of 64 KiB
+#     SKEPENC1, data key ID (16), salt (32), checksum of these (4), then blocks of 64 KiB
 #
-# Each piece is encrypted for its number. The content must show whether the last piece is missing.
+# Each block is authenticated with its number. The content itself must reveal a missing last block.
 
 PIECE_BYTES = 64 * 1024
 _ENCRYPTED_BYTES = PIECE_BYTES + OVERHEAD_BYTES
@@ -93,69 +93,78 @@ _NUMBER = struct.Struct("<Q")
 
 
 def is_encrypted(data: bytes) -> bool:
-    """Whether a file that begins with `data` is encrypted."""
+    """Return whether a file that starts with `data` is encrypted."""
     return data.startswith(_MAGIC)
 
 
 def parse_head(data: bytes) -> tuple[str, bytes]:
-    """The id of the data key, and the salt. Raises SnapshotCorrupt."""
-    head = data[: _HEAD.size]
-    if data[_HEAD.size : HEAD_BYTES] != _CHECKSUM.pack(zlib.crc32(head)):
-        raise corrupt("a checksum is wrong")
-    _, key, salt = _HEAD.unpack(head)
+    """Return the data key ID and the salt. Raises SnapshotCorrupt if the checksum does not
+    match.
+    """
+    header = data[: _HEAD.size]
+    if data[_HEAD.size : HEAD_BYTES] != _CHECKSUM.pack(zlib.crc32(header)):
+        raise corrupt("checksum mismatch")
+    _, key, salt = _HEAD.unpack(header)
     return key.decode(), salt
 
 
 def encrypted(parts: Iterable[bytes], key: str, salt: bytes, cipher: Cipher) -> Iterator[bytes]:
-    """The parts of the encrypted file."""
-    head = _HEAD.pack(_MAGIC, key.encode(), salt)
-    yield head + _CHECKSUM.pack(zlib.crc32(head))
+    """Yield the header and the encrypted blocks of a file with the content `parts`."""
+    header = _HEAD.pack(_MAGIC, key.encode(), salt)
+    yield header + _CHECKSUM.pack(zlib.crc32(header))
     nonces = cipher.nonces()
-    for number, piece in enumerate(_regrouped(parts)):
-        yield cipher.encrypt(piece, next(nonces), _NUMBER.pack(number))
+    for number, block in enumerate(_regrouped(parts)):
+        yield cipher.encrypt(block, next(nonces), _NUMBER.pack(number))
 
 
 def _regrouped(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """The same bytes in pieces of PIECE_BYTES, and one for the rest."""
+    """Regroup bytes into blocks of BLOCK_BYTES. The last block may be shorter."""
     buffer = bytearray()
     for part in parts:
         buffer += part
-        at = 0
-        while len(buffer) - at >= PIECE_BYTES:
-            yield bytes(buffer[at : at + PIECE_BYTES])
-            at += PIECE_BYTES
-        del buffer[:at]
+        offset = 0
+        while len(buffer) - offset >= PIECE_BYTES:
+            yield bytes(buffer[offset : offset + PIECE_BYTES])
+            offset += PIECE_BYTES
+        del buffer[:offset]
     if buffer:
         yield bytes(buffer)
 
 
 class DecryptingReader:
-    """Decrypts a file as it is read, by a reader that it owns. Reading raises SnapshotCorrupt."""
+    """A reader that decrypts a file and owns the underlying reader.
+
+    Reads raise SnapshotCorrupt if a block fails authentication.
+    """
 
     def __init__(self, reader: Reader, key: str, cipher: Cipher) -> None:
         self.key = key
-        """The id of the data key that it was encrypted with."""
+        """The ID of the data key that the file was encrypted with."""
         self._reader = reader
         self._cipher = cipher
 
     def size(self) -> int:
-        pieces, rest = divmod(self._reader.size() - HEAD_BYTES, _ENCRYPTED_BYTES)
-        return pieces * PIECE_BYTES + max(0, rest - OVERHEAD_BYTES)
+        blocks, remainder = divmod(self._reader.size() - HEAD_BYTES, _ENCRYPTED_BYTES)
+        return blocks * PIECE_BYTES + max(0, remainder - OVERHEAD_BYTES)
 
     async def read(self, offset: int, size: int) -> bytes:
         first, skipped = divmod(offset, PIECE_BYTES)
         count = -(-(skipped + size) // PIECE_BYTES)
-        begin = HEAD_BYTES + first * _ENCRYPTED_BYTES
-        data = await self._reader.read(begin, count * _ENCRYPTED_BYTES)
+        start = HEAD_BYTES + first * _ENCRYPTED_BYTES
+        data = await self._reader.read(start, count * _ENCRYPTED_BYTES)
         try:
-            pieces = [
-                self._cipher.decrypt(data[at : at + _ENCRYPTED_BYTES], _NUMBER.pack(number))
-                for number, at in enumerate(range(0, len(data), _ENCRYPTED_BYTES), start=first)
+            blocks = [
+                self._cipher.decrypt(
+                    data[position : position + _ENCRYPTED_BYTES], _NUMBER.pack(number)
+                )
+                for number, position in enumerate(
+                    range(0, len(data), _ENCRYPTED_BYTES), start=first
+                )
             ]
         except WrongKey:
-            # The key is right: the file names it.
-            raise corrupt("a piece isn't what was written") from None
-        return b"".join(pieces)[skipped : skipped + size]
+            # The file header names the key, so the data must be corrupt.
+            raise corrupt("a block failed authentication") from None
+        return b"".join(blocks)[skipped : skipped + size]
 
     def close(self) -> None:
         self._reader.close()

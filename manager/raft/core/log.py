@@ -1,4 +1,4 @@
-"""The log in memory, which guard, engine and journal share."""
+"""The in-memory log, shared by the guard, the engine, and the journal."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import msgspec
 from skep.manager.raft.core import members as configurations
 from skep.manager.raft.core.members import NO_MEMBERS, Members
 
-# The first byte of an entry is its kind, by PySyncObj's numbers.
+# The first byte of an entry is its kind, using PySyncObj's numbering.
 COMMAND = b"\x00"
 NOTHING = b"\x01"
 MEMBERS = b"\x02"
 
 
 class LogEntry(NamedTuple):
-    """One entry, in the order of fields that PySyncObj's log has."""
+    """A log entry, with fields in the order that PySyncObj uses."""
 
     command: bytes
     index: int  # type: ignore[assignment]  # it hides tuple.index, which isn't used
@@ -33,10 +33,10 @@ class Base(msgspec.Struct, frozen=True):
 
 
 class Log:
-    """Entries without a gap. The first one is committed, and stands for all before it.
+    """A contiguous sequence of entries. The first is committed and represents all earlier entries.
 
-    Every log begins with the same entry (index 1, term 0), so that an empty log has a last entry,
-    too. After compaction, the first entry is the last one removed.
+    Every log starts with the same entry (index 1, term 0), so even an empty log has a last entry.
+    After compaction, the first entry is the last one that was removed.
     """
 
     def __init__(self, base: Base | None = None) -> None:
@@ -48,55 +48,57 @@ class Log:
 
     @property
     def first_index(self) -> int:
-        """The index of the first entry, which stands for all before it."""
+        """The index of the first entry, which represents all earlier entries."""
         return self._entries[0].index
 
     @property
     def first_term(self) -> int:
-        """Its term."""
+        """The term of the first entry."""
         return self._entries[0].term
 
     @property
     def last_index(self) -> int:
-        """The index of the newest entry."""
+        """The index of the last entry."""
         return self._entries[-1].index
 
     @property
     def last_term(self) -> int:
-        """Its term."""
+        """The term of the last entry."""
         return self._entries[-1].term
 
     @property
     def entries(self) -> list[LogEntry]:
-        """All entries, the first included; must not be modified."""
+        """All entries, including the first. The list must not be modified."""
         return self._entries
 
     @property
     def members(self) -> Members:
-        """The newest members in this log, committed or not."""
+        """The latest membership in this log, whether or not it is committed."""
         return self._configurations[-1][1]
 
     @property
     def members_index(self) -> int:
-        """The index of the entry with the newest members."""
+        """The index of the latest membership entry."""
         return self._configurations[-1][0]
 
     def members_at(self, index: int) -> Members:
-        """The members as of the entry at `index`, which the log must still hold."""
-        return next(members for at, members in reversed(self._configurations) if at <= index)
+        """Return the membership as of `index`, which must still be in the log."""
+        return next(
+            members for changed_at, members in reversed(self._configurations) if changed_at <= index
+        )
 
     def found(self, members: Members) -> None:
-        """Set the members that the cluster began with, unless the log has any."""
+        """Set the cluster's initial members, unless the log already has a membership."""
         if self._configurations[0][1] == NO_MEMBERS:
             self._configurations[0] = (self.first_index, members)
 
     def term_at(self, index: int) -> int | None:
-        """The term of the entry at `index`; None if the log doesn't hold it."""
-        place = index - self._entries[0].index
-        return self._entries[place].term if 0 <= place < len(self._entries) else None
+        """Return the term of the entry at `index`, or None if it is not in the log."""
+        offset = index - self._entries[0].index
+        return self._entries[offset].term if 0 <= offset < len(self._entries) else None
 
     def base_at(self, index: int) -> Base:
-        """The base of a log that continues from the entry at `index`."""
+        """Return the base for a log that continues from the entry at `index`."""
         term = self.term_at(index)
         assert term is not None, (index, self.first_index, self.last_index)
         return Base(index, term, self.members_at(index))
@@ -112,46 +114,51 @@ class Log:
         self.size_bytes += len(entry.command)
 
     def truncate(self, index: int) -> None:
-        """Remove the entry at `index` and all after it."""
+        """Remove the entry at `index` and all later entries."""
         assert index > self.first_index, (index, self.first_index)
-        place = index - self.first_index
-        self._forget(self._entries[place:])
-        del self._entries[place:]
+        offset = index - self.first_index
+        self._forget(self._entries[offset:])
+        del self._entries[offset:]
         while self.members_index >= index:
             self._configurations.pop()
 
     def drop_before(self, index: int) -> None:
         """Remove all entries before `index`, which becomes the first one."""
-        place = index - self.first_index
-        assert 0 <= place < len(self._entries), (index, self.first_index, self.last_index)
-        later = [(at, members) for at, members in self._configurations if at > index]
+        offset = index - self.first_index
+        assert 0 <= offset < len(self._entries), (index, self.first_index, self.last_index)
+        later = [
+            (changed_at, members)
+            for changed_at, members in self._configurations
+            if changed_at > index
+        ]
         self._configurations = [(index, self.members_at(index)), *later]
-        self._forget(self._entries[1 : place + 1])
-        self._entries[: place + 1] = [LogEntry(NOTHING, index, self._entries[place].term)]
+        self._forget(self._entries[1 : offset + 1])
+        self._entries[: offset + 1] = [LogEntry(NOTHING, index, self._entries[offset].term)]
 
     def reset(self, base: Base) -> None:
-        """Replace all entries by `base`, which a snapshot covers.
+        """Replace all entries with `base`, which a snapshot covers.
 
-        A snapshot without members is older than any change of them: the present ones stay.
+        A snapshot without members predates all membership changes, so the current members are
+        retained.
         """
         members = self.members if base.members == NO_MEMBERS else base.members
-        # Members by the index of their entries. The first are those as of the first entry.
+        # Memberships by entry index, starting with the membership as of the first entry.
         self._configurations = [(base.index, members)]
         self._entries = [LogEntry(NOTHING, base.index, base.term)]
         self.size_bytes = 0
 
     def go_on_from(self, base: Base) -> None:
-        """Remove the entries after `base`, or all entries if the log doesn't hold that one."""
+        """Remove the entries after `base`, or all entries if `base` is not in the log."""
         if self.term_at(base.index) != base.term:
             self.reset(base)
             return
         if base.index < self.last_index:
             self.truncate(base.index + 1)
-        # Earlier entries may be of a release that recorded no members.
+        # Earlier entries may come from a release that did not record members.
         self.found(base.members)
 
     def check_invariants(self) -> None:
-        """For tests and the simulator."""
+        """Assert the log's invariants. Used by tests and the simulator."""
         for earlier, later in zip(self._entries, self._entries[1:], strict=False):
             assert later.index == earlier.index + 1, (earlier, later)
             assert later.term >= earlier.term, (earlier, later)

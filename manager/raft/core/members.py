@@ -1,8 +1,8 @@
-"""The members of the cluster, which are entries of the log.
+"""Cluster membership, stored as log entries.
 
-A node uses the newest members in its log, committed or not (Ongaro's thesis, 4.1), so truncating
-the log takes a change back. Successive entries differ by one voter at most: then any majority of
-the one overlaps with any majority of the other, and no term has two leaders.
+A node uses the latest membership in its log, whether or not it is committed (Ongaro's thesis,
+section 4.1), so truncating the log rolls a change back. Successive memberships differ by at most
+one voter. Their majorities therefore overlap, and no term can have two leaders.
 """
 
 from __future__ import annotations
@@ -13,68 +13,69 @@ import msgspec
 
 from skep.errors import Rejected
 
-# Removed managers that are remembered, so that they are refused with the reason when they return.
+# Number of removed managers that are remembered, so that they are told why they are rejected if
+# they return.
 REMOVED_LIMIT = 64
 
 
 class Member(msgspec.Struct, frozen=True):
-    """One manager. `address` is where its Raft listens, `control_address` where its API does.
-
-    One that isn't a voter is a learner: it gets the log but has no vote. `journal` is the id of its
-    journal, once the leader knows it.
-    """
+    """A manager in the Raft cluster."""
 
     raft_id: int
     address: str
+    """Address of the manager's Raft listener."""
     is_voter: bool
+    """False for a learner, which receives the log but does not vote."""
     node_id: str
     name: str
     control_address: str
+    """Address of the manager's control API."""
     journal: str = ""
+    """ID of the manager's journal, or "" until the leader learns it."""
 
 
 class Members(msgspec.Struct, frozen=True):
-    """The `members` by raft id, and the raft ids that were `removed` last."""
+    """The current `members`, sorted by Raft ID, and the most recently `removed` Raft IDs."""
 
     members: tuple[Member, ...] = ()
     removed: tuple[int, ...] = ()
 
     def get(self, raft_id: int) -> Member | None:
-        """The member of this raft id."""
+        """Return the member with the given Raft ID, or None."""
         return next((member for member in self.members if member.raft_id == raft_id), None)
 
     def voters(self) -> tuple[int, ...]:
-        """The raft ids of all voters."""
+        """Return the Raft IDs of all voters."""
         return tuple(member.raft_id for member in self.members if member.is_voter)
 
     def other_voters(self, me: int) -> tuple[int, ...]:
-        """The raft ids of all voters but `me`."""
+        """Return the Raft IDs of all voters except `me`."""
         return tuple(voter for voter in self.voters() if voter != me)
 
     def learners(self) -> tuple[int, ...]:
-        """The raft ids of those that are to become voters."""
+        """Return the Raft IDs of all learners."""
         return tuple(member.raft_id for member in self.members if not member.is_voter)
 
 
 NO_MEMBERS = Members()
-"""In logs and snapshots of releases that recorded no members."""
+"""The membership in logs and snapshots from releases that did not record members."""
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Members)
 
 
 def in_order(members: Iterable[Member], removed: tuple[int, ...] = ()) -> Members:
-    """These members, sorted."""
+    """Return a membership with the given members sorted by Raft ID."""
     return Members(tuple(sorted(members, key=lambda member: member.raft_id)), removed)
 
 
 def encode(members: Members) -> bytes:
-    """The bytes in a log entry."""
+    """Encode a membership for a log entry."""
     return _encoder.encode(members)
 
 
 def decode(data: bytes) -> Members:
-    """The members in a log entry. Raises msgspec.DecodeError."""
+    """Decode the membership in a log entry. Raises msgspec.DecodeError if it is malformed."""
     return _decoder.decode(data)
 
 
@@ -82,13 +83,17 @@ def decode(data: bytes) -> Members:
 
 
 def with_learner(members: Members, new: Member) -> Members:
-    """Add a manager as a learner, unless it is a member. Raises Rejected."""
+    """Return the membership with `new` added as a learner, unless it is already a member.
+
+    Raises:
+        Rejected: The Raft ID was removed, or another member has the same node ID or address.
+    """
     if members.get(new.raft_id) is not None:
         return members
     if new.raft_id in members.removed:
         raise Rejected(
-            f"{new.name} was removed from this cluster. Delete its data folder and join it again:"
-            " it then gets another raft id"
+            f"{new.name} was removed from this cluster. Delete its data directory and join it "
+            "again to get a new Raft ID"
         )
     for member in members.members:
         if member.node_id == new.node_id or member.address == new.address:
@@ -101,7 +106,7 @@ def with_learner(members: Members, new: Member) -> Members:
 
 
 def changed(members: Members, raft_id: int, **changes: object) -> Members:
-    """The members with some fields of one of them changed."""
+    """Return the membership with the given fields of one member changed."""
     return Members(
         tuple(
             msgspec.structs.replace(member, **changes) if member.raft_id == raft_id else member
@@ -112,66 +117,76 @@ def changed(members: Members, raft_id: int, **changes: object) -> Members:
 
 
 def without(members: Members, raft_id: int) -> Members:
-    """Remove a manager, unless it is removed already. Raises Rejected."""
+    """Return the membership with a manager removed, unless it was already removed.
+
+    Raises:
+        Rejected: The manager is unknown or is the only voter.
+    """
     if raft_id in members.removed:
         return members
     if members.get(raft_id) is None:
-        raise Rejected(f"no manager of this cluster has the raft id {raft_id}")
+        raise Rejected(f"manager with Raft ID {raft_id} not found")
     if members.voters() == (raft_id,):
-        raise Rejected("this is the only manager that votes; without it there is no cluster")
-    rest = tuple(member for member in members.members if member.raft_id != raft_id)
-    return Members(rest, (*members.removed, raft_id)[-REMOVED_LIMIT:])
+        raise Rejected("cannot remove the only voting manager")
+    remaining = tuple(member for member in members.members if member.raft_id != raft_id)
+    return Members(remaining, (*members.removed, raft_id)[-REMOVED_LIMIT:])
 
 
 def alone(members: Members, raft_id: int) -> Members:
-    """Only this manager, when the others are lost. Not for a running cluster."""
-    rest = tuple(member for member in members.members if member.raft_id == raft_id)
-    others = (member.raft_id for member in members.members if member.raft_id != raft_id)
-    removed = (*members.removed, *others)[-REMOVED_LIMIT:]
-    return changed(Members(rest, removed), raft_id, is_voter=True)
+    """Return a membership with only this manager. Use only for recovery, never on a running
+    cluster.
+    """
+    remaining = tuple(member for member in members.members if member.raft_id == raft_id)
+    lost = (member.raft_id for member in members.members if member.raft_id != raft_id)
+    removed = (*members.removed, *lost)[-REMOVED_LIMIT:]
+    return changed(Members(remaining, removed), raft_id, is_voter=True)
 
 
 # ---------------------------------------------------------------------------------------- rules
 
 
 def may_change(changed_at: int, commit: int) -> bool:
-    """Whether the last change, the entry `changed_at`, is committed.
+    """Return whether the last membership change, at index `changed_at`, is committed.
 
-    Two pending changes could differ by two voters from the members that other nodes still use.
+    Two pending changes could differ by two voters from the membership that other nodes still use.
     """
     return changed_at <= commit
 
 
 def is_one_step(before: Members, after: Members) -> bool:
-    """Whether these may follow each other in the log: they differ by one voter at most."""
+    """Return whether two memberships differ by at most one voter, and so may be adjacent in the
+    log.
+    """
     return len(set(before.voters()) ^ set(after.voters())) <= 1
 
 
 def unreachable_majority(members: Members, leaving: int, reachable: frozenset[int]) -> list[str]:
-    """The names of the managers that must return before `leaving` can be removed, if any.
+    """Return the names of the unreachable managers that prevent removing `leaving`, if any.
 
-    The remaining ones must be able to commit, beginning with the removal itself.
+    The remaining voters must be able to commit, starting with the removal itself.
     """
-    rest = [member for member in members.members if member.is_voter and member.raft_id != leaving]
-    missing = [member.name for member in rest if member.raft_id not in reachable]
-    return missing if (len(rest) - len(missing)) * 2 <= len(rest) else []
+    remaining = [
+        member for member in members.members if member.is_voter and member.raft_id != leaving
+    ]
+    missing = [member.name for member in remaining if member.raft_id not in reachable]
+    return missing if (len(remaining) - len(missing)) * 2 <= len(remaining) else []
 
 
 def why_refused(members: Members, removed: tuple[int, ...], raft_id: int, journal: str) -> str:
-    """Why a manager that connects is refused for good, with its present disk; empty if it isn't.
+    """Return why a connecting manager is permanently rejected with its current disk, or "".
 
-    `removed` are those whose removal is committed. `members` may be outdated or uncommitted: that
-    does no harm, since the journal of a raft id never changes.
+    `removed` lists the managers whose removal is committed. `members` may be stale or uncommitted,
+    which is harmless because the journal ID of a Raft ID never changes.
     """
     if raft_id in removed:
         return (
-            "it was removed from this cluster. To add it again, delete its data folder and join it"
-            " again"
+            "it was removed from this cluster. To add it back, delete its data directory and join "
+            "it again"
         )
     member = members.get(raft_id)
     if member is not None and journal and member.journal and member.journal != journal:
         return (
-            f"{member.name} has lost its votes and its log: its disk was replaced or emptied."
-            " Remove this manager from the cluster, and join it again"
+            f"{member.name} has lost its votes and its log: its disk was replaced or wiped. "
+            "Remove this manager from the cluster and join it again"
         )
     return ""

@@ -1,24 +1,24 @@
-"""The journal's format: checksummed records in segments, and what a crash may leave of the last.
+"""The journal format: checksummed records in segments, and recovery from a torn last write.
 
-Each segment is a file that begins with the node and journal that it belongs to, the term, the vote,
-and the entry that the log continues from. So a journal can be read from any segment on, and is
-shortened by removing the oldest ones.
+Each segment is a file that starts with its node and journal IDs, the term, the vote, and the entry
+that the log continues from. A journal can therefore be read starting at any segment, and is
+compacted by deleting the oldest segments.
 
-A record is a header and a body. The header says where its batch began. A batch is written only when
-the one before is durable: a damaged record that is followed by a sound one of a later batch was
-durable once, and is corruption. Damage within the last batch is an unfinished write and is cut off,
-since nothing was promised. So that damage to a last batch is noticed as well, the journal soon
-writes `Synced` after it. The first batch of a segment is put into place as a whole, and a segment
-begun only when the one before is durable: no crash damages these. The newest segment may end in
-zeros, which were written ahead of the records.
+A record consists of a header and a body. The header contains the offset of the record's batch. A
+batch is written only after the previous one is durable, so a bad record followed by a valid record
+of a later batch was once durable and indicates corruption. A bad record in the last batch is a torn
+write and is discarded, since it was never acknowledged. To make corruption of the last batch
+detectable too, the journal soon writes `Synced` after it. The first batch of a segment is written
+atomically, and a segment is started only after the previous one is durable, so a crash cannot
+damage either. The latest segment may end in preallocated zeros.
 
-The checksum covers the place in the file, so that a record within another's data (a journal that is
-stored as a config, say) isn't taken for one.
+The checksum covers the record's offset, so a record embedded in another record's data (for example,
+a journal stored as a config) is not mistaken for a real one.
 
-All records but the first of a segment are encrypted; the first names the data key. Checksums are of
-the encrypted bytes, which distinguishes damage from a wrong key.
+All records except the first of a segment are encrypted, and the first identifies the data key.
+Checksums cover the ciphertext, which distinguishes corruption from a wrong key.
 
-Format 2 was not encrypted. Format 1 was a single file, and reads as a first segment.
+Format 2 was not encrypted. Format 1 was a single file, which is read as a first segment.
 """
 
 from __future__ import annotations
@@ -40,30 +40,34 @@ FORMAT = 3
 OLDEST_FORMAT = 1
 
 _MAGIC = b"\xf5SKj"
-# Magic, checksum of all that follows and of the record's place, length of the body, batch start.
+# Magic, checksum (of the following fields, the body, and the record's offset), body length, batch
+# offset.
 _HEADER = struct.Struct("<4sIIQ")
 _CHECKED = struct.Struct("<QIQ")
-# Where a record and its batch begin.
+# The offsets of a record and of its batch.
 _PLACE = struct.Struct("<QQ")
-# More than a command of 1.5 MiB and its field names; a longer length is damage.
+# Larger than a 1.5 MiB command plus its field names. A greater length indicates corruption.
 _BODY_LIMIT_BYTES = 8 * 1024 * 1024
 
 Ciphers = Callable[["Opened"], Cipher | None]
-"""Finds the cipher of a segment; None for one that isn't encrypted."""
+"""Returns the cipher of a segment, or None if the segment is not encrypted."""
 
 
 class JournalCorrupt(Fatal):
-    """The journal is damaged where it was durable, or another node's. Nothing was changed."""
+    """Durable journal data is corrupt, or the journal belongs to another node. Nothing was
+    modified.
+    """
 
 
 class Record(msgspec.Struct, frozen=True, tag_field="kind", gc=False):
-    """Base of all records."""
+    """The base class of all records."""
 
 
 class Opened(Record, frozen=True, tag="opened"):
-    """First in every segment. `journal` is the journal's own random id.
+    """The first record of every segment.
 
-    `key` is the id of the data key that the segment is encrypted with, `salt` the file's own salt.
+    `journal` is the journal's random ID, `key` is the ID of the data key that encrypts the segment,
+    and `salt` is the file's salt.
     """
 
     format: int
@@ -82,7 +86,7 @@ class HardState(Record, frozen=True, tag="hard_state"):
 
 
 class Appended(Record, frozen=True, tag="appended"):
-    """The next entry."""
+    """An appended log entry."""
 
     index: int
     term: int
@@ -90,15 +94,15 @@ class Appended(Record, frozen=True, tag="appended"):
 
 
 class Truncated(Record, frozen=True, tag="truncated"):
-    """Format 1 only: the entry at `index` and all after it are removed."""
+    """The removal of the entry at `index` and all later entries. Format 1 only."""
 
     index: int
 
 
 class Reset(Record, frozen=True, tag="reset"):
-    """The log goes on after this entry; later ones are removed.
+    """A marker that the log continues after this entry, and that later entries are removed.
 
-    If the log doesn't hold the entry itself, a snapshot replaces all entries.
+    If the entry itself is not in the log, a snapshot replaces all entries.
     """
 
     index: int
@@ -107,7 +111,7 @@ class Reset(Record, frozen=True, tag="reset"):
 
 
 class Synced(Record, frozen=True, tag="synced"):
-    """All before it is durable."""
+    """A marker that all preceding records are durable."""
 
 
 AnyRecord = Opened | HardState | Appended | Truncated | Reset | Synced
@@ -117,14 +121,14 @@ _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(AnyRecord)
 
 
 def encode_body(record: Record) -> bytes:
-    """A record's body; its header is known only when it is written."""
+    """Encode a record's body. The header is not known until the record is written."""
     return _encoder.encode(record)
 
 
 def batch(bodies: Iterable[bytes], start: int, cipher: Cipher | None = None) -> Iterator[bytes]:
-    """The parts of one batch, to be written at offset `start` of the file.
+    """Return the parts of a batch that will be written at file offset `start`.
 
-    Another thread may take them. The first nonce is drawn here; see `Cipher.nonces`.
+    Another thread may consume the parts. The first nonce is drawn here; see `Cipher.nonces`.
     """
     return _parts(bodies, start, cipher, cipher.nonces() if cipher is not None else iter(()))
 
@@ -134,7 +138,7 @@ def _parts(
 ) -> Iterator[bytes]:
     offset = start
     for body in bodies:
-        # The first record of a file is readable: it says how to decrypt the others.
+        # The first record of a file is plaintext, because it describes how to decrypt the rest.
         if cipher is not None and offset > 0:
             body = cipher.encrypt(body, next(nonces), _PLACE.pack(offset, start))
         assert len(body) <= _BODY_LIMIT_BYTES, len(body)
@@ -144,32 +148,32 @@ def _parts(
 
 
 def reset(base: Base) -> Reset:
-    """The record for a log that continues from `base`."""
+    """Return the record for a log that continues from `base`."""
     return Reset(base.index, base.term, base.members)
 
 
 def segment(opened: Opened, bodies: Iterable[bytes], cipher: Cipher | None = None) -> bytes:
-    """A segment with these records, to be put into place as a whole."""
+    """Return a sealed segment with the given records, to be written atomically."""
     return seal(b"".join(batch((encode_body(opened), *bodies), 0, cipher)), cipher)
 
 
 def label(opened: Opened) -> bytes:
-    """A journal that names only its format, for releases that know just format 1."""
+    """Return a journal that contains only its format, for releases that support only format 1."""
     return b"".join(batch((encode_body(opened),), 0))
 
 
 def seal(data: bytes, cipher: Cipher | None = None) -> bytes:
-    """The same segment, marked as durable: it is put into place as a whole."""
+    """Return the segment with a durability marker appended. It must be written atomically."""
     return data + b"".join(synced(len(data), cipher))
 
 
 def synced(start: int, cipher: Cipher | None = None) -> Iterator[bytes]:
-    """The batch that records that all before it is durable."""
+    """Return a batch that marks all preceding records as durable."""
     return batch((encode_body(Synced()),), start, cipher)
 
 
 class Replay:
-    """Reads the segments of `owner`'s journal one by one, the oldest first."""
+    """A reader that replays the segments of `owner`'s journal, oldest first."""
 
     def __init__(self, owner: Opened, ciphers: Ciphers = lambda opened: None) -> None:
         self._owner = owner
@@ -180,38 +184,46 @@ class Replay:
         self.voted_for: int | None = None
         self.opened: Opened | None = None
         self.begins_at = 1
-        """The entry that the last segment read continues from."""
+        """The index that the most recently read segment continues from."""
         self.bodies: list[bytes] = []
-        """The records of that segment, decrypted, without the first one."""
+        """The decrypted records of the most recently read segment, excluding the first."""
 
     def read(self, data: bytes, *, is_last: bool = True) -> int:
-        """Read a segment; returns its size without an unfinished write. Raises JournalCorrupt."""
+        """Replay a segment, and return its size excluding any torn write.
+
+        Raises:
+            JournalCorrupt: The segment has damage that a crash cannot explain, or belongs to
+                another node.
+        """
         offset = batch_start = 0
         self._cipher, self.bodies = None, []
         while offset < len(data):
-            found = _record_at(data, offset)
-            if found is None:
+            record = _record_at(data, offset)
+            if record is None:
                 _check_unfinished(data, offset, is_last=is_last)
                 break
-            body, batch_start, end = found
+            body, batch_start, end = record
             try:
                 if self._cipher is not None:
                     body = self._cipher.decrypt(body, _PLACE.pack(offset, batch_start))
                 self._apply(body, is_first=offset == 0)
             except (msgspec.DecodeError, AssertionError, WrongKey) as error:
                 raise JournalCorrupt(
-                    f"the record at byte {offset} makes no sense: {error}. {REJOIN}"
+                    f"invalid record at byte {offset}: {error}. {REJOIN}"
                 ) from error
             offset = end
         if batch_start == 0:
             raise JournalCorrupt(
-                f"its beginning breaks off at byte {offset}, which no crash causes. {REJOIN}"
+                f"its first batch is truncated at byte {offset}, which a crash cannot cause. "
+                f"{REJOIN}"
             )
         return offset
 
     def _apply(self, body: bytes, *, is_first: bool) -> None:
         record: AnyRecord = _decoder.decode(body)
-        assert isinstance(record, Opened) is is_first, "a segment has one beginning"
+        assert isinstance(record, Opened) is is_first, (
+            "a segment must have exactly one Opened record, at its start"
+        )
         if not isinstance(record, Opened | Synced):
             self.bodies.append(body)
         match record:
@@ -231,13 +243,15 @@ class Replay:
                 self.log.go_on_from(Base(index, term, members))
                 self.begins_at = self.begins_at or index
             case Synced():
-                """Only its place matters."""
+                """Only its position matters."""
 
 
 def _check_owner(opened: Opened, owner: Opened) -> None:
-    """Raise JournalCorrupt for another node's journal, or one of a newer release."""
+    """Raise JournalCorrupt if the journal belongs to another node or has an unsupported format."""
     if not OLDEST_FORMAT <= opened.format <= FORMAT:
-        raise JournalCorrupt(f"it has format {opened.format}; this release reads {FORMAT}")
+        raise JournalCorrupt(
+            f"unsupported format {opened.format}; this release supports up to {FORMAT}"
+        )
     if (opened.cluster, opened.raft_id) != (owner.cluster, owner.raft_id):
         raise JournalCorrupt(
             f"it belongs to node {opened.raft_id} of cluster {opened.cluster!r},"
@@ -250,7 +264,9 @@ def _checksum(offset: int, body: bytes, start: int) -> int:
 
 
 def _record_at(data: bytes, offset: int) -> tuple[bytes, int, int] | None:
-    """The body, batch start and end of the record at `offset`; None if there is no sound one."""
+    """Return the body, batch offset, and end of the record at `offset`, or None if it is
+    invalid.
+    """
     if offset + _HEADER.size > len(data):
         return None
     magic, checksum, length, start = _HEADER.unpack_from(data, offset)
@@ -262,19 +278,20 @@ def _record_at(data: bytes, offset: int) -> tuple[bytes, int, int] | None:
 
 
 def _check_unfinished(data: bytes, damaged: int, *, is_last: bool) -> None:
-    """Raise JournalCorrupt unless a crash can have caused the damage.
+    """Raise JournalCorrupt unless a crash could have caused the invalid record.
 
-    It can't if another segment follows, or a sound record whose batch began after the damage.
+    A crash is ruled out if another segment follows, or if a valid record belongs to a batch that
+    starts after the invalid one.
     """
-    after = "another segment follows" if not is_last else ""
+    evidence = "another segment follows" if not is_last else ""
     offset = data.find(_MAGIC, damaged + 1)
-    while offset >= 0 and not after:
-        found = _record_at(data, offset)
-        if found is not None and found[1] > damaged:
-            after = f"it is sound again at byte {offset}"
+    while offset >= 0 and not evidence:
+        record = _record_at(data, offset)
+        if record is not None and record[1] > damaged:
+            evidence = f"a valid record follows at byte {offset}"
         offset = data.find(_MAGIC, offset + 1)
-    if after:
+    if evidence:
         raise JournalCorrupt(
-            f"it is damaged at byte {damaged}, and {after}: no crash causes that, so entries that"
-            f" others rely on may be missing. {REJOIN}"
+            f"it is corrupt at byte {damaged}, and {evidence}: a crash cannot cause this, so "
+            f"entries that other managers rely on may be missing. {REJOIN}"
         )

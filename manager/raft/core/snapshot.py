@@ -1,10 +1,10 @@
-"""The format of snapshots, which are sent as they are and encrypted on disk.
+"""The snapshot format. Snapshots are sent in this format, and encrypted on disk.
 
-A file is a magic number and pieces: a length, that many bytes, and the checksum of all lengths and
-bytes up to there. So a piece is accepted only in its place, after all the others. The first piece
-is the entry that the log continues from; an empty one ends the file.
+A file is a magic number followed by chunks. Each chunk has a length, that many bytes, and a running
+checksum of all lengths and bytes so far, so it is accepted only in its original position. The first
+chunk is the entry that the log continues from, and an empty chunk ends the file.
 
-In format 1 the state was a single piece, and was sent alone.
+In format 1, the state was a single chunk and was sent without a header.
 """
 
 from __future__ import annotations
@@ -25,38 +25,39 @@ _MAGIC = b"SKEPSNP2"
 _NUMBER = struct.Struct("<I")
 
 _OLD_MAGIC = b"SKEPSNP1"
-# Magic, checksum of all that follows, index, term.
+# Magic, checksum of everything that follows, index, term.
 _OLD_HEADER = struct.Struct("<8sIQQ")
 _OLD_CHECKED_FROM = 12
 
 
 class SnapshotCorrupt(Fatal):
-    """A snapshot is damaged. Nothing was changed."""
+    """A snapshot is corrupt. Nothing was modified."""
 
 
 def encode(base: Base, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """The parts of a file with the state as of the entry `base`."""
+    """Yield the parts of a snapshot file that holds the state as of the entry `base`."""
     checksum = zlib.crc32(_MAGIC)
     yield _MAGIC
-    for piece in _with_ends(msgspec.msgpack.encode(base), pieces):
-        length = _NUMBER.pack(len(piece))
-        # Checksums aren't part of it: the CRC of any data with its own CRC is always the same.
-        checksum = zlib.crc32(piece, zlib.crc32(length, checksum))
+    for chunk in _with_ends(msgspec.msgpack.encode(base), pieces):
+        length = _NUMBER.pack(len(chunk))
+        # Checksums are excluded from the running checksum, because the CRC of any data followed by
+        # its own CRC is a constant.
+        checksum = zlib.crc32(chunk, zlib.crc32(length, checksum))
         yield length
-        yield piece
+        yield chunk
         yield _NUMBER.pack(checksum)
 
 
 def _with_ends(head: bytes, pieces: Iterable[bytes]) -> Iterator[bytes]:
     yield head
-    for piece in pieces:
-        assert piece, "an empty piece would end the file"
-        yield piece
+    for chunk in pieces:
+        assert chunk, "an empty chunk would end the file"
+        yield chunk
     yield b""
 
 
 class Decoder:
-    """Decodes a file that comes in parts of any size."""
+    """An incremental decoder that accepts a snapshot file in parts of any size."""
 
     def __init__(self) -> None:
         self._base: Base | None = None
@@ -66,74 +67,79 @@ class Decoder:
         self._is_ended = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Decode the next bytes; yields the pieces of the state that are complete by now.
+        """Decode more bytes, and yield the state chunks that are now complete.
 
-        Must be run to its end. Raises SnapshotCorrupt.
+        The caller must exhaust the iterator.
+
+        Raises:
+            SnapshotCorrupt: The data is invalid.
         """
         self._buffer += data
-        at = 0
+        offset = 0
         if not self._is_begun and len(self._buffer) >= len(_MAGIC):
-            at = len(_MAGIC)
-            if self._buffer[:at] != _MAGIC:
-                raise corrupt("it doesn't begin as one of this format")
+            offset = len(_MAGIC)
+            if self._buffer[:offset] != _MAGIC:
+                raise corrupt("unrecognized file header")
             self._checksum, self._is_begun = zlib.crc32(_MAGIC), True
-        while self._is_begun and (piece := self._piece_at(at)) is not None:
-            at += len(piece) + 2 * _NUMBER.size
+        while self._is_begun and (chunk := self._piece_at(offset)) is not None:
+            offset += len(chunk) + 2 * _NUMBER.size
             if self._base is None:
-                self._base = msgspec.msgpack.decode(piece, type=Base)
-            elif piece:
-                yield piece
+                self._base = msgspec.msgpack.decode(chunk, type=Base)
+            elif chunk:
+                yield chunk
             else:
                 self._is_ended = True
-        del self._buffer[:at]
+        del self._buffer[:offset]
 
     def begun(self) -> Base:
-        """The entry that the snapshot ends with. Raises SnapshotCorrupt if that hasn't come."""
+        """Return the snapshot's last entry. Raises SnapshotCorrupt if it has not been decoded
+        yet.
+        """
         if self._base is None:
-            raise corrupt("it isn't whole")
+            raise corrupt("the file is truncated")
         return self._base
 
     def end(self) -> Base:
-        """As `begun`, at the end. Raises SnapshotCorrupt unless the file is complete."""
+        """Return the snapshot's last entry. Raises SnapshotCorrupt unless the file is complete."""
         if not self._is_ended or self._buffer:
-            raise corrupt("it isn't whole")
+            raise corrupt("the file is truncated")
         return self.begun()
 
     def _piece_at(self, at: int) -> bytes | None:
-        """The piece at this place, whose checksum is right; None if it isn't complete."""
+        """Return the verified chunk at `offset`, or None if it is incomplete."""
         if self._is_ended and len(self._buffer) > at:
-            raise corrupt("something follows its end")
+            raise corrupt("unexpected trailing data")
         if len(self._buffer) < at + _NUMBER.size:
             return None
-        begin = at + _NUMBER.size
+        start = at + _NUMBER.size
         (length,) = _NUMBER.unpack_from(self._buffer, at)
-        end = begin + length
+        end = start + length
         if len(self._buffer) < end + _NUMBER.size:
             return None
         with memoryview(self._buffer) as view:
             self._checksum = zlib.crc32(view[at:end], self._checksum)
             if _NUMBER.unpack_from(view, end) != (self._checksum,):
-                raise corrupt("a checksum is wrong")
-            return bytes(view[begin:end])
+                raise corrupt("checksum mismatch")
+            return bytes(view[start:end])
 
 
 def corrupt(why: str) -> SnapshotCorrupt:
-    """The error for a damaged snapshot."""
-    return SnapshotCorrupt(f"the snapshot is damaged: {why}. {REJOIN}")
+    """Return the error for a corrupt snapshot."""
+    return SnapshotCorrupt(f"the snapshot is corrupt: {why}. {REJOIN}")
 
 
 def is_old(data: bytes) -> bool:
-    """Whether a file that begins with `data` has format 1."""
+    """Return whether a file that starts with `data` uses format 1."""
     return data.startswith(_OLD_MAGIC)
 
 
 def decode_old(data: bytes) -> tuple[Base, bytes]:
-    """The state in a file of format 1. Raises SnapshotCorrupt."""
+    """Return the base and state of a format 1 file. Raises SnapshotCorrupt if it is invalid."""
     if len(data) < _OLD_HEADER.size:
-        raise corrupt("it isn't whole")
+        raise corrupt("the file is truncated")
     _, checksum, index, term = _OLD_HEADER.unpack_from(data)
     if zlib.crc32(memoryview(data)[_OLD_CHECKED_FROM:]) != checksum:
-        raise corrupt("a checksum is wrong")
+        raise corrupt("checksum mismatch")
     return Base(index, term), data[_OLD_HEADER.size :]
 
 
@@ -142,7 +148,7 @@ def decode_old(data: bytes) -> tuple[Base, bytes]:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A complete snapshot. Taking its parts shows whether they are sound."""
+    """A fully received snapshot, which is verified as its parts are read."""
 
     index: int
     term: int
@@ -150,7 +156,11 @@ class Received:
     data: Sequence[bytes] = field(repr=False)
 
     def parts(self) -> Iterator[bytes]:
-        """The parts of its file. Raises SnapshotCorrupt, at the latest after the last one."""
+        """Yield the parts of the snapshot file.
+
+        Raises:
+            SnapshotCorrupt: The data is invalid. This may only be detected after the last part.
+        """
         if self.data[0][: len(_MAGIC)] != _MAGIC:
             yield from self._parts_of_old()
             return
@@ -161,19 +171,19 @@ class Received:
             yield data
         base = decoder.end()
         if (base.index, base.term) != (self.index, self.term):
-            raise corrupt(f"it is of entry {base.index}, and {self.index} was announced")
+            raise corrupt(f"it ends at entry {base.index}, but {self.index} was announced")
 
     def _parts_of_old(self) -> Iterator[bytes]:
-        """The file for what older releases send: a state, and its checksum."""
+        """Convert the bare state and checksum that older releases send into a snapshot file."""
         state = b"".join(self.data)
         if zlib.crc32(state) != self.checksum:
-            raise corrupt("the checksum of the whole is wrong")
+            raise corrupt("state checksum mismatch")
         yield from encode(Base(self.index, self.term), (state,))
 
 
 @dataclass(slots=True)
 class Assembly:
-    """Puts the chunks of one leader's snapshot together."""
+    """A buffer that reassembles the chunks of one leader's snapshot."""
 
     limit_bytes: int
     _head: tuple[int, int, int, int, int] | None = None
@@ -181,17 +191,19 @@ class Assembly:
     _received: int = 0
 
     def add(self, sender: int, chunk: SnapshotChunk) -> Received | str | None:
-        """Add a chunk; returns the complete snapshot, or why it can't be completed."""
+        """Add a chunk. Return the complete snapshot, an error message, or None if more chunks are
+        needed.
+        """
         head = (sender, chunk.index, chunk.index_term, chunk.size, chunk.crc)
         if chunk.offset == 0:
             self.clear()
             self._head = head
         if head != self._head or chunk.offset != self._received:
             self.clear()
-            return f"the chunk at {chunk.offset} doesn't follow the previous one"
+            return f"the chunk at offset {chunk.offset} does not follow the previous chunk"
         if chunk.size > self.limit_bytes or self._received + len(chunk.data) > chunk.size:
             self.clear()
-            return f"{chunk.size} bytes; the limit is {self.limit_bytes}"
+            return f"invalid snapshot size: {chunk.size} bytes (limit: {self.limit_bytes})"
         self._parts.append(chunk.data)
         self._received += len(chunk.data)
         if self._received < chunk.size:

@@ -1,1 +1,1 @@
-"""A manager's files for Raft: keys, journal, snapshot."""
+"""A manager's Raft files: keys, journal, and snapshot."""

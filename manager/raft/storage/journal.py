@@ -1,9 +1,9 @@
-"""The journal: term, vote and entries, made durable in batches.
+"""The journal, which persists the term, the vote, and log entries in batches.
 
-Records gather in memory; one task writes them, with one sync for all that came while the disk was
-busy. `sequence` counts the records made, and `durable` those on disk. What promises something to
-another node is sent by `when_durable`. An error of the disk is fatal and never retried: after a
-failed sync, what the disk holds is unknown.
+Records accumulate in memory. A single task writes them, with one fsync for all records that arrived
+while the disk was busy. `sequence` counts the records created, and `durable` counts the records on
+disk. Frames that acknowledge state to another node are sent through `when_durable`. Disk errors are
+fatal and never retried, because the disk's contents are unknown after a failed fsync.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from skep.manager.raft.storage.keystore import KeyStore
 from skep.runtime.env import File
 
 FOLDER = "raft/log"
-# The journal of format 1, which was a single file. It now only names the format in use: a release
-# that knows no other would find no journal, and vote a second time.
+# The single-file journal of format 1. It now contains only the current format number; without it, a
+# release that supports only format 1 would find no journal and vote twice.
 LABEL = "raft/journal"
 
-# After this long without a batch, the journal records that the last one is durable, so that damage
-# to it isn't taken for an unfinished write.
+# After this much idle time, the journal marks the last batch as durable, so that corruption in it
+# is not mistaken for a torn write.
 SEAL_AFTER_S = 0.5
-# Promises that may wait for the disk, which has stalled for minutes by then. More are dropped; the
-# leader repeats its requests.
+# Maximum number of frames waiting for the disk, which has been stalled for minutes by then. Further
+# frames are dropped, and the leader repeats its requests.
 PROMISES_LIMIT = 10_000
-# After so many batches in a row of one record, each below this size, nothing else seems to wait.
-# Under load single ones occur too, but not in a row.
+# After this many consecutive single-record batches below this size, the manager is assumed to be
+# otherwise idle. Such batches also occur under load, but not consecutively.
 LONE_BATCHES, LONE_BYTES = 8, 16 * 1024
 
 logger = logging.getLogger(__name__)
@@ -44,7 +44,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Segment:
-    """One file: its number, and the entry that its log continues from."""
+    """A journal file, with its number and the index that its log continues from."""
 
     number: int
     begins_at: int = 1
@@ -56,7 +56,7 @@ class Segment:
 
 
 class Journal:
-    """One node's journal. `open` it, then `run` it as a task."""
+    """One node's journal. Call `open`, then start `run` as a task."""
 
     def __init__(
         self, context: Context, keys: KeyStore, on_durable: Callable[[], None] = lambda: None
@@ -91,15 +91,19 @@ class Journal:
 
     @property
     def identity(self) -> str:
-        """The journal's own id. A manager that lost its disk gets another one."""
+        """The journal's unique ID. A manager that loses its disk gets a new one."""
         return self._opened.journal
 
     # --------------------------------------------------------------------------------- opening
 
     async def open(self) -> None:
-        """Read what is on disk, but for an unfinished write.
+        """Load the journal from disk, discarding any torn write.
 
-        Raises JournalCorrupt, DiskFailed, and what opening the data keys raises.
+        Errors from opening the key store are propagated.
+
+        Raises:
+            JournalCorrupt: The journal is corrupt or belongs to another node.
+            DiskFailed: The disk cannot be read or written.
         """
         with disk_errors_are_fatal(self._env.disk.folder, "opening the journal"):
             await self._keys.open()
@@ -109,9 +113,9 @@ class Journal:
     async def _read(self) -> None:
         """Read all segments, and rewrite the last one.
 
-        What was read of that one may be in the kernel's memory only: after a failed sync, the
-        kernel returns pages that it will never write. The others are durable, since a segment is
-        begun only after the one before.
+        The last segment's data may exist only in the page cache: after a failed fsync, the kernel
+        returns pages that it will never write. Earlier segments are durable, because a segment is
+        started only after the previous one is.
         """
         disk, opened = self._env.disk, self._opened
         label, new_label = disk.read(LABEL), records.label(opened)
@@ -119,8 +123,8 @@ class Journal:
         files = [(Segment(number).path, Segment(number)) for number in numbers]
         if not files and label == new_label:
             raise records.JournalCorrupt(
-                f"{disk.folder}/{FOLDER} is gone, and the journal with it: entries that others rely"
-                f" on may be missing. {REJOIN}"
+                f"the journal directory {disk.folder}/{FOLDER} is gone: entries that other "
+                f"managers rely on may be missing. {REJOIN}"
             )
         if not files and label is not None:
             files = [(LABEL, Segment(1))]
@@ -144,7 +148,7 @@ class Journal:
             await self._begin(self._segments[-1], replay.opened, replay.bodies)
         self._opened = msgspec.structs.replace(opened, journal=identity or self._env.ids.new_id())
         if not identity:
-            # A new journal, or one of a release that knew no ids and no members.
+            # The journal is new, or comes from a release that did not record IDs and members.
             await self._begin_next(self._hard_state(), self.log.base_at(self.log.last_index))
         if label != new_label:
             await disk.replace(LABEL, new_label)
@@ -156,28 +160,28 @@ class Journal:
         try:
             size = replay.read(data, is_last=is_last)
         except (records.JournalCorrupt, WrongKey) as error:
-            where = f"{self._env.disk.folder}/{path}"
-            raise records.JournalCorrupt(f"the journal {where} can't be used: {error}") from error
-        if cut := len(data[size:].rstrip(b"\0")):
-            logger.warning("journal node=%s cut=%d why=unfinished write", self._env.node, cut)
+            full_path = f"{self._env.disk.folder}/{path}"
+            raise records.JournalCorrupt(f"cannot use journal {full_path}: {error}") from error
+        if discarded := len(data[size:].rstrip(b"\0")):
+            logger.warning("journal node=%s cut=%d why=unfinished write", self._env.node, discarded)
 
     # ------------------------------------------------------------------------------ encryption
 
     def _cipher_of(self, opened: records.Opened) -> Cipher | None:
-        """The cipher of a segment; None for one of a release that encrypted nothing."""
+        """Return the cipher of a segment, or None if it predates encryption."""
         return self._keys.cipher(opened.key, opened.salt) if opened.key else None
 
     def _encrypted(self, opened: records.Opened, bodies: Iterable[bytes]) -> tuple[bytes, Cipher]:
-        """A new segment with these records, and its cipher."""
+        """Return a new encrypted segment with the given records, and its cipher."""
         key, salt, cipher = self._keys.new_cipher()
         opened = msgspec.structs.replace(opened, format=records.FORMAT, key=key, salt=salt)
         return records.segment(opened, bodies, cipher), cipher
 
     async def _encrypt_again(self, segment: Segment) -> None:
-        """Encrypt a segment with the newest data key."""
+        """Re-encrypt a segment with the latest data key."""
         replay = records.Replay(self._opened, self._cipher_of)
         self._read_file(replay, segment.path, is_last=False)
-        assert replay.opened is not None, "it was read before"
+        assert replay.opened is not None, "the segment was already read successfully"
         data, _ = self._encrypted(replay.opened, replay.bodies)
         await self._env.disk.replace(segment.path, data)
 
@@ -189,7 +193,7 @@ class Journal:
         self._record(records.Appended(entry.index, entry.term, entry.command))
 
     def truncate(self, index: int) -> None:
-        """Record that the entry at `index` and all after it are removed."""
+        """Record the removal of the entry at `index` and all later entries."""
         if index > self.log.last_index:
             return
         self._record(records.reset(self.log.base_at(index - 1)))
@@ -204,20 +208,20 @@ class Journal:
             self._record(self._hard_state())
 
     def reset(self, base: Base) -> None:
-        """Record that a snapshot, which is durable, replaces all entries."""
+        """Record that a durable snapshot replaces all entries."""
         self.log.reset(base)
         self._record(records.reset(self.log.base_at(base.index)))
         self.durable_index = self._writing_index = self._covered_index = base.index
 
     def compact(self, index: int) -> None:
-        """Remove everything up to `index`, which a durable snapshot covers."""
+        """Remove all entries up to `index`, which a durable snapshot must cover."""
         if index > self.log.first_index:
             self.log.drop_before(index)
             self._covered_index = index
             self._work.set()
 
     def when_durable(self, send: Callable[[], None]) -> None:
-        """Call `send` once all that is recorded by now is durable."""
+        """Call `send` once everything recorded so far is durable."""
         if self.durable >= self.sequence:
             send()
         elif len(self._promises) < PROMISES_LIMIT:
@@ -233,16 +237,18 @@ class Journal:
     # --------------------------------------------------------------------------------- writing
 
     def expect_more(self) -> None:
-        """Others have work for the event loop: the next batches are not alone."""
+        """Note that the event loop has other work, so the next batches do not count as lone
+        writes.
+        """
         self._lone_batches = 0
 
     def kick(self) -> None:
-        """Write what has gathered."""
+        """Wake the writer task if there are pending records."""
         if self.sequence > self.durable:
             self._work.set()
 
     async def run(self) -> None:
-        """Write batches until cancelled. Raises DiskFailed."""
+        """Write batches until canceled. Raises DiskFailed if a write fails."""
         while True:
             is_quiet = await self._wait()
             self._work.clear()
@@ -256,7 +262,7 @@ class Journal:
                 self._is_finished.set()
 
     async def flush(self) -> None:
-        """Write what has gathered, without `run`. Raises DiskFailed."""
+        """Write pending records without the `run` task. Raises DiskFailed if a write fails."""
         with disk_errors_are_fatal(self._env.disk.folder, "writing the journal"):
             while self.sequence > self.durable:
                 await self._write_batch()
@@ -269,13 +275,13 @@ class Journal:
         await self._is_finished.wait()
 
     def close(self) -> None:
-        """Close the file; what wasn't synced may be lost."""
+        """Close the file. Unsynced data may be lost."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     async def _wait(self) -> bool:
-        """Wait for work; True if none has come for so long that the journal is to be sealed."""
+        """Wait for work. Return True if the journal has been idle long enough to be sealed."""
         try:
             wait = self._work.wait()
             await (wait if self._is_sealed else self._env.clock.within(SEAL_AFTER_S, wait))
@@ -303,7 +309,7 @@ class Journal:
             await self._begin_next(hard_state, base)
 
     def _written(self, sequence: int, index: int) -> None:
-        """Note what has become durable, and send what waited for it."""
+        """Advance the durable position, and send the frames that were waiting for it."""
         self.durable = sequence
         self.durable_index = max(self.durable_index, index)
         while self._promises and self._promises[0][0] <= sequence:
@@ -311,7 +317,7 @@ class Journal:
         self._on_durable()
 
     async def _begin_next(self, hard_state: records.HardState, base: Base) -> None:
-        """Begin a segment that continues from `base`."""
+        """Start a new segment that continues from `base`."""
         await self._remove_padding()
         number = self._segments[-1].number + 1 if self._segments else 1
         self._segments.append(Segment(number, base.index))
@@ -319,7 +325,7 @@ class Journal:
         await self._begin(self._segments[-1], self._opened, bodies)
 
     async def _remove_padding(self) -> None:
-        """In any segment but the newest, zeros at the end count as damage."""
+        """Remove trailing zeros, which count as corruption in any segment but the latest."""
         if self._is_padded:
             assert self._file is not None
             self._file.truncate(self._file.size())
@@ -329,7 +335,7 @@ class Journal:
     async def _begin(
         self, segment: Segment, opened: records.Opened, bodies: Iterable[bytes]
     ) -> None:
-        """Put a segment into place as a whole; further batches are appended to it."""
+        """Write a segment atomically, and open it for appending."""
         self.close()
         self._key = self._keys.newest
         data, self._cipher = self._encrypted(opened, bodies)
@@ -341,28 +347,35 @@ class Journal:
         """Record that the last batch is durable."""
         assert self._file is not None
         if self._key != self._keys.newest and self.sequence == self.durable:
-            # A new segment, with the new data key, proves the same.
+            # Starting a new segment with the new data key has the same effect.
             await self._begin_next(self._hard_state(), self.log.base_at(self.log.last_index))
             return
         await self._file.write(records.synced(self._file.size(), self._cipher))
         self._is_sealed = True
 
     async def _remove_covered(self) -> None:
-        """Remove the segments before the last one that begins within what a snapshot covers."""
-        begins = [segment.begins_at for segment in self._segments]
-        covered = [place for place, at in enumerate(begins) if at <= self._covered_index]
+        """Delete the segments that precede the last one whose base is covered by a snapshot."""
+        base_indexes = [segment.begins_at for segment in self._segments]
+        covered = [
+            position for position, index in enumerate(base_indexes) if index <= self._covered_index
+        ]
         for _ in range(covered[-1] if covered else 0):
             await self._env.disk.discard(self._segments[0].path)
             self._segments.popleft()
 
 
 def _split_at_gap(names: Sequence[str]) -> tuple[list[int], list[int]]:
-    """The numbers of the segments before the last gap, and of those after it.
+    """Return the segment numbers before the last gap, and those after it.
 
-    The former had been removed, and are back after a power cut. If a segment were missing for
-    another reason, the log would begin after the snapshot's end, and that is refused.
+    Segments before the gap were deleted and reappeared after a power failure. If a segment were
+    missing for another reason, the log would start after the end of the snapshot, which recovery
+    rejects.
     """
     numbers = sorted(int(name) for name in names if name.isdecimal())
-    gaps = [place for place in range(1, len(numbers)) if numbers[place - 1] + 1 < numbers[place]]
-    behind = gaps[-1] if gaps else 0
-    return numbers[:behind], numbers[behind:]
+    gaps = [
+        position
+        for position in range(1, len(numbers))
+        if numbers[position - 1] + 1 < numbers[position]
+    ]
+    split = gaps[-1] if gaps else 0
+    return numbers[:split], numbers[split:]

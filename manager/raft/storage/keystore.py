@@ -1,7 +1,7 @@
-"""A manager's data keys on disk, which are made at its first start and change with the autolock.
+"""A manager's data keys on disk, created at first startup and rotated when autolock changes.
 
-The newest key encrypts new files, the others decrypt older ones. With autolock, the keys are
-encrypted with the cluster's unlock key. The file's checksum distinguishes damage from a wrong
+The latest key encrypts new files, and older keys decrypt older files. With autolock, the keys are
+encrypted with the cluster's unlock key. The file's checksum distinguishes corruption from a wrong
 unlock key.
 """
 
@@ -24,45 +24,45 @@ FOLDER = "raft"
 FORMAT = 1
 _ID_BITS = 64
 _MAGIC = b"SKEPKEYS"
-# Magic, format, checksum of the format and all that follows.
+# Magic, format, checksum of the format and everything that follows.
 _HEADER = struct.Struct("<8sII")
 
 
 class WrongUnlockKey(Rejected):
-    """The data keys are encrypted with another unlock key."""
+    """The data keys are encrypted with a different unlock key."""
 
 
 class KeysDamaged(Fatal):
-    """The file of the data keys can't be used."""
+    """The data key file is corrupt or has an unsupported format."""
 
 
 class DataKey(msgspec.Struct, frozen=True):
-    """The secret that files' keys are derived from, and the id by which files name it."""
+    """The secret from which file keys are derived, and the ID by which files refer to it."""
 
     id: str
     secret: bytes
 
     def __repr__(self) -> str:
-        """Without the secret."""
+        """Return a representation that omits the secret."""
         return f"DataKey(id={self.id!r})"
 
 
 class KeyRing(msgspec.Struct, frozen=True):
-    """The data keys, the newest first, and the secret that encrypts the manager's private key."""
+    """The data keys, latest first, and the secret that encrypts the manager's private key."""
 
     keys: tuple[DataKey, ...]
     identity_secret: bytes
 
     def __repr__(self) -> str:
-        """Without the secrets."""
+        """Return a representation that omits the secrets."""
         return f"KeyRing({', '.join(key.id for key in self.keys)})"
 
 
 class KeyFile(msgspec.Struct, frozen=True):
-    """The file. `ring` is an encoded KeyRing.
+    """The contents of the key file.
 
-    `lock` is the fingerprint of the unlock key that encrypts it, or empty. `lock_version` is the
-    version of the database's row with that unlock key.
+    `ring` is an encoded KeyRing. `lock` is the fingerprint of the unlock key that encrypts it, or
+    "" if it is not encrypted. `lock_version` is the version of that unlock key's database row.
     """
 
     ring: bytes
@@ -72,7 +72,7 @@ class KeyFile(msgspec.Struct, frozen=True):
 
 
 class KeyStore:
-    """The data keys of one manager. `unlock` them if they are locked, then `open`."""
+    """The data keys of one manager. Call `unlock` if they are locked, then `open`."""
 
     def __init__(self, disk: Disk, rng: Random) -> None:
         self._disk = disk
@@ -85,15 +85,23 @@ class KeyStore:
 
     @property
     def is_locked(self) -> bool:
-        """Whether `unlock` is needed. Raises KeysDamaged, OSError."""
+        """Whether `unlock` must be called. The first access reads the key file, and can raise like
+        `open`.
+        """
         if self._file is None:
             self._file = self._read()
         return self._ring is None and bool(self.lock)
 
     async def open(self) -> None:
-        """Read the keys, or make the first one. Raises Locked, KeysDamaged, OSError."""
+        """Load the keys, or generate the first key if there is no key file.
+
+        Raises:
+            Locked: The keys must be unlocked first.
+            KeyFileCorrupt: The key file cannot be used.
+            OSError: The key file cannot be read or written.
+        """
         if self.is_locked:
-            raise Locked(f"{self._disk.folder} is locked: it needs the unlock key {self.lock}")
+            raise Locked(f"{self._disk.folder} is locked: unlock key {self.lock} is required")
         if self._file is None:
             ring = KeyRing((self._new_key(),), self._rng.randbytes(KEY_BYTES))
             await self._write(ring, "", 0)
@@ -101,63 +109,70 @@ class KeyStore:
             self._ring = msgspec.msgpack.decode(self._file.ring, type=KeyRing)
 
     def unlock(self, unlock_key: str) -> None:
-        """Decrypt locked keys. Raises WrongUnlockKey, and Rejected for an invalid unlock key."""
+        """Decrypt the keys if they are locked.
+
+        Raises:
+            WrongUnlockKey: The keys were locked with a different unlock key.
+            Rejected: The unlock key is malformed.
+        """
         if not self.is_locked:
             return
-        assert self._file is not None, "only a file is locked"
+        assert self._file is not None, "keys cannot be locked without a key file"
         cipher = Cipher(parse_unlock_key(unlock_key), self._file.salt, self._rng)
         try:
             data = cipher.decrypt(self._file.ring, self.lock.encode())
         except WrongKey:
             raise WrongUnlockKey(
-                f"this unlock key ({fingerprint(unlock_key)}) is not the one that this manager is "
-                f"locked with ({self.lock}); if it was off when the key was rotated, it needs the "
-                "previous one"
+                f"incorrect unlock key ({fingerprint(unlock_key)}): this manager is locked with "
+                f"key {self.lock}; if it was down when the key was rotated, use the previous key"
             ) from None
         self._ring, self._unlock_key = msgspec.msgpack.decode(data, type=KeyRing), unlock_key
 
     def _read(self) -> KeyFile | None:
         data = self._disk.read(PATH)
         if data is None or self._disk.list(FOLDER) == (PATH.removeprefix(f"{FOLDER}/"),):
-            # Keys without other files encrypt nothing: the manager was half removed, or ended at
-            # its first start. They must not prevent another first start.
+            # A key file with no other files encrypts nothing: the manager was partly removed, or
+            # exited during its first startup. It must not block a fresh start.
             return None
-        why = ""
+        problem = ""
         if len(data) < _HEADER.size:
-            why = f"it is cut off. {REJOIN}"
+            problem = f"it is truncated. {REJOIN}"
         else:
-            magic, number, checksum = _HEADER.unpack_from(data)
-            if magic != _MAGIC or checksum != zlib.crc32(data[_HEADER.size :], number):
-                why = f"it is damaged. {REJOIN}"
-            elif number != FORMAT:
-                why = f"it has format {number}; this release reads {FORMAT}"
-        if why:
-            raise KeysDamaged(f"{self._disk.folder}/{PATH} can't be used: {why}")
+            magic, file_format, checksum = _HEADER.unpack_from(data)
+            if magic != _MAGIC or checksum != zlib.crc32(data[_HEADER.size :], file_format):
+                problem = f"it is corrupt. {REJOIN}"
+            elif file_format != FORMAT:
+                problem = f"unsupported format {file_format}; this release supports format {FORMAT}"
+        if problem:
+            raise KeysDamaged(f"cannot use {self._disk.folder}/{PATH}: {problem}")
         return msgspec.msgpack.decode(data[_HEADER.size :], type=KeyFile)
 
     # ------------------------------------------------------------------------------------- lock
 
     @property
     def lock(self) -> str:
-        """The fingerprint of the unlock key that the keys are encrypted with, or empty."""
+        """The fingerprint of the unlock key that encrypts the keys, or "" if there is none."""
         return "" if self._file is None else self._file.lock
 
     @property
     def lock_version(self) -> int:
-        """The version of the database's row with that unlock key."""
+        """The version of the unlock key's database row."""
         return 0 if self._file is None else self._file.lock_version
 
     async def set_lock(self, unlock_key: str, version: int) -> None:
-        """Encrypt the keys with this unlock key, or with none. Raises OSError.
+        """Encrypt the keys with `unlock_key`, or store them unencrypted if it is empty.
 
-        New files get a new data key: the previous one may have been readable, or is known to those
-        who have the previous unlock key.
+        New files get a new data key, because the previous one may have been stored in plaintext or
+        be known to holders of the previous unlock key.
+
+        Raises:
+            OSError: The key file cannot be written.
         """
         ring = msgspec.structs.replace(self._opened, keys=(self._new_key(), *self._opened.keys))
         await self._write(ring, unlock_key, version)
 
     async def drop_old(self) -> None:
-        """Keep only the newest key, which all files are encrypted with. Raises OSError."""
+        """Drop all keys but the latest. Every file must already be encrypted with that key."""
         if len(self._opened.keys) > 1:
             ring = msgspec.structs.replace(self._opened, keys=self._opened.keys[:1])
             await self._write(ring, self._unlock_key, self.lock_version)
@@ -187,25 +202,27 @@ class KeyStore:
 
     @property
     def newest(self) -> str:
-        """The id of the data key for new files."""
+        """The ID of the data key for new files."""
         return self._opened.keys[0].id
 
     @property
     def identity_secret(self) -> bytes:
-        """The secret that encrypts the manager's private key while there is a lock."""
+        """The secret that encrypts the manager's private key while autolock is enabled."""
         return self._opened.identity_secret
 
     def new_cipher(self) -> tuple[str, bytes, Cipher]:
-        """The key id, salt and cipher of a new file, which must contain the first two."""
+        """Return the key ID, salt, and cipher for a new file. The file must store the key ID and
+        salt.
+        """
         key, salt = self._opened.keys[0], self._rng.randbytes(SALT_BYTES)
         return key.id, salt, Cipher(key.secret, salt, self._rng)
 
     def cipher(self, key_id: str, salt: bytes) -> Cipher:
-        """The cipher of a file with this key id and salt. Raises WrongKey."""
+        """Return the cipher for a file's key ID and salt. Raises WrongKey if the key is unknown."""
         for key in self._opened.keys:
             if key.id == key_id:
                 return Cipher(key.secret, salt, self._rng)
         raise WrongKey(
-            f"it is encrypted with the data key {key_id}, which {self._disk.folder}/{PATH} doesn't "
-            f"hold. {REJOIN}"
+            f"it is encrypted with data key {key_id}, which is not in {self._disk.folder}/{PATH}. "
+            f"{REJOIN}"
         )

@@ -1,4 +1,4 @@
-"""The newest snapshot of one node: on its disk and in its state machine."""
+"""Storage of a node's latest snapshot, and loading it into the state machine."""
 
 from __future__ import annotations
 
@@ -14,27 +14,33 @@ from skep.manager.raft.storage.keystore import KeyStore
 from skep.runtime.env import Disk, Env, Reader
 
 PATH = "raft/snapshot"
-# Read at a time: so little that its checksums don't hold up the loop.
+# Small enough that verifying one read's checksums does not block the event loop.
 READ_BYTES = 256 * 1024
 
 
 class SnapshotMissing(Fatal):
-    """The snapshot on disk doesn't match the journal."""
+    """The snapshot on disk is missing or does not match the journal."""
 
 
 class SnapshotStore:
-    """Reads, writes and loads snapshots."""
+    """The snapshot file of one node."""
 
     def __init__(self, env: Env, state: StateMachine, keys: KeyStore) -> None:
         self.state = state
         self.index = 1
-        """The last entry that the snapshot on disk covers."""
+        """The index of the last entry covered by the snapshot on disk."""
         self._clock = env.clock
         self._disk = env.disk
         self._keys = keys
 
     async def recover(self, journal: Journal) -> None:
-        """Load what is on disk, and make the journal match it. Raises Fatal errors."""
+        """Load the snapshot from disk, and reconcile the journal with it.
+
+        Raises:
+            SnapshotCorrupt: The snapshot is corrupt or cannot be decrypted.
+            SnapshotMissing: There is a gap between the snapshot and the journal.
+            DiskFailed: The disk cannot be read or written.
+        """
         first_index = journal.log.first_index
         try:
             with disk_errors_are_fatal(self._disk.folder, "reading the snapshot"):
@@ -43,77 +49,90 @@ class SnapshotStore:
                     await self._encrypt_again()
                 await self._keys.drop_old()
         except (snapshot.SnapshotCorrupt, WrongKey) as error:
-            where = f"{self._disk.folder}/{PATH}"
-            raise snapshot.SnapshotCorrupt(f"{where} can't be used: {error}") from error
+            full_path = f"{self._disk.folder}/{PATH}"
+            raise snapshot.SnapshotCorrupt(f"cannot use {full_path}: {error}") from error
         if loaded is None:
             if first_index > 1:
-                raise _missing(f"the journal begins after entry {first_index}, and there is none")
+                raise _missing(
+                    f"the journal starts after entry {first_index}, but there is no snapshot"
+                )
             return
-        base, loading = loaded
+        base, loader = loaded
         if first_index > base.index:
-            raise _missing(f"it ends at entry {base.index}, the journal begins at {first_index}")
+            raise _missing(
+                f"it ends at entry {base.index}, but the journal starts at {first_index}"
+            )
         if journal.log.term_at(base.index) != base.term:
             # The node crashed after a snapshot was installed and before the journal was reset.
             journal.reset(base)
-        loading.finish(base.index)
+        loader.finish(base.index)
         self.index = base.index
 
     async def _load(self) -> tuple[Base, Loading] | None:
-        """The snapshot on disk, ready to be finished, and the entry that the log continues from."""
+        """Read the snapshot, and return its base and an unfinished loader, or None if there is
+        none.
+        """
         reader = await self._open()
         if reader is None:
             return None
-        decoder, loading, offset = snapshot.Decoder(), self.state.loading(), 0
+        decoder, loader, offset = snapshot.Decoder(), self.state.loading(), 0
         try:
             while data := await reader.read(offset, READ_BYTES):
                 offset += len(data)
-                await self._feed(data, decoder, loading)
+                await self._feed(data, decoder, loader)
         finally:
             reader.close()
-        return decoder.end(), loading
+        return decoder.end(), loader
 
     async def load_from(self, parts: Iterable[bytes]) -> tuple[Base, Loading]:
-        """Load a file of these parts. Raises SnapshotCorrupt."""
-        decoder, loading = snapshot.Decoder(), self.state.loading()
+        """Load a snapshot from the parts of its file. Raises SnapshotCorrupt if it is invalid."""
+        decoder, loader = snapshot.Decoder(), self.state.loading()
         for data in parts:
-            await self._feed(data, decoder, loading)
-        return decoder.end(), loading
+            await self._feed(data, decoder, loader)
+        return decoder.end(), loader
 
     async def _feed(self, data: bytes, decoder: snapshot.Decoder, loading: Loading) -> None:
-        for piece in decoder.feed(data):
-            loading.add(piece)
+        for chunk in decoder.feed(data):
+            loading.add(chunk)
             await self._clock.sleep(0)
 
     async def reader(self) -> Reader | None:
-        """The snapshot on disk, decrypted as it is read. Raises SnapshotCorrupt, OSError."""
+        """Open the snapshot for reading with decryption, or return None if there is none.
+
+        Raises:
+            SnapshotCorrupt: The file header is corrupt.
+            OSError: The file cannot be read.
+        """
         reader = self._disk.reader(PATH)
         if reader is None:
             return None
         try:
-            head = await reader.read(0, encryption.HEAD_BYTES)
-            if not encryption.is_encrypted(head):
-                return reader  # Of a release that encrypted nothing.
-            key, salt = encryption.parse_head(head)
+            header = await reader.read(0, encryption.HEAD_BYTES)
+            if not encryption.is_encrypted(header):
+                return reader  # Written by a release without encryption.
+            key, salt = encryption.parse_head(header)
             return DecryptingReader(reader, key, self._keys.cipher(key, salt))
         except BaseException:
             reader.close()
             raise
 
     async def base_of(self, reader: Reader) -> Base:
-        """The entry that a snapshot ends with. Raises SnapshotCorrupt, OSError."""
+        """Return the last entry that a snapshot covers. Raises SnapshotCorrupt if it is invalid."""
         decoder = snapshot.Decoder()
         for _ in decoder.feed(await reader.read(0, READ_BYTES)):
-            """Only the beginning of the file matters here."""
+            """Only the start of the file matters here."""
         return decoder.begun()
 
     async def replace(self, index: int, parts: Iterable[bytes]) -> None:
-        """Make a newer one durable. Raises OSError, and what taking the parts raises."""
+        """Durably replace the snapshot with a newer one. Errors from the disk or `parts` are
+        propagated.
+        """
         assert index >= self.index, (index, self.index)
         await write(self._disk, self._keys, parts)
         self.index = index
 
     async def _open(self) -> Reader | None:
-        """A reader of the file, which is first rewritten if it has format 1."""
+        """Open the snapshot, converting it from format 1 first if necessary."""
         reader = await self.reader()
         if reader is None or not snapshot.is_old(await reader.read(0, READ_BYTES)):
             return reader
@@ -123,9 +142,9 @@ class SnapshotStore:
         return await self.reader()
 
     async def _encrypt_again(self) -> None:
-        """Encrypt the file with the newest data key, if it isn't."""
+        """Re-encrypt the snapshot unless it already uses the latest data key."""
         reader = await self.reader()
-        assert reader is not None, "it was loaded"
+        assert reader is not None, "the snapshot was already loaded"
         parts, offset = [], 0
         try:
             if isinstance(reader, DecryptingReader) and reader.key == self._keys.newest:
@@ -139,9 +158,11 @@ class SnapshotStore:
 
 
 async def write(disk: Disk, keys: KeyStore, parts: Iterable[bytes]) -> None:
-    """Encrypt a snapshot and put it into place. Raises OSError, and what taking the parts does."""
+    """Encrypt a snapshot and write it atomically. Errors from the disk or `parts` are
+    propagated.
+    """
     await disk.write(PATH, encryption.encrypted(parts, *keys.new_cipher()))
 
 
 def _missing(why: str) -> SnapshotMissing:
-    return SnapshotMissing(f"the snapshot doesn't match the journal: {why}. {REJOIN}")
+    return SnapshotMissing(f"the snapshot does not match the journal: {why}. {REJOIN}")

@@ -1,1 +1,1 @@
-"""The database without its surroundings: what a command means, and nothing else."""
+"""The pure logic of the database: tables, commands, transactions, and snapshots."""

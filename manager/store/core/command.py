@@ -1,8 +1,8 @@
-"""Commands: the entries of Raft's log, and how they change the tables.
+"""Commands, which are the entries of the Raft log, and how they change the tables.
 
-A command is a list of whole objects to write and of ids to remove, with the wall time at which the
-leader proposed it. Applying one is deterministic and can't fail: it was checked before. The commit
-index becomes the version of each written object.
+A command is a list of whole objects to write and IDs to remove, with the wall time at which the
+leader proposed it. Applying a command is deterministic and cannot fail, because it was validated
+beforehand. The commit index becomes the version of each written object.
 """
 
 from __future__ import annotations
@@ -22,28 +22,29 @@ from skep.manager.store.core.tables import KINDS, TABLES, Tables
 
 FORMAT = 1
 
-# A larger command would delay the heartbeats after it. Callers split larger writes.
+# A larger command would delay subsequent heartbeats. Callers must split larger writes.
 COMMAND_CHANGES_LIMIT = 1100
 # Raft's own limit is 1.5 MiB; the rest is for the command's other fields.
 COMMAND_BYTES_LIMIT = 1535 * 1024
 
-# A command has room for as many tasks as changes if their texts are no longer than this, whatever
-# their alphabet, and they are on fewer networks.
+# COMMAND_CHANGES_LIMIT tasks fit into a command if their status text is at most this long, in any
+# script, and they are attached to fewer than this many networks.
 USUAL_TEXT_LENGTH = 256
 USUAL_NETWORKS = 8
 
-# Answers kept for clients that retry, for much longer than any client does.
+# Responses retained for client retries, for much longer than any client retries.
 REQUESTS_LIMIT = 10_000
 REQUESTS_AGE_LIMIT_NS = 3600 * SECOND_NS
-# These are kept whatever their age: if a leader's clock jumps ahead, clients may still retry them.
+# This many are retained regardless of age, because clients may still retry after a leader's clock
+# jumps ahead.
 REQUESTS_FLOOR = 1_000
-# The bytes of all these answers, which every manager has in memory: one may have a megabyte. What
-# one user may write in a minute fits.
+# Total size of retained responses, which every manager holds in memory. A single response can be a
+# megabyte. This fits everything that one user may write in a minute.
 REQUESTS_BYTES_LIMIT = 64 * 1024 * 1024
 
-# The audit log: some days of a team's work. Many entries are removed at a time: a dict is slow
-# to find its first entry after others were removed before it. They are the oldest of the callers
-# with the most, so that no user's many changes push out what others did.
+# The audit log holds several days of a team's work. Entries are trimmed in bulk, because a dict is
+# slow to find its first entry after deletions at the front. The oldest entries of the busiest
+# callers go first, so that one user cannot push out the entries of others.
 AUDIT_LIMIT = 10_000
 AUDIT_TRIM = 500
 
@@ -52,18 +53,20 @@ class WrittenByNewer(Fatal):
     """The data was written by a newer release."""
 
     def __init__(self) -> None:
-        super().__init__("it was written by a newer release of Skep: use that one, or a later one")
+        super().__init__(
+            "the data was written by a newer release of Skep: use that release or a later one"
+        )
 
 
 class WireChange(Struct, frozen=True, kw_only=True):
-    """One object to write, or to remove if there is no `data`."""
+    """An object to write, or to remove if `data` is empty."""
 
     kind: str
     id: str
     data: msgspec.Raw = msgspec.Raw()
 
 
-# The rest of a change beside its id and data: the names of its three fields, its kind, lengths.
+# Overhead of a change in addition to its ID and data: three field names, the kind, and lengths.
 CHANGE_FRAME_BYTES = 48
 
 
@@ -76,7 +79,7 @@ class Command(Struct, frozen=True, kw_only=True):
 
 
 class Change(Struct, frozen=True):
-    """A committed change of one object. `row` is the new one, or the removed one."""
+    """A committed change to one object. `row` is the new object, or the removed one."""
 
     version: int
     action: WatchAction
@@ -90,13 +93,13 @@ _row_decoders = {name: msgspec.msgpack.Decoder(kind) for name, kind in TABLES.it
 
 
 def check_format(found: int, known: int) -> None:
-    """Raise WrittenByNewer for an unknown format."""
+    """Raise WrittenByNewer if a format is newer than the supported one."""
     if found > known:
         raise WrittenByNewer
 
 
 def decode_row(wire: WireChange) -> Object:
-    """The object that a change writes. Raises WrittenByNewer."""
+    """Decode the object that a change writes. Raises WrittenByNewer if its kind is unknown."""
     decoder = _row_decoders.get(wire.kind)
     if decoder is None:
         raise WrittenByNewer
@@ -104,37 +107,37 @@ def decode_row(wire: WireChange) -> Object:
 
 
 def encode_row(row: Object) -> WireChange:
-    """The change that writes `row`."""
+    """Return the change that writes `row`."""
     return WireChange(kind=KINDS[type(row)], id=row.id, data=msgspec.Raw(_encoder.encode(row)))
 
 
 def wire_size(change: WireChange) -> int:
-    """The most bytes that a change adds to a command."""
+    """Return an upper bound on the bytes that a change adds to a command."""
     id_size = len(change.id) if change.id.isascii() else len(change.id.encode())
     return id_size + len(memoryview(change.data)) + CHANGE_FRAME_BYTES
 
 
 def is_too_big(changes: int, size_bytes: int) -> bool:
-    """Whether a command can't have so many changes, of this size together."""
+    """Return whether this number or total size of changes exceeds the limits of a command."""
     return changes > COMMAND_CHANGES_LIMIT or size_bytes > COMMAND_BYTES_LIMIT
 
 
 def task_weight(task: Task) -> int:
-    """How many tasks of the usual size a task takes the room of in a command."""
+    """Return the space that a task takes in a command, in units of a typical task."""
     length = len(task.status.error) + len(task.status.message)
     return 1 + length // USUAL_TEXT_LENGTH + len(task.attachments) // USUAL_NETWORKS
 
 
 def encode_command(wall_ns: int, changes: Sequence[WireChange]) -> bytes:
-    """The bytes of one command."""
+    """Encode a command."""
     return _encoder.encode(Command(format=FORMAT, wall_ns=wall_ns, changes=tuple(changes)))
 
 
 def _logged(request: Request) -> AuditEntry:
-    """A request's entry in the audit log.
+    """Return the audit log entry for a request.
 
-    Each manager derives it from the request: sending another row would make writes a tenth slower.
-    A request id can return once it is forgotten, so the entry's id has the version, too.
+    Each manager derives the entry locally, because replicating another row would make writes 10%
+    slower. A request ID can be reused after it expires, so the entry's ID includes the version.
     """
     return AuditEntry(
         id=f"{request.version}.{request.id}",
@@ -148,7 +151,7 @@ def _logged(request: Request) -> AuditEntry:
 
 
 class Database:
-    """The tables, the index of the last commit in them, and its wall time."""
+    """The tables, with the index and wall time of the last applied commit."""
 
     def __init__(self) -> None:
         self.tables = Tables()
@@ -156,12 +159,12 @@ class Database:
         self.wall_ns = 0
 
     def apply(self, index: int, data: bytes) -> list[Change]:
-        """Apply the command committed at `index`; returns its changes, in order."""
+        """Apply the command committed at `index`, and return its changes in order."""
         assert index > self.version, (index, self.version)
         command = _command_decoder.decode(data)
         check_format(command.format, FORMAT)
         self.version = index
-        # Stamps never go back, even where a new leader's clock is behind the old one's.
+        # Timestamps never decrease, even if a new leader's clock is behind the old leader's.
         self.wall_ns = max(self.wall_ns, command.wall_ns)
         changes = []
         for wire in command.changes:
@@ -197,11 +200,11 @@ class Database:
         excess = self.tables.count(AuditEntry) - AUDIT_LIMIT
         if excess >= AUDIT_TRIM:
             rows = tuple(self.tables.all(AuditEntry))
-            kept = Counter(row.caller for row in rows)
+            retained = Counter(row.caller for row in rows)
             removed: Counter[str] = Counter()
             for _ in range(excess):
-                busiest = max(kept, key=kept.__getitem__)
-                kept[busiest] -= 1
+                busiest = max(retained, key=retained.__getitem__)
+                retained[busiest] -= 1
                 removed[busiest] += 1
             for row in rows:
                 if removed[row.caller]:
@@ -210,15 +213,16 @@ class Database:
 
     def _trim_requests(self) -> None:
         count, size = self.tables.count(Request), self.tables.answers_bytes
-        forgotten = []
-        # In one pass: a dict is slow to find its first entry after many were removed at its front.
+        expired = []
+        # Use a single pass, because a dict is slow to find its first entry after deletions at the
+        # front.
         for oldest in self.tables.all(Request):
             is_old = oldest.created_ns < self.wall_ns - REQUESTS_AGE_LIMIT_NS
-            is_many = count > REQUESTS_LIMIT or size > REQUESTS_BYTES_LIMIT
-            if not is_many and (count <= REQUESTS_FLOOR or not is_old):
+            is_over_limit = count > REQUESTS_LIMIT or size > REQUESTS_BYTES_LIMIT
+            if not is_over_limit and (count <= REQUESTS_FLOOR or not is_old):
                 break
-            forgotten.append(oldest.id)
+            expired.append(oldest.id)
             count -= 1
             size -= len(oldest.answer)
-        for id_ in forgotten:
+        for id_ in expired:
             self.tables.remove(Request, id_)

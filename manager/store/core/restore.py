@@ -1,4 +1,4 @@
-"""Turns a backup's database into that of a new cluster."""
+"""Conversion of a backup's database into the database of a new cluster."""
 
 from __future__ import annotations
 
@@ -22,20 +22,22 @@ from skep.manager.raft.core.model import LEAP
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.tables import KINDS, View
 
-# These belong to the old cluster's machines, clients and users. Services get new tasks, and the new
-# cluster has an authority and users of its own.
+# These rows belong to the old cluster's machines, clients, and users. Services get new tasks, and
+# the new cluster has its own CA and users.
 _LEFT_BEHIND = (
     *(Node, Task, Request, Authority, Certificate, Revocation, User),
     *(StoragePool, Image),
 )
 
-# More than a cluster gives to stacks between a backup and its return.
+# More UIDs than a cluster assigns to stacks between a backup and its restore.
 _UIDS_PASSED = 1 << 20
 
 
 def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Database:
-    """The database of the new cluster, with versions that the old one never had. `now_ns` is the
-    wall time."""
+    """Return the new cluster's database, at a version that the old cluster never reached.
+
+    `now_ns` is the current wall time.
+    """
     new = Database()
     new.version, new.wall_ns = old.version + LEAP, old.wall_ns
     for kind in KINDS:
@@ -43,18 +45,21 @@ def renewed(old: Database, cluster_id: ClusterId, block: int, now_ns: int) -> Da
             for row in old.tables.all(kind):
                 new.tables.put(_renewed(row, cluster_id, block))
     new.tables.put(_last_user(new.tables))
-    # Managers check callers even before one of them leads.
+    # Managers authenticate callers even before a leader is elected.
     new.tables.put(User(id=FIRST_ADMIN, role=UserRole.ADMIN, created_ns=now_ns, updated_ns=now_ns))
     return new
 
 
 def _last_user(view: View) -> TaskUser:
-    """The last user id that counts as given. Stacks that are newer than the backup may have left
-    files on machines, which no other stack must find to be its own."""
+    """Return the last UID to treat as assigned.
+
+    Stacks created after the backup may have left files on machines, and no other stack must become
+    their owner.
+    """
     last = view.get(TaskUser, LAST_TASK_USER)
     users = view.all(TaskUser) if last is None else (last,)
-    place = max((TASK_UIDS.index(user.uid) for user in users), default=0) + _UIDS_PASSED
-    return TaskUser(id=LAST_TASK_USER, uid=TASK_UIDS[place % len(TASK_UIDS)])
+    position = max((TASK_UIDS.index(user.uid) for user in users), default=0) + _UIDS_PASSED
+    return TaskUser(id=LAST_TASK_USER, uid=TASK_UIDS[position % len(TASK_UIDS)])
 
 
 def _renewed(row: Object, cluster_id: ClusterId, block: int) -> Object:

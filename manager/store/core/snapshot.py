@@ -1,7 +1,7 @@
-"""Snapshots of the database: the rows of all tables, in pieces.
+"""Database snapshots: the rows of all tables, split into chunks.
 
-Each piece is a list of rows, with the database's version and stamp; in format 1 there was only one.
-Rows are frozen, so taking a snapshot copies references only. Its pieces are encoded when they are
+Each chunk is a list of rows with the database's version and timestamp. Format 1 had a single chunk.
+Rows are immutable, so taking a snapshot only copies references, and chunks are encoded as they are
 written.
 """
 
@@ -25,12 +25,12 @@ from skep.manager.store.core.tables import KINDS
 
 FORMAT = 2
 
-# Encoding or decoding one holds up the loop for well under a millisecond.
+# Encoding or decoding a chunk blocks the event loop for well under a millisecond.
 PIECE_BYTES = 32 * 1024
 
 
 class Piece(Struct, frozen=True, kw_only=True):
-    """Some of the rows of all tables at one version."""
+    """One chunk of a snapshot: a subset of the rows at one version."""
 
     format: int
     version: int
@@ -43,38 +43,38 @@ _decoder = msgspec.msgpack.Decoder(Piece)
 
 
 def pieces(database: Database) -> Iterator[bytes]:
-    """The database as it is now. Another thread may take the pieces, at any time."""
+    """Capture the database's current state as chunks, which another thread may consume later."""
     rows = [row for kind in KINDS for row in database.tables.all(kind)]
     return _encoded(rows, database.version, database.wall_ns)
 
 
 def _encoded(rows: list[Object], version: int, wall_ns: int) -> Iterator[bytes]:
-    gathered: list[WireChange] = []
+    batch: list[WireChange] = []
     size = 0
 
-    def piece() -> bytes:
-        whole = Piece(format=FORMAT, version=version, wall_ns=wall_ns, rows=tuple(gathered))
+    def encode_chunk() -> bytes:
+        whole = Piece(format=FORMAT, version=version, wall_ns=wall_ns, rows=tuple(batch))
         return _encoder.encode(whole)
 
     for row in rows:
         wire = encode_row(row)
-        gathered.append(wire)
+        batch.append(wire)
         size += wire_size(wire)
         if size >= PIECE_BYTES:
-            yield piece()
-            gathered, size = [], 0
-    yield piece()
+            yield encode_chunk()
+            batch, size = [], 0
+    yield encode_chunk()
 
 
 class Loader:
-    """Builds a database from the pieces of a snapshot. `finished` is called with the result."""
+    """A loader that builds a database from snapshot chunks and passes the result to `finished`."""
 
     def __init__(self, finished: Callable[[Database], None] = lambda database: None) -> None:
         self._database = Database()
         self._finished = finished
 
     def add(self, piece: bytes) -> None:
-        """The next piece. Raises WrittenByNewer."""
+        """Load the next chunk. Raises WrittenByNewer if it comes from a newer release."""
         decoded = _decoder.decode(piece)
         check_format(decoded.format, FORMAT)
         for wire in decoded.rows:

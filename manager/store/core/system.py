@@ -1,7 +1,7 @@
-"""Limits what the leader's components may write on their own authority.
+"""Restrictions on what the leader's components may write without a caller.
 
-They write tasks, allocations and status. A spec decides what runs with which privileges, so writing
-one requires a caller; see `skep.manager.services.authors`.
+They write tasks, allocations, and status. A spec determines what runs and with which privileges, so
+writing one requires a caller; see `skep.manager.services.authors`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,13 @@ _WITH_SPECS = (Service, Revision, Stack, StackRevision)
 
 
 def check_system_writes(tx: Transaction) -> None:
-    """Raise AssertionError if a component's transaction writes a spec on no one's behalf."""
+    """Raise AssertionError if a component's transaction writes a spec without a caller."""
     if tx.caller is not None or not any(kind in tx.kinds for kind in _WITH_SPECS):
         return
     for before, after in tx.rows():
         if isinstance(after, _WITH_SPECS):
             old = getattr(before, "spec", None)
             if old is not after.spec and old != after.spec:
-                raise AssertionError(f"{type(after).__name__} {after.id}: a spec needs an author")
+                raise AssertionError(
+                    f"{type(after).__name__} {after.id}: writing a spec requires an author"
+                )

@@ -1,7 +1,7 @@
-"""Tables and indexes: the state, which is the same on every manager.
+"""The tables and indexes that make up the replicated state.
 
-Objects are frozen and shared: a read copies nothing. Indexes are dicts used as ordered sets, so
-that their order doesn't depend on a hash seed. It may differ on a manager that has loaded a
+Objects are immutable and shared, so reads copy nothing. Indexes are dicts used as ordered sets, so
+their order does not depend on the hash seed. The order may differ on a manager that has loaded a
 snapshot.
 """
 
@@ -60,7 +60,7 @@ TABLES: Mapping[str, type[Object]] = {
     "stack_revision": StackRevision,
     "image": Image,
 }
-"""Every table by its name on disk, in the order of snapshots."""
+"""All tables by their on-disk name, in snapshot order."""
 
 KINDS: Mapping[type[Object], str] = {kind: name for name, kind in TABLES.items()}
 
@@ -75,8 +75,8 @@ NameKey = tuple[type[Object], str, str]
 
 
 def name_key(row: Object) -> NameKey | None:
-    """The key of a row's name; None for kinds without names."""
-    # Called for each object that is written. `isinstance` of these types takes ten times as long.
+    """Return the key of a row in the name index, or None if its kind has no names."""
+    # This runs for every written object, and `isinstance` is ten times slower for these types.
     kind = type(row)
     if kind not in NAMED:
         return None
@@ -88,25 +88,25 @@ class View(Protocol):
     """Read access to the committed state, or to a transaction over it."""
 
     def get(self, kind: type[R], id_: str) -> R | None:
-        """The object, or None."""
+        """Return the object with the given ID, or None."""
 
     def all(self, kind: type[R]) -> Iterable[R]:
-        """Every object of a table, in the order of creation."""
+        """Return all objects of a kind, in creation order."""
 
     def count(self, kind: type[Object]) -> int:
-        """The number of objects of a table, without a look at them."""
+        """Return the number of objects of a kind, without scanning them."""
 
     def named(self, kind: type[R], name: str, namespace: str = NAMESPACE) -> R | None:
-        """The object with that name, or None."""
+        """Return the object with the given name, or None."""
 
     def tasks_of_service(self, service_id: str) -> Iterable[Task]:
-        """A service's tasks, including ended ones."""
+        """Return a service's tasks, including finished ones."""
 
     def tasks_of_node(self, node_id: str) -> Iterable[Task]:
-        """A node's tasks, including ended ones."""
+        """Return a node's tasks, including finished ones."""
 
     def revisions_of(self, service_id: str) -> Iterable[Revision]:
-        """A service's revisions that are still kept."""
+        """Return a service's retained revisions."""
 
 
 class Tables:
@@ -119,11 +119,11 @@ class Tables:
         self._by_node: dict[NodeId, dict[str, Task]] = {}
         self._revisions: dict[ServiceId, dict[str, Revision]] = {}
         self.answers_bytes = 0
-        """The size of all answers that are kept for clients that retry."""
+        """The total size of the responses retained for client retries."""
 
     def get(self, kind: type[R], id_: str) -> R | None:
-        found: R | None = self._objects[kind].get(id_)
-        return found
+        row: R | None = self._objects[kind].get(id_)
+        return row
 
     def all(self, kind: type[R]) -> ValuesView[R]:
         return cast("ValuesView[R]", self._objects[kind].values())
@@ -139,7 +139,7 @@ class Tables:
         return self._by_service.get(ServiceId(service_id), {}).values()
 
     def services_with_tasks(self) -> Iterable[ServiceId]:
-        """The ids of all services that have tasks, whether or not they still exist."""
+        """Return the IDs of all services that have tasks, including deleted services."""
         return self._by_service.keys()
 
     def tasks_of_node(self, node_id: str) -> ValuesView[Task]:
@@ -149,7 +149,7 @@ class Tables:
         return self._revisions.get(ServiceId(service_id), {}).values()
 
     def put(self, row: Object) -> None:
-        """Write a whole object. Only for applying commands and snapshots."""
+        """Write a whole object. Use only to apply commands and snapshots."""
         table = self._objects[type(row)]
         old = table.get(row.id)
         if old is not None and not _is_indexed_alike(old, row):
@@ -158,7 +158,9 @@ class Tables:
         self._index(row)
 
     def log(self, entry: AuditEntry) -> None:
-        """Add an entry to the audit log. One comes with each write, and there is no index."""
+        """Add an audit log entry. This is a fast path for every write, since the table has no
+        indexes.
+        """
         self._objects[AuditEntry][entry.id] = entry
 
     def remove(self, kind: type[Object], id_: str) -> None:
@@ -195,11 +197,11 @@ class Tables:
             self.answers_bytes -= len(row.answer)
 
     def check_invariants(self) -> None:
-        """Check the indexes against the tables. For tests and the simulator."""
+        """Verify the indexes against the tables. Used by tests and the simulator."""
         tasks = self._objects[Task]
         assert {id_ for rows in self._by_service.values() for id_ in rows} == set(tasks)
-        answers = (len(row.answer) for row in self._objects[Request].values())
-        assert self.answers_bytes == sum(answers)
+        response_sizes = (len(row.answer) for row in self._objects[Request].values())
+        assert self.answers_bytes == sum(response_sizes)
         revisions = {id_ for rows in self._revisions.values() for id_ in rows}
         assert revisions == set(self._objects[Revision])
         placed = {id_ for id_, task in tasks.items() if task.node_id is not None}
@@ -211,7 +213,7 @@ class Tables:
 
 
 def _is_indexed_alike(old: Object, new: Object) -> bool:
-    """Whether a task replaces its earlier row wherever that is listed."""
+    """Return whether `new` is a task that overwrites `old` in every index that lists `old`."""
     if type(old) is not Task or type(new) is not Task:
         return False
     return old.service_id == new.service_id and old.node_id in (None, new.node_id)

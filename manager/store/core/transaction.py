@@ -1,7 +1,7 @@
-"""Transactions: a function's writes over a state, before they are committed as a command.
+"""Transactions, which buffer a function's writes until they are committed as a command.
 
 A transaction sees its own writes. Its base may be another transaction: the store runs the functions
-of many callers one after the other, each over what the previous ones wrote.
+of many callers sequentially, each on top of the previous ones' writes.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from skep.manager.store.core.tables import KINDS, NameKey, View, name_key
 
 R = TypeVar("R", bound=Object)
 
-# The version of an object that isn't committed yet.
+# The version of an object that is not committed yet.
 PENDING_VERSION = -1
 _UNTOUCHED: Any = object()
 
 
 class Transaction:
-    """Writes over `base`, which doesn't change meanwhile: the store runs one transaction at a time,
-    on the only leader.
+    """A set of writes on top of `base`.
 
-    `now_ns` is the wall time stamped on the written objects; it grows from commit to commit.
-    `caller` is the user or node that called, if any.
+    The base does not change during the transaction, because the store runs one transaction at a
+    time, and only on the leader.
+
+    Attributes:
+        now_ns: Wall time stamped on written objects. It increases with every commit.
+        caller: The user or node that made the call, if any.
     """
 
     def __init__(self, base: View, now_ns: int) -> None:
@@ -41,8 +44,8 @@ class Transaction:
         self.now_ns = now_ns
         self.caller: Caller | None = None
         self._written: dict[tuple[type[Object], str], Any] = {}
-        # The same by kind and by name: hundreds of functions may run one after the other, and each
-        # checks whether a name is free.
+        # The same writes, indexed by kind and by name. Hundreds of functions may run in sequence,
+        # and each checks whether a name is available.
         self._by_kind: dict[type[Object], dict[str, Any]] = {}
         self._names: dict[NameKey, str] = {}
 
@@ -63,8 +66,8 @@ class Transaction:
         written = self._by_kind.get(kind, {}).get(self._names.get((kind, namespace, name), ""))
         if written is not None and (written.namespace, written.name) == (namespace, name):
             return cast("R", written)
-        found = self._base.named(kind, name, namespace)
-        return None if found is None or (kind, found.id) in self._written else found
+        row = self._base.named(kind, name, namespace)
+        return None if row is None or (kind, row.id) in self._written else row
 
     def tasks_of_service(self, service_id: str) -> list[Task]:
         rows = self._base.tasks_of_service(service_id)
@@ -87,9 +90,9 @@ class Transaction:
         self._write(type(row), row.id, row)
 
     def update(self, row: Object) -> None:
-        """Replace an object. A task only moves forward."""
+        """Replace an object. A task's state may only move forward."""
         old = self.get(type(row), row.id)
-        assert old is not None, f"{KINDS[type(row)]}={row.id} is gone"
+        assert old is not None, f"{KINDS[type(row)]}={row.id} does not exist"
         if type(row) is Task:
             _check_forward(cast("Task", old), row)
         row = msgspec.structs.replace(
@@ -102,18 +105,18 @@ class Transaction:
         self._write(kind, id_, None)
 
     def take_back(self, kind: type[Object], id_: str) -> None:
-        """Leave an object as it was before this transaction."""
+        """Discard this transaction's write to an object."""
         self._written.pop((kind, id_), None)
         self._by_kind.get(kind, {}).pop(id_, None)
 
     def merge(self, inner: Transaction) -> None:
-        """Add the writes of a transaction over this one."""
+        """Add the writes of a transaction that was based on this one."""
         assert inner._outer is self
         if not self._written:
             self._written, self._by_kind, self._names = inner._written, inner._by_kind, inner._names
             return
         for key, row in inner._written.items():
-            # Rows stay in the order of their last decision.
+            # Keep rows in the order of their last write.
             self._written.pop(key, None)
             self._written[key] = row
         for kind, rows in inner._by_kind.items():
@@ -121,21 +124,22 @@ class Transaction:
         self._names.update(inner._names)
 
     def changes(self) -> list[WireChange]:
-        """The writes, in order, for a command."""
+        """Return the writes in order, encoded for a command."""
         return [
             encode_row(row) if row is not None else WireChange(kind=KINDS[kind], id=id_)
             for (kind, id_), row in self._written.items()
         ]
 
     def rows(self) -> Iterator[tuple[Object | None, Object | None]]:
-        """Each written object, as it was before this transaction and as it is after it."""
+        """Yield each written object as a pair of its states before and after this transaction."""
         for (kind, id_), row in self._written.items():
             yield self._base.get(kind, id_), row
 
     @property
     def base_writes(self) -> Mapping[tuple[type[Object], str], Any]:
-        """The writes of earlier functions to the same command: each row, or None if it was removed,
-        by kind and id."""
+        """The writes of earlier functions in the same command, by kind and ID. Removed rows are
+        None.
+        """
         if not isinstance(self._base, Transaction):
             return {}
         earlier = self._base.base_writes
@@ -167,14 +171,14 @@ class Transaction:
 
 
 def _check_forward(old: Task, new: Task) -> None:
-    before, now = old.status.state, new.status.state
-    if before is not now:
-        assert order(now) >= order(before), _story(old, new)
+    before, after = old.status.state, new.status.state
+    if before is not after:
+        assert order(after) >= order(before), _story(old, new)
     if old.desired_state is not new.desired_state:
         is_forward = desired_order(new.desired_state) >= desired_order(old.desired_state)
         assert is_forward, _story(old, new)
     is_moved = old.node_id is not None and new.node_id != old.node_id
-    assert not is_moved, f"{_story(old, new)}: a task never moves"
+    assert not is_moved, f"{_story(old, new)}: a task cannot move to another node"
 
 
 def _story(old: Task, new: Task) -> str:

@@ -1,4 +1,4 @@
-"""The newest changes, from which a watcher resumes after an interruption."""
+"""A window of recent changes, from which a watch resumes after an interruption."""
 
 from __future__ import annotations
 
@@ -11,28 +11,29 @@ from skep.domain.rows.objects import Config, Object, Registry, Request, Secret, 
 from skep.domain.rows.people import AuditEntry
 from skep.manager.store.core.command import Change
 
-# Some minutes of a busy cluster; a watcher that was away for longer reads everything again.
+# Several minutes of a busy cluster. A watcher that is further behind must list everything again.
 WINDOW_CHANGES = 10_000
-# A spec may have a megabyte. With usual ones, this is enough for the changes above.
+# A spec can be a megabyte. With typical specs, this is enough for WINDOW_CHANGES changes.
 WINDOW_BYTES = 64 * 1024 * 1024
-# Most changes are of these. They have about as much, and aren't measured.
+# Most changes are to these kinds. Their size is estimated rather than measured.
 _ALIKE = frozenset((Task, Node))
 _ALIKE_BYTES = 1024
 
 WITH_CONTENT = frozenset((Config, Secret, Registry, Authority))
-# The audit log has a call of its own, and would fill the window. No watcher asks for answers that
-# are kept for retries, and each may have a megabyte.
+# The audit log has a dedicated call and would fill the window. Responses retained for retries are
+# never watched, and each can be a megabyte.
 _UNWATCHED = frozenset((AuditEntry, Request))
 _NO_KEY = JoinKey(id="", secret=b"", certificate=b"")
-# Keeping this little costs less than removing it.
+# Retaining content this small is cheaper than stripping it.
 SMALL_BYTES = 1024
 
 
 class ChangeWindow:
-    """At least the last `limit` changes, in whole commits, unless these have more than
-    `limit_bytes`. `size_bytes` is about what they have.
+    """The most recent changes, in whole commits.
 
-    The contents of secrets, registries and large configs are not kept, nor sent to watchers.
+    At least `limit` changes are retained, unless they exceed `limit_bytes`. `size_bytes` is their
+    approximate size. The contents of secrets, registries, and large configs are neither retained
+    nor sent to watchers.
     """
 
     def __init__(self, limit: int = WINDOW_CHANGES, limit_bytes: int = WINDOW_BYTES) -> None:
@@ -45,11 +46,11 @@ class ChangeWindow:
 
     def add(self, version: int, changes: list[Change]) -> None:
         """Add a commit's changes."""
-        kept = [_bare(change) for change in changes if type(change.row) not in _UNWATCHED]
-        if kept:
-            size = sum(map(_size, kept))
-            self._commits.append((version, kept, size))
-            self._count += len(kept)
+        retained = [_bare(change) for change in changes if type(change.row) not in _UNWATCHED]
+        if retained:
+            size = sum(map(_size, retained))
+            self._commits.append((version, retained, size))
+            self._count += len(retained)
             self.size_bytes += size
         while self._commits and self._has_enough():
             self._floor, dropped, size = self._commits.popleft()
@@ -57,39 +58,42 @@ class ChangeWindow:
             self.size_bytes -= size
 
     def _has_enough(self) -> bool:
-        """Whether the oldest commit may go. The newest stays: those who keep up need no more."""
+        """Return whether the oldest commit can be evicted. The latest stays for up-to-date
+        watchers.
+        """
         is_full = self.size_bytes > self._limit_bytes and len(self._commits) > 1
         return is_full or self._count - len(self._commits[0][1]) >= self._limit
 
     def reset(self, version: int) -> None:
-        """Forget all changes: a snapshot has replaced everything up to `version`."""
+        """Discard all changes because a snapshot has replaced everything up to `version`."""
         self._commits.clear()
         self._count = self.size_bytes = 0
         self._floor = version
 
     def kept(self) -> list[Change]:
-        """All changes that are kept, in the order of their commits."""
+        """Return all retained changes in commit order."""
         return [change for _, changes, _ in self._commits for change in changes]
 
     def reaches(self, version: int) -> bool:
-        """Whether all changes after `version` are kept."""
+        """Return whether all changes after `version` are retained."""
         return version >= self._floor
 
     def since(self, version: int) -> list[Change] | None:
-        """All changes after `version`; None if some are no longer kept."""
+        """Return all changes after `version`, or None if some are no longer retained."""
         if not self.reaches(version):
             return None
-        # Newest first: a watcher that keeps up needs the last commit of thousands.
+        # Scan from the end, because an up-to-date watcher needs only the last of thousands of
+        # commits.
         newer = []
-        for at, changes, _ in reversed(self._commits):
-            if at <= version:
+        for commit_version, changes, _ in reversed(self._commits):
+            if commit_version <= version:
                 break
             newer.append(changes)
         return [change for changes in reversed(newer) for change in changes]
 
 
 def _size(change: Change) -> int:
-    """About the bytes of the rows that a change keeps, which may be the only place that does."""
+    """Estimate the size of the rows that a change references, and that it may be keeping alive."""
     if type(change.row) in _ALIKE:
         return _ALIKE_BYTES
     rows = [change.row]
