@@ -18,7 +18,7 @@ from skep.identity.adapters.tls import client_context
 from skep.runtime.env import Channel, Listener, Service, Stream
 
 # gRPC's server writes these parts of the trailers as they are, without Huffman codes.
-_REFUSED = b"does not lead"
+_REFUSED = re.compile(rb"is not the leader|does not lead")  # The latter is from release 0.2.0.
 _LEADER = re.compile(rb"skep-leader.([\d.]+:\d{4})", re.DOTALL)
 
 
@@ -81,11 +81,11 @@ class _Stream:
     async def receive(self) -> bytes | None:
         if (frame := await self._frames.get()) is not None:
             return frame
-        if self._line.is_lost or _REFUSED not in self._line.trailers:
+        if self._line.is_lost or not _REFUSED.search(self._line.trailers):
             raise StreamBroken(f"{self.peer}: ended")
         leader = _LEADER.search(self._line.trailers)
         details = {"leader": leader[1].decode()} if leader else {}
-        raise CallError(Code.FAILED_PRECONDITION, "this manager does not lead", details)
+        raise CallError(Code.FAILED_PRECONDITION, "this manager is not the leader", details)
 
     async def close(self) -> None:
         """It has ended, or its channel is closed next."""

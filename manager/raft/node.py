@@ -32,7 +32,7 @@ class RaftNode:
     halted and the process must exit. `rejection_reason` checks the certificates of peers.
     """
 
-    def __init__(  # noqa: PLR0913 - all that a node needs, given once by main()
+    def __init__(  # noqa: PLR0913 - dependencies are injected once by main()
         self,
         env: Env,
         links: Transport,

@@ -48,7 +48,7 @@ class Survivor:
     All entries in its log are applied to `state`.
     """
 
-    def __init__(  # noqa: PLR0913 - as many as a node needs
+    def __init__(  # noqa: PLR0913 - same dependencies as RaftNode
         self,
         env: Env,
         cluster: str,

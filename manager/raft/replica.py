@@ -50,7 +50,7 @@ class StateFailed(Fatal):
 class Replica:
     """A Raft node from recovery until shutdown. `halt` is called with any error; all are fatal."""
 
-    def __init__(  # noqa: PLR0913 - it puts the node together
+    def __init__(  # noqa: PLR0913 - assembles the node's components
         self,
         context: Context,
         journal: Journal,

@@ -136,7 +136,7 @@ def test_managers_that_start_again_wait_for_the_unlock_key(locked: LocalCluster)
     assert b"skep_manager_locked 1.0" in metrics(locked)
     wrong = unlock(locked, key[:-2] + ("AA" if key[-2:] != "AA" else "BA"))
     assert wrong.returncode == 5
-    assert "is not the one that this manager is locked with" in wrong.stderr
+    assert "this manager is locked with key" in wrong.stderr
     done = unlock(locked, key)
     assert done.stdout.split("\n")[:3] == [f"{name} is unlocked" for name in MANAGERS]
     eventually(locked.is_led, STARTED_S, "they have elected a leader")
@@ -151,7 +151,7 @@ def test_a_manager_that_was_off_when_the_key_was_rotated_needs_the_one_before(
     eventually(locked.is_led, STARTED_S)
     after = locked.sdk.autolock.rotate()
     refused = unlock(locked, after)
-    assert "off when the key was rotated" in refused.stderr
+    assert "down when the key was rotated" in refused.stderr
     old = (folder(locked, "m1") / "raft/keys").read_bytes()
     assert unlock(locked, before).returncode == 0
     eventually(

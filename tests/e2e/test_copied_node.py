@@ -33,7 +33,7 @@ def test_a_copied_netproxy_is_refused_and_the_true_one_goes_on(
     log = tmp_path / "log"
     with log.open("w") as output, subprocess.Popen(copied, stderr=output) as copy:
         try:
-            said = f"another netproxy lives that has the id of node {node['id']}"
+            said = f"another netproxy is already running with the ID of node {node['id']}"
             eventually(lambda: said in log.read_text(), REFUSED_S, "the copy is refused")
             assert cluster.pid_of("w1.netproxy") == pid
             assert get(address)[0] == 200

@@ -62,7 +62,7 @@ def replace_one_with_an_empty_disk(cluster: LocalCluster) -> None:
 
     eventually(has_ended, SOON_S, f"{lost} is refused")
     log = (cluster.home / "default" / "logs" / f"{lost}.log").read_text()
-    assert "Remove this manager from the cluster, and join it again" in log
+    assert "Remove this manager from the cluster and join it again" in log
     cluster.skep("manager", "rm", lost)
     cluster.skep("manager", "add", lost)
     assert managers(cluster)[lost] == "voter"
@@ -118,7 +118,7 @@ def test_a_removal_that_would_cost_the_majority_is_refused(alone: LocalCluster) 
     alone.kill(dead)
     refused = alone.run("manager", "rm", other)
     assert refused.returncode == 5
-    assert f"{dead} can't be reached" in refused.stderr
+    assert f"unreachable: {dead}" in refused.stderr
     assert other in managers(alone)
     # Without a leader, the remaining managers still report their state.
     alone.kill(first)

@@ -140,7 +140,7 @@ def test_a_stolen_root_opens_nothing_and_its_end_cuts_no_node(tmp_path: Path) ->
         await skep("ca", "rotate", "--force")
 
         async with asyncio.timeout(SOON_S):
-            with pytest.raises(CallError, match="a root that is no longer trusted"):
+            with pytest.raises(CallError, match="a root CA that is no longer trusted"):
                 await until(lost, b"never")
             await skep("network", "create", "after-all")
             await until(kept, b"after-all")

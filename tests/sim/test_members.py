@@ -172,13 +172,13 @@ def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
         await calm.until(
             "noticed", lambda: not calm.leader.progress()[down.raft_id].is_reachable, within_s=5.0
         )
-        with pytest.raises(Rejected, match=f"{down.name} can't be reached"):
+        with pytest.raises(Rejected, match=f"unreachable: {down.name}"):
             await calm.remove(other)
-        with pytest.raises(Rejected, match=f"{down.name} can't be reached"):
+        with pytest.raises(Rejected, match=f"unreachable: {down.name}"):
             await calm.remove(calm.leading_seat())
         await calm.remove(down)
         await calm.remove(other)
-        with pytest.raises(Rejected, match="the only manager"):
+        with pytest.raises(Rejected, match="the only voting manager"):
             await calm.remove(calm.leading_seat())
         await calm.write()
 
@@ -192,7 +192,7 @@ def test_a_lost_disk_is_noticed_and_its_manager_replaced() -> None:
         calm.machines.empty_disk(seat)
         seat.process.boot()
         await calm.until("refused", lambda: bool(seat.end))
-        assert "its disk was replaced or emptied" in seat.end
+        assert "its disk was replaced or wiped" in seat.end
         assert calm.leader.term == before
         with pytest.raises(Rejected, match="is already a manager of this cluster"):
             await calm.join(seat)

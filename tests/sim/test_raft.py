@@ -283,7 +283,7 @@ def test_proposals_are_bounded_in_number_and_bytes() -> None:
         settings = Settings(proposals_limit=3, proposals_limit_bytes=99)
         cluster, leader = await led(world, settings=settings)
         raft = raft_of(leader)
-        with pytest.raises(Rejected, match="1572865 bytes; the limit is 1572864"):
+        with pytest.raises(Rejected, match=r"1572865 bytes \(limit: 1572864\)"):
             await propose(leader, bytes(1_572_865))
         with pytest.raises(ProposalsFull):
             await propose(leader, bytes(100))
@@ -349,7 +349,7 @@ def test_a_state_machine_that_raises_stops_the_node() -> None:
         leader.state.index = 10_000
         with pytest.raises(ProposalUnknown, match="has failed"):
             await propose(leader, b"x")
-        assert "applying entry" in str(problems[0])
+        assert "failed to apply entry" in str(problems[0])
         with pytest.raises(NotLeader):
             await propose(leader, b"y")
 
@@ -360,7 +360,7 @@ def test_a_failed_sync_stops_the_node() -> None:
     async def failing(world: World) -> None:
         cluster, leader = await led(world, size=1)
         leader.process.disk.behavior.sync_error = 1.0
-        with pytest.raises(ProposalUnknown, match=r"the disk of /m1 failed"):
+        with pytest.raises(ProposalUnknown, match=r"disk error in /m1"):
             await propose(leader, b"x")
         leader.process.disk.behavior.sync_error = 0.0
         await world.eventually("a restart", lambda: cluster.leader() is not None, within_s=5.0)

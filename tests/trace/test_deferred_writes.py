@@ -175,7 +175,7 @@ def test_a_reconciler_cannot_write_a_spec_on_no_one_s_behalf(stage: Stage) -> No
     deploy(stage, ANNA, shop(app("web")))
     web = stage.store.tables.named(Service, "web")
     changed = replace(web, spec=app("web", mounts=(HOST,)))
-    with pytest.raises(AssertionError, match="a spec needs an author"):
+    with pytest.raises(AssertionError, match="writing a spec requires an author"):
         at_once(stage.store.update(lambda tx: tx.update(changed), term=1))
 
 

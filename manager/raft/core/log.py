@@ -20,7 +20,7 @@ class LogEntry(NamedTuple):
     """A log entry, with fields in the order that PySyncObj uses."""
 
     command: bytes
-    index: int  # type: ignore[assignment]  # it hides tuple.index, which isn't used
+    index: int  # type: ignore[assignment]  # shadows the unused tuple.index
     term: int
 
 

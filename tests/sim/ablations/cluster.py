@@ -306,7 +306,7 @@ ABLATIONS = {
         _parts_of_a_crowd,
         "crowds",
         range(3),
-        ("leadership has just changed", "no manager leads", "the leader has changed"),
+        ("leadership has just changed", "has no leader", "the leader has changed"),
     ),
     # Workers of a large cluster keep connections to the managers that don't lead.
     "standby": Ablation(_no_standby, "standby", range(1), ("after their leader was lost",)),

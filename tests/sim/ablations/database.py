@@ -191,7 +191,7 @@ DATABASE = {
     ),
     # Data in memory after a failed sync is never trusted.
     "new segments": Ablation(
-        failed_syncs, only("sync_error", "power"), range(1, 61), ("is damaged",)
+        failed_syncs, only("sync_error", "power"), range(1, 61), ("is corrupt",)
     ),
     "covered segments": Ablation(
         covered_segments, only("kill", "power"), range(5), ("SnapshotMissing",)
@@ -203,7 +203,7 @@ DATABASE = {
         errors_of_the_disk,
         only("sync_error", "full_disk", "power", "kill"),
         range(4, 40),
-        ("makes no sense",),
+        ("invalid record",),
     ),
     "one change of members": Ablation(one_change_at_a_time, "joining", range(5), TWO_VERSIONS),
     # A voter that has lost its disk is refused.

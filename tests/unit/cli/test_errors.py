@@ -134,12 +134,12 @@ def test_a_stack_file_that_is_missing_is_told_before_managers_that_are(shell: Sh
 def test_without_a_quorum_what_one_manager_has_can_be_seen(shell: Shell) -> None:
     shell.skep("service create --name web -- serve")
     shell.skep(f"stack deploy -d -c {shell.file(STACK)}")
-    no_leader = "no manager leads at the moment; try again"
+    no_leader = "the cluster currently has no leader; try again"
     shell.cluster.transport.down = set(ADDRESSES[:2])
     shell.cluster.transport.leaderless = {M3: no_leader}
     for line in ("node ls", "service ls", "service ps web", "stack ls"):
         assert shell.skep(line) == 4
-        assert f"{M3} answers, but no manager leads at the moment; 2 of 3" in shell.err
+        assert f"{M3} answers, but the cluster currently has no leader; 2 of 3" in shell.err
         assert shell.err.endswith("; --stale shows what it has\n")
         assert shell.skep(f"{line} --stale") == 0
         assert len(shell.out.splitlines()) > 1

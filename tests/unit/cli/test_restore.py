@@ -80,7 +80,7 @@ def test_a_first_manager_gets_the_database_and_its_operator_the_next_steps(shell
     assert "skep join-token manager" in shell.out
     assert "skep volume restore data --existing --node w1" in shell.out
     assert shell.skep(f"cluster restore {file} --config {config(shell)}") == 5
-    assert "holds a database already" in shell.err
+    assert "already contains a database" in shell.err
 
 
 def test_the_old_cluster_s_id_is_not_given_to_a_new_one(shell: Shell) -> None:
@@ -92,7 +92,7 @@ def test_the_old_cluster_s_id_is_not_given_to_a_new_one(shell: Shell) -> None:
 def test_who_never_had_a_database_can_not_go_on_alone(shell: Shell) -> None:
     line = f"cluster recover --yes --config {config(shell)}"
     assert shell.skep(line) == 5
-    assert "holds no database" in shell.err
+    assert "no database found" in shell.err
     # And has none afterwards: it can still be given one.
     assert shell.skep(f"cluster restore {backup(shell)} --config {config(shell)}") == 0
 

@@ -110,7 +110,7 @@ def test_a_missing_identity_is_reported_at_once(cluster: InProcessCluster) -> No
     assert cluster.now() - started_at == pytest.approx(20, abs=1)
 
 
-NO_LEADER = "no manager leads at the moment; try again"
+NO_LEADER = "the cluster currently has no leader; try again"
 
 
 @pytest.mark.parametrize(
@@ -119,10 +119,10 @@ NO_LEADER = "no manager leads at the moment; try again"
         (
             {M1, M2},
             NO_LEADER,
-            f"{M3} answers, but no manager leads at the moment; 2 of 3 managers can't be reached "
-            f"({M1}, {M2}): a majority is needed",
+            f"{M3} answers, but the cluster currently has no leader; 2 of 3 managers "
+            f"can't be reached ({M1}, {M2}): a majority is needed",
         ),
-        (set(), NO_LEADER, f"{M3} answers, but no manager leads at the moment"),
+        (set(), NO_LEADER, f"{M3} answers, but the cluster currently has no leader"),
         (
             {M1},
             f"{M1}: failed to connect",
@@ -152,7 +152,7 @@ def test_one_address_of_many_says_nothing_of_a_majority(cluster: InProcessCluste
         async with connect([M1], env=cluster.env, deadline_s=1.0) as sdk:
             with pytest.raises(Unavailable) as caught:
                 await sdk.nodes.list()
-        assert str(caught.value) == f"{M1} answers, but no manager leads at the moment"
+        assert str(caught.value) == f"{M1} answers, but the cluster currently has no leader"
 
     asyncio.run(go())
 

@@ -119,7 +119,9 @@ def test_a_cluster_in_the_relay_plane_accepts_no_other_machine() -> None:
         await manager.begin()
         key = certificates.public_key(certificates.new_key())
         there = JoinRequest(public_key=key, name="n3", address="192.0.2.3")
-        with pytest.raises(CallError, match="the relay data plane, which serves one machine alone"):
+        with pytest.raises(
+            CallError, match="the relay data plane, which supports only a single machine"
+        ):
             await manager.call(Role.JOIN_WORKER, "", "Join", there)
         assert manager.store.tables.named(Node, "n3") is None
         await manager.call(Role.JOIN_WORKER, "", "Join", replace(there, address="127.32.0.3"))

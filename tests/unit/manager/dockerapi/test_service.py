@@ -137,7 +137,7 @@ def test_streams_of_events_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
         await bench.env.clock.sleep(0.1)
         status, refusal = await bench.ask("GET", "/events")
         assert status != 200
-        assert "all 1 streams of events are in use" in refusal["message"]
+        assert "all 1 streams of events are already in use" in refusal["message"]
         reading.cancel()
 
     on_bench(body)
@@ -418,7 +418,7 @@ def test_without_a_leader_the_last_known_state_is_shown() -> None:
         status, services = await bench.ask("GET", "/services")
         assert (status, len(services)) == (200, 1)
         _, info = await bench.ask("GET", "/info")
-        assert "no manager leads" in info["Swarm"]["Error"]
+        assert "has no leader" in info["Swarm"]["Error"]
         bench.leader.is_here = True
         await bench.env.clock.sleep(PAUSE_S)
         await bench.ask("GET", "/services")

@@ -225,7 +225,7 @@ def test_a_manager_that_starts_without_a_majority_sends_no_endpoints() -> None:
         server.start()
         rows.has_caught_up = False
         stream, served = open_stream(env, server, "early")
-        with pytest.raises(CallError, match="no leader since its start") as caught:
+        with pytest.raises(CallError, match="not reached a leader since it started") as caught:
             await served
         assert (caught.value.code, versions_sent(stream)) == (Code.UNAVAILABLE, [])
         rows.has_caught_up = True
@@ -251,7 +251,7 @@ def test_a_duplicate_is_refused_with_a_reason_and_the_other_one_goes_on() -> Non
         server.handle_duplicates(CopyVerdict(refused=("copy",)))
         for served in (copy_served, open_stream(env, server, "copy")[1]):
             with pytest.raises(
-                CallError, match="another netproxy lives that has the id of node n1"
+                CallError, match="another netproxy is already running with the ID of node n1"
             ) as caught:
                 await served
             assert caught.value.code is Code.ALREADY_EXISTS

@@ -43,7 +43,7 @@ def test_one_user_s_changes_are_spread_over_time() -> None:
     dora = caller(Role.DEPLOYER, "dora")
     assert [pace.wait_s(dora, now, mib) for _ in range(8)] == [0, 0, 0, 0, 0, 1, 2, 3]
     pace.wait_s(dora, now, mib)
-    with pytest.raises(CallError, match="dora writes more than 1024 KiB a second"):
+    with pytest.raises(CallError, match="dora exceeded the write rate limit of 1024 KiB/s"):
         pace.wait_s(dora, now, 1)
     assert pace.wait_s(dora, now + 20, mib) == 0
     for role, name in ((Role.DEPLOYER, "eve"), (Role.ADMIN, "adam")):
@@ -65,7 +65,7 @@ def test_a_user_has_so_many_streams(monkeypatch: pytest.MonkeyPatch) -> None:
 
         held = [asyncio.ensure_future(stream("deployer")) for _ in range(2)]
         await asyncio.sleep(0)
-        with pytest.raises(CallError, match="has 2 open streams at this manager"):
+        with pytest.raises(CallError, match="has 2 open streams on this manager"):
             await stream("deployer")
         held += [asyncio.ensure_future(stream(who)) for who in ("viewer", "admin", "admin")]
         await asyncio.sleep(0)

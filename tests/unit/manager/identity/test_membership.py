@@ -86,7 +86,7 @@ def test_a_removed_node_is_refused_and_can_not_join_with_its_key() -> None:
     refusal = store.tables.get(Revocation, identity_id(Role.WORKER, row.id))
     assert refusal is not None
     assert refusal.expires_ns == WALL_NS
-    with pytest.raises(CallError, match="join with another key") as caught:
+    with pytest.raises(CallError, match="join with a new key") as caught:
         join(store, KEY, "w1")
     assert REMOVED in caught.value.details
     assert join(store, OTHER_KEY, "w1").id != row.id
@@ -162,11 +162,11 @@ def test_a_node_that_never_comes_back_holds_a_rotation_up_until_it_is_removed() 
 def test_a_rotation_ends_without_a_node_that_is_down_if_an_administrator_says_so() -> None:
     of = authority.found(CLUSTER, WALL_NS, IDS)
     store = MemoryStore(of, node("n1", state=NodeState.DOWN), node("n2"))
-    with pytest.raises(CallError, match="isn't being replaced"):
+    with pytest.raises(CallError, match="no root CA rotation is in progress"):
         store.do(rotation.finish_without_lost)
     rotating = authority.with_new_root(of, WALL_NS, IDS)
     store.do(lambda tx: tx.update(rotating))
-    with pytest.raises(CallError, match="n2 would have to join again"):
+    with pytest.raises(CallError, match="n2 would have to rejoin"):
         store.do(rotation.finish_without_lost)
     own = issued(Role.WORKER, "n2", rotating.serial)
     store.do(lambda tx: joining.record_certificate(tx, own, KEY))
@@ -180,7 +180,7 @@ def test_a_rotation_ends_without_a_node_that_is_down_if_an_administrator_says_so
 @pytest.mark.parametrize("name", ["", "a b", "w1\n", "\x1b[31mw1", "-w", "w" * 254])
 def test_a_name_that_terminals_could_not_show_is_refused(name: str) -> None:
     store = founded()
-    with pytest.raises(Rejected, match="can't be a node's name"):
+    with pytest.raises(Rejected, match="invalid node name"):
         join(store, KEY, name)
     hello = RegisterRequest(
         format=1,
@@ -190,7 +190,7 @@ def test_a_name_that_terminals_could_not_show_is_refused(name: str) -> None:
         role=NodeRole.WORKER,
         description=NodeDescription(hostname="n1", address="10.0.0.9"),
     )
-    with pytest.raises(Rejected, match="can't be a node's name"):
+    with pytest.raises(Rejected, match="invalid node name"):
         store.do(lambda tx: register(tx, hello))
 
 

@@ -119,7 +119,7 @@ def test_a_user_cannot_fill_the_memory_with_waiting_requests() -> None:
 def test_a_request_gives_up_waiting_but_a_stream_does_not() -> None:
     async def body(env: Env, clock: BusyClock, accounts: UserMeter) -> None:
         await accounts.charge(clock.work(10))
-        with pytest.raises(CallError, match="more than a fifth"):
+        with pytest.raises(CallError, match="more than 20%"):
             await accounts.charge(clock.work(), 0)
         assert await accounts.charge(clock.work()) == "done"
 

@@ -90,14 +90,14 @@ LET_IN: dict[str, Caller] = {
     "a worker's renewal": caller(Role.RENEW_WORKER, "w1"),
 }
 SHUT_OUT: dict[str, tuple[Caller | None, str]] = {
-    "no certificate": (None, "a certificate of this cluster is needed"),
+    "no certificate": (None, "a certificate issued by this cluster is required"),
     "expired": (caller(Role.ADMIN, "adam", expires_ns=1), "has expired"),
     "of another cluster": (caller(Role.ADMIN, "adam", cluster_id=ClusterId("c2")), "cluster c2"),
     "a removed node": (caller(Role.WORKER, "w9"), "it was removed"),
     "a removed node that renews": (caller(Role.RENEW_WORKER, "w9"), "it was removed"),
-    "a node that never joined": (caller(Role.WORKER, "ghost"), "no worker ghost"),
-    "a manager that never joined": (caller(Role.MANAGER, "ghost"), "no manager ghost"),
-    "a worker as a manager": (caller(Role.MANAGER, "w1"), "no manager w1"),
+    "a node that never joined": (caller(Role.WORKER, "ghost"), "worker ghost not found"),
+    "a manager that never joined": (caller(Role.MANAGER, "ghost"), "manager ghost not found"),
+    "a worker as a manager": (caller(Role.MANAGER, "w1"), "manager w1 not found"),
     "a node with another's key": (caller(Role.WORKER, "w1", key="another's"), "newer key"),
     "a manager with another's key": (caller(Role.MANAGER, "m1", key="another's"), "newer key"),
     "a renewal with another's key": (caller(Role.RENEW_WORKER, "w1", key="another's"), "newer key"),
@@ -114,8 +114,8 @@ SHUT_OUT: dict[str, tuple[Caller | None, str]] = {
         caller(Role.JOIN_MANAGER, AUTHORITY.worker_join.id),
         "no longer valid",
     ),
-    "an unknown name": (caller(Role.ADMIN, "eve"), "no admin eve"),
-    "a role that isn't the user's": (caller(Role.ADMIN, "vera"), "no admin vera"),
+    "an unknown name": (caller(Role.ADMIN, "eve"), "admin eve not found"),
+    "a role that isn't the user's": (caller(Role.ADMIN, "vera"), "admin vera not found"),
     "an older certificate": (caller(Role.ADMIN, "adam", serial="a0"), "newer certificate"),
     "a certificate signed with a stolen root key": (
         caller(Role.ADMIN, "adam", key="another's"),
@@ -214,9 +214,9 @@ def test_each_caller_may_make_the_calls_of_its_role_and_no_others() -> None:
                 forwarded = replace(who, forwarder=MANAGER)
                 assert (manager.lets(forwarded, FORWARDED + method) == "") is is_allowed
                 posing = replace(who, forwarder=caller(Role.WORKER, "w1"))
-                assert "only managers forward" in manager.lets(posing, FORWARDED + method)
-                assert "only managers forward" in manager.lets(who, FORWARDED + method)
-            assert "no call of this cluster" in manager.lets(who, "skep.v1.Control/Unheard")
+                assert "only managers can forward" in manager.lets(posing, FORWARDED + method)
+                assert "only managers can forward" in manager.lets(who, FORWARDED + method)
+            assert "unknown method" in manager.lets(who, "skep.v1.Control/Unheard")
 
     run(test)
 
@@ -224,9 +224,12 @@ def test_each_caller_may_make_the_calls_of_its_role_and_no_others() -> None:
 @pytest.mark.parametrize(
     ("method", "says"),
     [
-        ("Control/UpdateService", "is for admins and deployers, and not for viewer vera"),
-        ("Control/UpdateNode", "is for admins, and not for viewer vera"),
-        ("Workers/Session", "is for workers, and not for viewer vera"),
+        (
+            "Control/UpdateService",
+            "viewer vera: UpdateService is restricted to admins and deployers",
+        ),
+        ("Control/UpdateNode", "viewer vera: UpdateNode is restricted to admins"),
+        ("Workers/Session", "viewer vera: Session is restricted to workers"),
     ],
 )
 def test_a_refused_user_learns_which_roles_may_do_it(method: str, says: str) -> None:
@@ -276,9 +279,9 @@ class Held:
 
 def changes() -> Iterator[tuple[str, Callable[[Manager], None], str]]:
     adam = USERS[2]
-    yield "removed", lambda m: m.write(removed=(adam,)), "no admin adam"
+    yield "removed", lambda m: m.write(removed=(adam,)), "admin adam not found"
     yield "rotated", lambda m: m.write(replace(adam, serials=("a2",))), "newer certificate"
-    yield "demoted", lambda m: m.write(replace(adam, role=UserRole.VIEWER)), "no admin adam"
+    yield "demoted", lambda m: m.write(replace(adam, role=UserRole.VIEWER)), "admin adam not found"
 
 
 @pytest.mark.parametrize(("change", "why"), [each[1:] for each in changes()])
@@ -348,7 +351,7 @@ def test_a_manager_without_a_database_knows_no_users_and_lets_them_ask() -> None
         held = Held(manager, caller(Role.ADMIN, "eve"))
         await asyncio.sleep(0)
         manager.write(*ROWS)
-        assert "no admin eve" in await held.ended()
+        assert "admin eve not found" in await held.ended()
         assert manager.lets(adam, "skep.v1.Control/GetCluster") == ""
 
     run(test)
@@ -363,7 +366,7 @@ def test_a_manager_that_lags_behind_asks_before_it_refuses_a_node() -> None:
             manager.write(recorded(Role.WORKER, "w3"))
 
         manager.authorizer.get_news = get_news
-        assert "no worker w3" in manager.lets(new, "skep.v1.Workers/Session")
+        assert "worker w3 not found" in manager.lets(new, "skep.v1.Workers/Session")
         current_caller.set(new)
         await manager.authorizer.recognize()
         assert manager.lets(new, "skep.v1.Workers/Session") == ""
@@ -383,9 +386,9 @@ def test_a_root_s_end_ends_the_streams_of_those_without_a_newer_certificate() ->
         manager.write(recorded(Role.MANAGER, "m1", serial=2))
         manager.write(replace(rotating, cross_signed=b"", serial=3))
         for role in ("admin", "worker"):
-            assert "a root that is no longer trusted" in await held[role].ended()
+            assert "a root CA that is no longer trusted" in await held[role].ended()
             why = manager.lets(LET_IN[role], "grpc.health.v1.Health/Check")
-            assert "a root that is no longer trusted" in why
+            assert "a root CA that is no longer trusted" in why
         # The connection that it opened with its earlier certificate goes on.
         assert not held["manager"].task.done()
         held["manager"].task.cancel()
@@ -414,11 +417,11 @@ def test_managers_take_part_in_raft_with_their_present_keys_alone() -> None:
         refusal = manager.authorizer.why_no_peer
         old, new = (caller(Role.MANAGER, "m3", key=key) for key in (OLD, NEW))
         assert refusal(old, raft_id_of(OLD), is_member=True) == ""
-        assert "another key" in refusal(old, 7, is_member=True)
+        assert "a different key" in refusal(old, 7, is_member=True)
         # A manager that has no leader may learn of it from one that it doesn't know.
         assert refusal(old, raft_id_of(OLD), is_member=False) == ""
         manager.authorizer.has_leader = lambda: True
-        assert "isn't known" in refusal(old, raft_id_of(OLD), is_member=False)
+        assert "is unknown" in refusal(old, raft_id_of(OLD), is_member=False)
         manager.authorizer.has_leader = lambda: False
         id_ = identity_id(Role.MANAGER, "m3")
         revocation = Revocation(id=id_, expires_ns=1 << 62, reason="demoted", key=OLD)

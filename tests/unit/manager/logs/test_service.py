@@ -356,7 +356,7 @@ def test_readers_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
     async def body(stage: Stage) -> None:
         reading = [stage.follow([]) for _ in range(2)]
         await stage.until("two", lambda: stage.readers[0]._readers.taken == 2)
-        with pytest.raises(Unavailable, match="all 2 readers of logs are in use"):
+        with pytest.raises(Unavailable, match="all 2 readers of logs are already in use"):
             await stage.read([])
         for each in reading:
             each.cancel()

@@ -76,7 +76,7 @@ def test_observers_take_no_places_of_programs(monkeypatch: pytest.MonkeyPatch) -
 
     async def body(stage: Stage) -> None:
         job = TaskJob(task="t1", action=TaskAction.USAGE)
-        with pytest.raises(CallError, match="all 0 observers of tasks are in use"):
+        with pytest.raises(CallError, match="all 0 observers of tasks are already in use"):
             await work(stage, M1, task_ops.OBSERVE, job)
         job = TaskJob(task="t1", action=TaskAction.READ, path="/")
         assert await work(stage, M1, task_ops.COPY, job)

@@ -67,7 +67,7 @@ def test_a_newer_peer_may_add_fields() -> None:
 
 
 def test_sizes_are_bounded() -> None:
-    with pytest.raises(codec.FrameInvalid, match="the limit is"):
+    with pytest.raises(codec.FrameInvalid, match="frame is too large"):
         codec.decode(bytes(codec.FRAME_LIMIT_BYTES + 1))
     entries = [{"term": 1, "command": b""}] * (codec.ENTRIES_LIMIT + 1)
     with pytest.raises(codec.FrameInvalid):
@@ -89,10 +89,10 @@ def test_sizes_are_bounded() -> None:
     ("frame", "why"),
     [
         (codec.Hello(codec.VERSION, "other", 7), "belongs to cluster 'other'"),
-        (codec.Hello(codec.VERSION, "c", 8), "raft id 8 is not expected"),
-        (codec.Hello(codec.VERSION, "c", 1), "raft id 1 is not expected"),
-        (codec.Hello(codec.VERSION + 1, "c", 7), "speaks version 3"),
-        (codec.Hello(1, "c", 7), "speaks version 1"),
+        (codec.Hello(codec.VERSION, "c", 8), "unexpected Raft ID 8"),
+        (codec.Hello(codec.VERSION, "c", 1), "unexpected Raft ID 1"),
+        (codec.Hello(codec.VERSION + 1, "c", 7), "protocol version 3"),
+        (codec.Hello(1, "c", 7), "protocol version 1"),
         (codec.Ping(), "expected a hello"),
         (codec.Refused("go away"), "go away"),
     ],

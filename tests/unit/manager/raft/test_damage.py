@@ -123,7 +123,7 @@ def test_a_segment_that_is_missing_is_refused_unless_the_snapshot_has_all_of_it(
         without = {path: data for path, data in files.items() if path != first}
         assert said(*await opened(SlowDisk(without))) == truth
         without = {path: data for path, data in files.items() if path != second}
-        with pytest.raises(SnapshotMissing, match="ends at entry 4, the journal begins at 7"):
+        with pytest.raises(SnapshotMissing, match="ends at entry 4, but the journal starts at 7"):
             await opened(SlowDisk(without))
 
     asyncio.run(body())

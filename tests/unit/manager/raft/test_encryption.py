@@ -175,7 +175,7 @@ def test_a_lock_needs_its_unlock_key_and_leaves_nothing_readable() -> None:
         locked = KeyStore(disk, random.Random())
         with pytest.raises(Locked, match=keys.lock):
             await locked.open()
-        with pytest.raises(WrongUnlockKey, match=r"off when the key was rotated"):
+        with pytest.raises(WrongUnlockKey, match=r"down when the key was rotated"):
             locked.unlock(OLD)
         with pytest.raises(Rejected, match="not an unlock key"):
             locked.unlock("SKEPKEY-1-x")
@@ -221,7 +221,7 @@ def test_damage_to_the_keys_is_not_taken_for_a_wrong_unlock_key() -> None:
             damaged = bytearray(data)
             damaged[place] ^= 0x20
             for changed in (bytes(damaged), data[:place]):
-                with pytest.raises(KeysDamaged, match=r"/data/raft/keys can't be used"):
+                with pytest.raises(KeysDamaged, match=r"cannot use /data/raft/keys"):
                     await keys_of(SlowDisk({**disk.files, PATH: changed}))
 
     asyncio.run(body())

@@ -246,7 +246,7 @@ def test_a_quiet_journal_is_sealed(
         synced = len(b"".join(records.synced(0)))
         damaged = bytearray(data)
         damaged[-synced - 1] ^= 1
-        with pytest.raises(JournalCorrupt, match=f"/data/{path} can't be used.*join it again"):
+        with pytest.raises(JournalCorrupt, match=f"cannot use journal /data/{path}.*join it again"):
             await Desk(SlowDisk({path: bytes(damaged)})).open()
 
     with_desk(test)
@@ -346,7 +346,7 @@ def test_a_failed_sync_is_fatal_and_never_repeated() -> None:
         desk.promise(2)
         desk.disk.gate.release()
         assert desk.writer is not None
-        with pytest.raises(DiskFailed, match=r"/data failed .*Input/output error"):
+        with pytest.raises(DiskFailed, match=r"disk error in /data .*Input/output error"):
             await desk.writer
         assert (desk.sent, desk.disk.syncs) == ([], 1)
 
@@ -359,7 +359,9 @@ def test_a_full_disk_ends_the_journal_and_says_what_to_do() -> None:
         desk.add(2, 1)
         desk.disk.gate.release()
         assert desk.writer is not None
-        with pytest.raises(DiskFailed, match=r"no space is left in /data .*: free some, and start"):
+        with pytest.raises(
+            DiskFailed, match=r"no space left in /data .*: free some space and restart"
+        ):
             await desk.writer
 
     with_desk(test)

@@ -52,9 +52,9 @@ def test_removed_members_are_remembered() -> None:
 
 
 def test_removals_that_are_refused() -> None:
-    with pytest.raises(Rejected, match="no manager of this cluster has the raft id 7"):
+    with pytest.raises(Rejected, match="manager with Raft ID 7 not found"):
         rules.without(members(1, 2), 7)
-    with pytest.raises(Rejected, match="the only manager that votes"):
+    with pytest.raises(Rejected, match="the only voting manager"):
         rules.without(members(1, learners=[2]), 1)
 
 
@@ -95,6 +95,6 @@ def test_remaining_members_must_be_able_to_commit(
 def test_managers_that_are_refused_for_good() -> None:
     three = Members((member(1), member(2, journal="old"), member(3, is_voter=False)))
     assert "was removed" in rules.why_refused(three, (9,), 9, "any")
-    assert "disk was replaced or emptied" in rules.why_refused(three, (), 2, "new")
+    assert "disk was replaced or wiped" in rules.why_refused(three, (), 2, "new")
     for raft_id, journal in ((1, "new"), (2, "old"), (2, ""), (3, "new"), (4, "new")):
         assert not rules.why_refused(three, (9,), raft_id, journal)

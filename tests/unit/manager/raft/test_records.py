@@ -128,7 +128,7 @@ def test_damage_before_the_last_batch_is_refused_and_in_it_cut(flip: int) -> Non
         damaged = bytearray(data)
         damaged[place] ^= flip
         if place < starts[-1]:
-            with pytest.raises(JournalCorrupt, match="damaged at byte"):
+            with pytest.raises(JournalCorrupt, match="corrupt at byte"):
                 read(bytes(damaged))
         else:
             replay, size = read(bytes(damaged))
@@ -180,7 +180,7 @@ def test_a_journal_inside_an_entry_is_only_data() -> None:
     ],
 )
 def test_records_that_make_no_sense_are_refused(story: Story) -> None:
-    with pytest.raises(JournalCorrupt, match="makes no sense"):
+    with pytest.raises(JournalCorrupt, match="invalid record"):
         read(written(story))
 
 
@@ -189,7 +189,7 @@ def test_records_that_make_no_sense_are_refused(story: Story) -> None:
     [
         (Opened(records.FORMAT, "other", 7), "belongs to node 7 of cluster 'other'"),
         (Opened(records.FORMAT, "c", 8), "belongs to node 8"),
-        (Opened(records.FORMAT + 1, "c", 7), "has format 4"),
+        (Opened(records.FORMAT + 1, "c", 7), "unsupported format 4"),
     ],
 )
 def test_another_nodes_journal_is_refused(opened: Opened, why: str) -> None:

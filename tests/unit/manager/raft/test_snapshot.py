@@ -50,7 +50,7 @@ def test_a_piece_is_sound_only_in_its_place() -> None:
     for middle in (other, one + one, b""):
         with pytest.raises(SnapshotCorrupt):
             decoded(head + middle + FILE[begin + len(one) :])
-    with pytest.raises(SnapshotCorrupt, match="follows its end"):
+    with pytest.raises(SnapshotCorrupt, match="unexpected trailing data"):
         decoded(FILE + b"x")
 
 

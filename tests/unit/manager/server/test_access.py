@@ -82,15 +82,27 @@ def test_each_kind_of_caller_gets_what_is_its_own(tmp_path: Path) -> None:
                 (forged, no_way_in, no_way_in),
                 (others.credentials(Role.MANAGER, "n1"), no_way_in, no_way_in),
                 (made.credentials(Role.ADMIN, "late", life_s=-5), no_way_in, no_way_in),
-                (w1, "GetCluster is for", "CreateService is for"),
-                (made.credentials(Role.WORKER, "w2"), "no worker w2", "no worker w2"),
+                (w1, "GetCluster is restricted to", "CreateService is restricted to"),
+                (made.credentials(Role.WORKER, "w2"), "worker w2 not found", "worker w2 not found"),
                 (made.credentials(Role.WORKER, "w9"), "it was removed", "it was removed"),
-                (Credentials(folder), "GetCluster is for", "CreateService is for"),
-                (made.credentials(Role.ADMIN, "eve"), "no admin eve", "no admin eve"),
-                (await stage.user("vera", UserRole.VIEWER), "done", "CreateService is for"),
+                (
+                    Credentials(folder),
+                    "GetCluster is restricted to",
+                    "CreateService is restricted to",
+                ),
+                (made.credentials(Role.ADMIN, "eve"), "admin eve not found", "admin eve not found"),
+                (
+                    await stage.user("vera", UserRole.VIEWER),
+                    "done",
+                    "CreateService is restricted to",
+                ),
                 (await stage.user("dora", UserRole.DEPLOYER), "done", "only admins may give it"),
                 (n2, "done", "done"),
-                (made.credentials(Role.MANAGER, "n3"), "no manager n3", "no manager n3"),
+                (
+                    made.credentials(Role.MANAGER, "n3"),
+                    "manager n3 not found",
+                    "manager n3 not found",
+                ),
                 (stage.admin, "done", "done"),
             ):
                 assert reads in await stage.said(who, GET, get)
@@ -165,7 +177,7 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
             assert await watch.receive() is not None
             remove = RemoveRequest(request_id="4", ref="vera")
             await stage.call(stage.admin, f"{PEOPLE}/RemoveUser", remove)
-            with pytest.raises(CallError, match="no viewer vera") as caught:
+            with pytest.raises(CallError, match="viewer vera not found") as caught:
                 await _to_its_end(watch)
             assert caught.value.code is Code.PERMISSION_DENIED
             await channel.close()
@@ -179,8 +191,8 @@ def test_users_come_are_renewed_rotated_and_go_and_the_log_has_it_all(tmp_path: 
                 "admin admin: RemoveUser vera from 127.0.0.1",
             ]
             assert refused == (
-                "viewer vera: GetCluster  from 127.0.0.1: "
-                "viewer vera has a newer certificate; import the newest file"
+                "viewer vera: GetCluster  from 127.0.0.1: viewer vera has a newer certificate; "
+                "import the latest file"
             )
 
     asyncio.run(test())
@@ -235,7 +247,7 @@ def test_a_removed_manager_s_files_open_no_link_of_raft(tmp_path: Path) -> None:
             assert "has expired" in late.why
             ghost = await greeted(made.credentials(Role.MANAGER, "ghost"))
             assert isinstance(ghost, Refused)
-            assert "isn't known" in ghost.why
+            assert "is unknown" in ghost.why
             n7 = await stage.record(made.credentials(Role.MANAGER, "n7"))
             assert not isinstance(await greeted(n7), Refused)
 
@@ -274,9 +286,9 @@ def test_managers_forward_calls_on_raft_s_port_with_the_rights_of_their_callers(
             assert await answered(n7, stage.admin) == ["", ""]
             seen, refused = await answered(n7, vera)
             assert seen == ""
-            assert "is for admins and deployers, and not for viewer vera" in refused
+            assert "viewer vera: CreateService is restricted to admins and deployers" in refused
             ghost = made.credentials(Role.MANAGER, "ghost")
-            with pytest.raises(CallError, match="no manager ghost"):
+            with pytest.raises(CallError, match="manager ghost not found"):
                 await answered(ghost, stage.admin)
             expired = await stage.record(made.credentials(Role.MANAGER, "n8", life_s=-5))
             with pytest.raises(CallError, match="has expired"):

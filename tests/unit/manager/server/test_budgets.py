@@ -102,15 +102,15 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
     async def test(stage: Stage) -> None:
         dora = await stage.user("dora", UserRole.DEPLOYER, "dora*")
         long = GetRequest(ref="x" * budgets.SMALL.size_bytes)
-        assert "and the limit is 131072" in await stage.said(dora, f"{CONTROL}GetNode", long)
+        assert "limit: 131072" in await stage.said(dora, f"{CONTROL}GetNode", long)
         assert "NOT_FOUND" in await stage.said(stage.admin, f"{CONTROL}GetNode", long)
         many = replace(deployment("1"), spec=StackSpec(name="dora", omitted=("",) * 200_000))
         assert "150000 values" in await stage.said(dora, f"{CONTROL}DeployStack", many)
-        with pytest.raises(CallError, match="the Watch request has"):
+        with pytest.raises(CallError, match="the Watch request is too large"):
             await answer(stage, dora, f"{CONTROL}Watch", WatchRequest(kinds=(long.ref,)))
         async with foreign.channel(stage, dora) as channel:
             for request, problem in (
-                (long, "the GetNode request has"),
+                (long, "the GetNode request is too large"),
                 (GetRequest(ref="x" * FOREIGN_LIMIT_BYTES), "the limit for protobuf and JSON"),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=problem):
@@ -132,7 +132,7 @@ def test_each_message_of_a_reflection_stream_is_checked(tmp_path: Path) -> None:
             await stream.write(ServerReflectionRequest(list_services="*"))
             assert (await stream.read()).list_services_response.service
             await stream.write(ServerReflectionRequest(host="x" * budgets.SMALL.size_bytes))
-            with pytest.raises(grpc.aio.AioRpcError, match="and the limit is 131072"):
+            with pytest.raises(grpc.aio.AioRpcError, match="limit: 131072"):
                 await stream.read()
 
     foreign.run(tmp_path, test)

@@ -89,7 +89,9 @@ def test_rights_come_first_and_refusals_are_logged_with_their_subject(tmp_path: 
         vera = await stage.user("vera", UserRole.VIEWER)
         async with channel(stage, vera) as viewer:
             for data in (protobuf_convert.encode(created("web")), without_task("db")):
-                with pytest.raises(grpc.aio.AioRpcError, match="is for admins and deployers"):
+                with pytest.raises(
+                    grpc.aio.AioRpcError, match="is restricted to admins and deployers"
+                ):
                     await viewer.unary_unary(f"/{CREATE}")(data, timeout=DEADLINE_S)
         async with channel(stage, stage.admin) as admin:
             while True:
@@ -142,7 +144,7 @@ def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
         failures = [found[id_].failure for id_ in (3, 4)]
         assert [(each.code, each.message) for each in failures if each] == [
             ("INVALID_ARGUMENT", "spec.task: required, but absent"),
-            ("UNIMPLEMENTED", "there is no call 'Nothing'"),
+            ("UNIMPLEMENTED", "unknown method 'Nothing'"),
         ]
 
     run(tmp_path, test)

@@ -82,7 +82,7 @@ def test_only_a_new_manager_can_be_bootstrapped(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     try:
         asyncio.run(bootstrap(disk, random.Random(), 40, pieces(old())))
-        with pytest.raises(Rejected, match=f"{tmp_path} holds a database already"):
+        with pytest.raises(Rejected, match=f"{tmp_path} already contains a database"):
             asyncio.run(bootstrap(disk, random.Random(), 41, pieces(old())))
     finally:
         disk.close()

@@ -351,7 +351,7 @@ def test_a_change_too_big_for_any_command_is_refused_and_the_rest_is_split() -> 
 
             return fn
 
-        with pytest.raises(Rejected, match="too big"):
+        with pytest.raises(Rejected, match="too large"):
             await store.update(many(0, COMMAND_CHANGES_LIMIT + 1))
         parts = [many(start, 400) for start in range(0, 2000, 400)]
         assert await all_of(env, store, *parts) == [400] * 5
@@ -369,7 +369,7 @@ def test_no_command_has_more_bytes_than_raft_takes() -> None:
         for start in range(0, 1000, 500):
             await all_of(env, store, *small[start : start + 500])
         assert max(len(command) for command in raft.commands) <= 1536 * 1024
-        with pytest.raises(Rejected, match="too big"):
+        with pytest.raises(Rejected, match="too large"):
             await store.update(add(node("huge", message="x" * COMMAND_BYTES_LIMIT)))
 
     with_store(body)

@@ -125,8 +125,8 @@ BACKWARD = [
         task(desired=DesiredState.RUNNING),
         "desired=shutdown->running",
     ),
-    (task(node_id=NodeId("n1")), task(node_id=NodeId("n2")), "a task never moves"),
-    (task(node_id=NodeId("n1")), task(), "a task never moves"),
+    (task(node_id=NodeId("n1")), task(node_id=NodeId("n2")), "cannot move to another node"),
+    (task(node_id=NodeId("n1")), task(), "cannot move to another node"),
 ]
 
 
@@ -150,7 +150,7 @@ def test_a_task_that_moves_backward_is_reported_in_full(old: Task, new: Task, st
 
 def test_creating_what_exists_and_changing_what_does_not_are_programming_errors() -> None:
     tx = Transaction(Database().tables, 1)
-    with pytest.raises(AssertionError, match="node=n1 is gone"):
+    with pytest.raises(AssertionError, match="node=n1 does not exist"):
         tx.update(node())
     tx.create(node())
     with pytest.raises(AssertionError, match="node=n1 exists"):

@@ -124,7 +124,7 @@ def test_a_link_logs_in_once_as_its_user_who_is_refused_what_exceeds_the_role(
         scaled = {"ref": "web", "replicas": 7, "is_confirmed": True}
         status, why = await browser.post("/do/scale", scaled)
         assert status == 403
-        assert "and not for viewer vera" in why
+        assert "permission denied for viewer vera" in why
         protocols = (SUBPROTOCOL, browser.key)
         with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
             await browser.http.ws_connect(
