@@ -1,1 +1,1 @@
-"""Engines, which run tasks on a node, and their common interface."""
+"""Engines that run tasks on a node, and the interface they implement."""

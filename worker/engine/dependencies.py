@@ -1,7 +1,7 @@
-"""Configs, secrets and registry logins that this worker's tasks depend on.
+"""Configs, secrets and registry credentials used by this worker's tasks.
 
-The leader sends them, and they are kept in memory only. The agent updates them before it calls an
-engine that needs them.
+They are sent by the leader and held only in memory. The agent updates them before calling an engine
+that needs them.
 """
 
 from __future__ import annotations
@@ -15,15 +15,18 @@ from skep.domain.messages.session import (
 
 
 class Dependencies:
-    """`files` are by the ids of their configs and secrets, `logins` by their names ("docker.io",
-    "shop*@registry.example.com:5000")."""
+    """In-memory store of task dependencies.
+
+    `files` is keyed by config or secret ID. `logins` is keyed by credential name, such as
+    "docker.io" or "shop*@registry.example.com:5000".
+    """
 
     def __init__(self) -> None:
         self.files: dict[str, FileDependency] = {}
         self.logins: dict[str, RegistryLogin] = {}
 
     def update(self, change: AssignmentSet) -> None:
-        """Apply a set. A complete one replaces everything."""
+        """Apply an assignment set. A complete set replaces all current contents."""
         if change.kind is AssignmentKind.COMPLETE:
             self.clear()
         for id_ in change.files_removed:
@@ -33,5 +36,5 @@ class Dependencies:
             self.logins = {login.server: login for login in change.logins}
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all files and credentials."""
         self.files, self.logins = {}, {}

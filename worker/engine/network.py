@@ -1,7 +1,8 @@
-"""Connects tasks to networks, by calls to the node's netproxy.
+"""Attaches tasks to networks by calling the node's netproxy.
 
-In the relay plane a task without networks needs no netproxy to start. In the kernel plane every
-task has a network namespace of its own."""
+On the relay data plane, a task without networks can start without a netproxy. On the kernel data
+plane, every task has a separate network namespace.
+"""
 
 from __future__ import annotations
 
@@ -37,22 +38,25 @@ log = logging.getLogger(__name__)
 
 KERNEL = "kernel"
 _METHOD = "skep.v1.Attach/"
-# Attaching takes milliseconds. A netproxy that needs longer is in trouble, and is called again.
+# Attaching normally takes milliseconds. A slower netproxy is unhealthy, and the call is retried.
 CALL_DEADLINE_S = 5.0
-# A task's end is not delayed for longer. What remains attached is detached later.
+# Maximum delay to a task's exit. Anything still attached is detached later.
 DETACH_DEADLINE_S = 2.0
 HOLD_RETRY_S = 5.0
-# A running task whose netproxy has forgotten it finds no names meanwhile.
+# Keep this short: a running task cannot resolve names until it is reattached.
 ATTACH_RETRY_S = 0.5
-# Each check takes some milliseconds of work.
+# Each check costs a few milliseconds of work.
 BUSY_PERIOD_S = 0.2
-# A restarted netproxy is mostly back within this.
+# A restarting netproxy is usually back within this time.
 UNANSWERED_S = 2.0
 
 
 class TaskNetwork:
-    """The netproxy at `address` ("unix:/path", or "" for none), with its data plane. All tasks are
-    known once each of the `engines` has reported its own by `take_over`."""
+    """A client that attaches tasks to networks through the node's netproxy.
+
+    `address` is the netproxy's socket ("unix:/path"), or "" if there is no netproxy. The set of
+    live tasks is complete once each of the `engines` has called `take_over`.
+    """
 
     def __init__(
         self,
@@ -71,7 +75,7 @@ class TaskNetwork:
         self._must_hold = False
         self._change = asyncio.Lock()
         self.assignment_of: Callable[[TaskId], Assignment | None] = lambda _: None
-        """The assignment of a running task, by which it is attached again."""
+        """Returns a running task's assignment, which is needed to reattach it."""
 
     @property
     def plane(self) -> str:
@@ -79,12 +83,15 @@ class TaskNetwork:
         return self._plane
 
     async def attach(self, assignment: Assignment) -> AttachResponse:
-        """Connect a task; the response is empty if it needs nothing. Raises Retryable if there is
-        no netproxy at the moment, or it doesn't know a network or a service yet."""
+        """Attach a task to its networks. The response is empty if the task needs no networking.
+
+        Raises:
+            Retryable: The netproxy is unavailable, or does not know a network or service yet.
+        """
         task, run = assignment.task, assignment.spec.task.run
         names = wanted_vips(run)
-        is_apart = self._plane == KERNEL and run.container.network_mode != "host"
-        if not (task.attachments or names or is_apart):
+        needs_namespace = self._plane == KERNEL and run.container.network_mode != "host"
+        if not (task.attachments or names or needs_namespace):
             return AttachResponse()
         request = AttachRequest(
             task_id=task.id,
@@ -104,8 +111,10 @@ class TaskNetwork:
         return codec.decode(AttachResponse, data)
 
     async def check_ports(self, spec: ServiceSpec) -> None:
-        """Raises Retryable while the ingress router must not start, because other programs of the
-        node have its ports, or had them before."""
+        """Raise Retryable if the ingress router cannot start because its ports are unavailable.
+
+        A port is unavailable if another process on the node is using it or has used it before.
+        """
         if not (self._address and is_router(spec)):
             return
         request = RouterPortsRequest(ports=ports_of(spec))
@@ -113,14 +122,16 @@ class TaskNetwork:
             data = await self._call("RouterPorts", codec.encode(request), CALL_DEADLINE_S)
         except CallError as error:
             if error.code is Code.UNIMPLEMENTED:
-                return  # It is of an earlier release.
+                return  # The netproxy is from an earlier release.
             raise Retryable(f"netproxy: {error.message}") from error
         if problem := codec.decode(RouterPortsResponse, data).problem:
             raise Retryable(problem)
 
     async def detach(self, task_id: TaskId) -> None:
-        """Undo `attach`, if there was one. If the netproxy doesn't answer in time, it gets the list
-        of live tasks later."""
+        """Detach a task from its networks, if it is attached.
+
+        If the netproxy does not respond in time, it is sent the list of live tasks later.
+        """
         if not self._unknown_engines and task_id not in self._live:
             return
         self._live.discard(task_id)
@@ -134,23 +145,28 @@ class TaskNetwork:
             self._begin_hold()
 
     async def answered(self, task: Task) -> None:
-        """Wait until no connection to a task has a request under way. A netproxy that doesn't
-        answer is given up after `UNANSWERED_S`. Raises Retryable if there is none."""
+        """Wait until no connection to a task has a request in flight.
+
+        Gives up if the netproxy does not respond for `UNRESPONSIVE_TIMEOUT_S`. Raises Retryable if
+        the node has no netproxy.
+        """
         request = codec.encode(BusyRequest(task_id=task.id, address=task.address))
-        answered_at = self._env.now()
-        while self._env.now() - answered_at < UNANSWERED_S:
+        last_response_at = self._env.now()
+        while self._env.now() - last_response_at < UNANSWERED_S:
             try:
                 data = await self._call("Busy", request, UNANSWERED_S)
                 if not codec.decode(BusyResponse, data).is_busy:
                     return
-                answered_at = self._env.now()
+                last_response_at = self._env.now()
             except CallError as error:
                 log.info("task=%s connections=unknown why=%r", task.id, error.message)
             await self._env.clock.sleep(BUSY_PERIOD_S)
 
     async def traffic(self) -> tuple[TrafficCount, ...]:
-        """The counts of connections and requests to services; none if there is no netproxy, or one
-        of an earlier release."""
+        """Return connection and request counts for services.
+
+        The result is empty if there is no netproxy, or if it is from an earlier release.
+        """
         if not self._address:
             return ()
         try:
@@ -161,19 +177,21 @@ class TaskNetwork:
         return codec.decode(TrafficResponse, data).counts
 
     def take_over(self, live: Iterable[TaskId], engine: str = PROCESS) -> None:
-        """Report an engine's live tasks after a start. Once all engines have done so, everything
-        else is detached."""
+        """Report an engine's live tasks after the agent starts.
+
+        Once all engines have reported, all other tasks are detached.
+        """
         self._live.update(live)
         self._unknown_engines.discard(engine)
         self._begin_hold()
 
     def check(self) -> None:
-        """Ask a netproxy that has started again whether it lacks any task."""
+        """Resynchronize with a restarted netproxy, reattaching any tasks that it has lost."""
         self._begin_hold()
 
     def _begin_hold(self) -> None:
-        """Send the list of live tasks, which detaches all others. It must be complete."""
-        # Set this even while a list is being sent, since that one may be outdated.
+        """Send the complete list of live tasks to the netproxy, which detaches all other tasks."""
+        # Set this even while a list is being sent, because that list may be stale.
         self._must_hold = True
         is_holding = self._holding is not None and not self._holding.done()
         if self._address and not (self._unknown_engines or is_holding):
@@ -188,7 +206,7 @@ class TaskNetwork:
 
     async def _hold(self) -> None:
         while self._must_hold:
-            # A task that is attached meanwhile would be missing in the list, and be detached.
+            # A task attached concurrently would be missing from the list and would be detached.
             async with self._change:
                 self._must_hold = False
                 try:
@@ -200,7 +218,7 @@ class TaskNetwork:
                     unknown = ()
                     log.info("live tasks=unsent why=%r", error.message)
             if unknown:
-                # The next list says that they are attached, or need no network.
+                # The next list confirms that these tasks are attached or need no network.
                 self._must_hold = True
                 while not await self._attach_again(unknown):
                     await self._env.clock.sleep(ATTACH_RETRY_S)
@@ -208,7 +226,7 @@ class TaskNetwork:
                 await self._env.clock.sleep(HOLD_RETRY_S)
 
     async def _attach_again(self, task_ids: Iterable[TaskId]) -> bool:
-        """Attach running tasks that their netproxy has forgotten; whether all are now."""
+        """Reattach running tasks that the netproxy has lost, and return whether all succeeded."""
         is_done = True
         for task_id in task_ids:
             assignment = self.assignment_of(task_id)
@@ -216,7 +234,7 @@ class TaskNetwork:
                 continue
             try:
                 if assignment is None:
-                    raise Retryable("its assignment has not arrived yet")
+                    raise Retryable("the task's assignment has not been received yet")
                 await self.attach(assignment)
                 log.info("task=%s attached=again", task_id)
             except Retryable as error:
@@ -226,7 +244,7 @@ class TaskNetwork:
 
     async def _call(self, method: str, request: bytes, deadline_s: float) -> bytes:
         if not self._address:
-            raise Retryable("this task is on networks, but the node has no netproxy")
+            raise Retryable("cannot attach task to its networks: this node has no netproxy")
         if self._channel is None:
             self._channel = self._env.transport.channel(self._address)
         return await self._channel.call(_METHOD + method, request, deadline_s=deadline_s)

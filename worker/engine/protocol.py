@@ -1,7 +1,7 @@
 """The interface between the agent and its engines.
 
-Every call names a task by its id and is idempotent, since a restarted agent repeats it. An engine
-saves on disk what it needs for tasks that it started before a restart.
+Calls identify a task by ID and are idempotent, because a restarted agent repeats them. An engine
+persists whatever it needs to manage its tasks across a restart.
 """
 
 from __future__ import annotations
@@ -21,19 +21,21 @@ from skep.domain.spec.stopping import StopPolicy
 from skep.errors import Rejected
 
 FULL_BYTES = 8 << 20
-"""A disk with less free space counts as full. It is enough for the state files of the agent and the
-netproxy in a large cluster, or for a container."""
+"""A disk with less free space than this is considered full.
+
+This is enough for the agent's and netproxy's state files in a large cluster, or for a container.
+"""
 
 Report = Callable[[str], None]
-"""Reports a call's progress to users. Never waits; the newest report counts."""
+"""A callback that reports progress to users. It never blocks, and the latest report wins."""
 
 
 def ignore_report(_progress: str) -> None:
-    """A `Report` without effect."""
+    """Discard a progress report."""
 
 
 class NodeFacts(Struct, frozen=True, kw_only=True):
-    """The properties of a task's node that templates may name."""
+    """The properties of a node that task templates can refer to."""
 
     node_id: str
     hostname: str
@@ -47,38 +49,42 @@ class Prepared(Struct, frozen=True, kw_only=True):
     """The result of preparing a task."""
 
     volumes: Pairs = ()
-    """The container's anonymous volumes, as (target, name)."""
+    """The container's anonymous volumes, as (target, name) pairs."""
 
 
 class Started(Struct, frozen=True, kw_only=True):
-    """The process of a started task. `health` replaces the spec's health check where an image has
-    one. `container_id` is the engine's; empty for a task without a container."""
+    """Information about a started task."""
 
     pid: int
     started_ns: int
     health: HealthCheck | None = None
+    """If set, overrides the spec's health check with one that accounts for the image's."""
     container_id: bytes = b""
+    """Container ID as raw bytes, or empty for a task without a container."""
 
 
 class Exit(Struct, frozen=True, kw_only=True):
-    """The end of a task. `exit_code` is 128 + signal for a signal; `reason` is for users. One that
-    `is_interrupted` was stopped, but not by Skep: it isn't complete, whatever its exit code."""
+    """The exit status of a task."""
 
     exit_code: int
+    """Exit code, or 128 plus the signal number if the task was killed by a signal."""
     ended_ns: int
     reason: str = ""
+    """User-facing explanation of the exit."""
     is_interrupted: bool = False
+    """Whether something other than Skep stopped the task. If so, it did not complete, regardless of
+    its exit code.
+    """
 
 
 class Healthy(Struct, frozen=True, kw_only=True):
-    """A successful health test that has found a file of the node that the task writes to, though it
-    is in none of its volumes."""
+    """A passing health check that also found the task writing to a file outside its volumes."""
 
     written_file: str
 
 
 class ExistingState(enum.Enum):
-    """How far a task has come in its engine."""
+    """The lifecycle state of a task in its engine."""
 
     PREPARED = "prepared"
     RUNNING = "running"
@@ -86,100 +92,119 @@ class ExistingState(enum.Enum):
 
 
 class ExistingTask(Struct, frozen=True, kw_only=True):
-    """A task that `engine` has, for adoption by a restarted agent. `name` is its service and slot,
-    "web.1". With a `problem` it can't go on, and has to be stopped and replaced."""
+    """A task that already exists in an engine, for adoption by a restarted agent."""
 
     task_id: TaskId
     engine: str
     name: str = ""
+    """Service name and slot, such as "web.1"."""
     started: Started | None = None
     exit: Exit | None = None
     problem: str = ""
+    """If set, why the task cannot keep running and must be stopped and replaced."""
     volumes: Pairs = ()
-    """As in `Prepared`."""
+    """The container's anonymous volumes, as (target, name) pairs."""
 
     @property
     def state(self) -> ExistingState:
-        """How far the task has come."""
+        """The task's lifecycle state."""
         if self.exit is not None:
             return ExistingState.ENDED
         return ExistingState.PREPARED if self.started is None else ExistingState.RUNNING
 
 
 class LogQuery(Struct, frozen=True, kw_only=True):
-    """The part of a task's output to read: the newest `tail` lines, if not older than `since_ns`;
-    or everything after the `position` of an earlier reader."""
+    """Selects which of a task's logs to read."""
 
     tail: int | None = None
+    """Read only this many of the most recent lines."""
     since_ns: int | None = None
+    """Skip lines older than this wall time."""
     position: str = ""
+    """Resume after an earlier reader's position. Overrides `tail` and `since_ns`."""
     is_follow: bool = False
 
 
 class LogChunk(Struct, frozen=True, kw_only=True):
-    """Some lines, and the position after them. `lost_bytes` before them were dropped unread;
-    `is_end` says that no more will follow."""
+    """A batch of log lines."""
 
     lines: tuple[LogLine, ...] = ()
     position: str = ""
+    """The reader's position after these lines."""
     lost_bytes: int = 0
+    """Number of bytes before these lines that were dropped before they could be read."""
     is_end: bool = False
+    """Whether the end of the logs has been reached."""
 
 
 class LogReader(Protocol):
-    """A reader of one task's output. Lines are ordered by time, as far as it is known."""
+    """A reader of one task's logs. Lines are ordered by timestamp on a best-effort basis."""
 
     @property
     def position(self) -> str:
-        """The position after the last line, or before the first one."""
+        """The position after the last line read, or before the first line if none was read."""
 
     async def read(self) -> LogChunk:
-        """The next lines, up to some dozen kilobytes; none if there are no more yet."""
+        """Return up to a few dozen kilobytes of lines. The chunk is empty if none are available."""
 
     async def more(self) -> None:
-        """Wait until there may be more lines. Safe to cancel and call again."""
+        """Wait until more lines may be available. Safe to cancel and call again."""
 
     def close(self) -> None:
-        """Stop reading; idempotent."""
+        """Close the reader. Idempotent."""
 
 
 class ImageResolver(Protocol):
-    """Looks up images in their registries."""
+    """Resolves image names to digests using their registries."""
 
     async def resolve(self, image: str, login: RegistryLogin | None) -> str:
-        """The digest, "sha256:...", of an image's name, within a few seconds. Raises Rejected or
-        Retryable with the reason why there is none."""
+        """Return an image's digest ("sha256:...") within a few seconds.
+
+        Raises Rejected or Retryable if the image cannot be resolved.
+        """
 
 
 class Offer(NamedTuple):
-    """Where the engine gets an image from this node's agent: "127.0.0.1:40123", a login that is for
-    this alone, and the image's name there, if that differs from its usual one."""
+    """A location from which the engine can pull an image served by this node's agent."""
 
     server: str
+    """Address of the agent's registry endpoint, such as "127.0.0.1:40123"."""
     login: RegistryLogin
+    """Credentials that are valid only for this purpose."""
     repository: str = ""
+    """The image's repository on that server, if it differs from its usual name."""
 
 
 class NodeOffers(Protocol):
-    """Images that the engine gets from this node's agent: the cluster's own ones, and those of
-    registries that nodes give each other."""
+    """The images that this node's agent serves to the engine.
+
+    These are images from the built-in registry, and external images that nodes share with each
+    other.
+    """
 
     async def offer(self, repository: str, digest: str) -> Offer:
-        """Have one of the cluster's own images ready under this name, such as "shop/web". Raises
-        Rejected if the cluster doesn't have it, and Retryable."""
+        """Make an image from the built-in registry available under a name such as "shop/web".
+
+        Raises:
+            Rejected: The cluster does not have the image.
+            Retryable: The image is temporarily unavailable.
+        """
 
     async def share(self, name: ImageName, login: RegistryLogin | None) -> Offer | None:
-        """Have an image of a registry ready, whose name has a digest. None if the engine should ask
-        the registry itself, as when there is no other node."""
+        """Make an external image available, given a name with a digest.
+
+        Return None if the engine should pull from the registry itself, such as when there are no
+        peers.
+        """
 
     async def digest(self, name: ImageName, login: RegistryLogin | None) -> str:
-        """The digest that a registry has for a tag; "" if the agent can't find that out."""
+        """Return the registry's digest for a tag, or "" if the agent cannot resolve it."""
 
     async def is_public(self, name: ImageName, login: RegistryLogin | None) -> bool:
-        """Whether its registry gives anyone an image that was pulled with `login`."""
+        """Return whether an image that was pulled with `login` can also be pulled anonymously."""
 
     def use(self, name: ImageName, login: RegistryLogin | None) -> None:
-        """Note that a task uses such an image, which the engine has already."""
+        """Record that a task uses an external image that the engine already has."""
 
     async def expendable(
         self, images: Mapping[str, Collection[str]], *, include_needed: bool
@@ -203,24 +228,33 @@ class LogsReclaimed(Rejected):
     """A finished task's logs were removed under disk pressure."""
 
     def __init__(self) -> None:
-        super().__init__("its logs were removed to free disk space")
+        super().__init__("logs were removed to free disk space")
 
 
 class TaskLeftovers(Protocol):
-    """The disk space that an engine's tasks no longer need."""
+    """Reclaims disk space that an engine's tasks no longer need."""
 
     @property
     def data_paths(self) -> tuple[str, ...]:
-        """The directories in which the engine stores tasks; () while they are unknown."""
+        """The directories in which the engine stores tasks, or () if they are not known yet."""
 
     async def reclaim(
         self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
     ) -> bool:
-        """Remove the container, logs and `scratch_volumes` (by name) of a finished task if together
-        they use at least `min_bytes`. All other volumes stay.
+        """Remove a finished task's container, logs and scratch volumes.
 
-        The engine still reports the task and its exit until `Engine.remove`. Returns whether
-        anything was removed. Raises Retryable, Rejected or OSError if the removal fails.
+        The engine keeps reporting the task and its exit status until `Engine.remove` is called.
+
+        Args:
+            task_id: The task to reclaim.
+            min_bytes: Do nothing unless at least this much space would be freed.
+            scratch_volumes: Names of the volumes to remove. All other volumes are preserved.
+
+        Returns:
+            Whether anything was removed.
+
+        Raises:
+            Retryable, Rejected, OSError: The removal failed.
         """
 
     def remove_rotated_logs(self) -> AsyncGenerator[None]:
@@ -228,96 +262,130 @@ class TaskLeftovers(Protocol):
 
 
 class ImageLeftovers(Protocol):
-    """Images that Skep has stored on this node."""
+    """Reclaims the disk space of images that Skep has stored on this node."""
 
     @property
     def data_paths(self) -> tuple[str, ...]:
-        """The directories that hold the images; () while they are unknown."""
+        """The directories that hold the images, or () if they are not known yet."""
 
     def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
         """Remove unused images that `NodeOffers.expendable` selects, yielding after each removal.
-        Raises Retryable or OSError."""
+
+        Raises Retryable or OSError on failure.
+        """
 
 
 class HookRun(Struct, frozen=True, kw_only=True):
-    """The turn of one hook in a task. `name` is its own in the task, such as
-    "post_start.1"; `is_before` says that it runs before the task's program, and not beside it."""
+    """A request to run one hook in a task."""
 
     name: str
+    """Unique name of the hook within the task, such as "post_start.1"."""
     hook: Hook
     is_before: bool = False
+    """Whether the hook runs before the task's main process rather than alongside it."""
     is_confined: bool = False
-    """Whether it must not run in a task with an engine volume that only admins may use, or in a
-    process that could pass descriptors to a container."""
+    """Whether the hook is subject to deployer restrictions.
+
+    If so, it must not run in a task that has an admin-only engine volume, or in a process that
+    could pass descriptors to a container.
+    """
 
 
 class Execution(Protocol):
-    """A program that runs inside a task, beside its own."""
+    """A command running inside a task, alongside its main process."""
 
     async def send(self, data: bytes) -> None:
-        """Send input, waiting for a slow program. No effect once it has ended."""
+        """Write to the command's input, waiting if it is slow. Do nothing if it has exited."""
 
     async def end_input(self) -> None:
-        """End the input."""
+        """Close the command's input."""
 
     async def resize(self, size: TerminalSize) -> None:
         """Resize the terminal, if there is one."""
 
     async def receive(self) -> ExecOutput:
-        """Some output; the last part has the exit code."""
+        """Return the next chunk of output. The last chunk carries the exit code."""
 
     async def close(self) -> None:
-        """Kill the program if it still runs; idempotent."""
+        """Kill the command if it is still running. Idempotent."""
 
 
 class Engine(Protocol):
-    """Runs tasks. Raises Rejected for what can never work here, Retryable for what may later."""
+    """Runs tasks on a node.
+
+    Methods raise Rejected for permanent failures on this node, and Retryable for temporary
+    failures.
+    """
 
     @property
     def name(self) -> str:
-        """The engine's name in specs: "process", "docker"."""
+        """The engine's name in service specs, such as "process" or "docker"."""
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
     ) -> Prepared | None:
-        """Get a task ready to start: checks, folders, expanded templates, images. `report` is
-        called with the progress of what takes long."""
+        """Prepare a task: validate it, expand templates, create directories and pull images.
+
+        `report` receives progress messages for slow steps.
+        """
 
     async def start(self, task_id: TaskId) -> Started:
-        """Start a prepared task, unless it is running."""
+        """Start a prepared task if it is not already running."""
 
     async def wait(self, task_id: TaskId) -> Exit:
-        """Wait for a task's end. Safe to cancel and call again."""
+        """Wait for a task to exit. Safe to cancel and call again."""
 
     async def stop(self, task_id: TaskId, policy: StopPolicy | None = None) -> None:
-        """Send a task its stop signal, and kill it after its grace period. Returns once it has no
-        processes and no networks; `wait` then returns as well. Unknown, unstarted and ended tasks
-        are ignored. Without a policy, the one that the task was prepared with applies. A new policy
-        replaces that of a stop under way; the grace period counts from the first signal."""
+        """Send a task its stop signal, and kill it when the grace period expires.
+
+        Returns once the task has no processes and is detached from its networks, at which point
+        `wait` also returns. Unknown, unstarted and exited tasks are ignored.
+
+        `policy` defaults to the policy that the task was prepared with. A new policy replaces that
+        of a stop in progress, and the grace period is measured from the first signal.
+        """
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
-        """Remove everything of an ended or unstarted task. Its anonymous volumes stay if they
-        are among the `retained_volumes`, or were retained when it was prepared."""
+        """Remove all resources of an exited or unstarted task.
+
+        Anonymous volumes are preserved if they are in `retained_volumes`, or were already retained
+        when the task was prepared.
+        """
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
-        """Run the health test once, within its timeout: None or Healthy, else its output."""
+        """Run the health check once. Return None or `Healthy` if it passes in time, else its
+        output.
+        """
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
-        """Run a hook to its end, once. Returns "" if it ended with 0, else why it failed, with its
-        last output. It goes on if this is cancelled or the agent ends, and calling it again waits
-        for its end, or returns how it ended before. `stop` and the next hook kill it. Raises
-        Retryable if the task's program has ended."""
+        """Run a hook to completion, at most once.
+
+        The hook keeps running if this call is canceled or the agent exits. Calling again waits for
+        it or returns its earlier result. It is killed by `stop` and by the next hook.
+
+        Returns:
+            "" if the hook exited with code 0, otherwise the failure reason and its last output.
+
+        Raises:
+            Retryable: The task's main process has exited.
+        """
 
     async def existing(self) -> Sequence[ExistingTask]:
-        """All tasks that the engine has."""
+        """Return all tasks that exist in the engine."""
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
-        """A reader of a task's output. Lines of more than 64 KiB come in pieces; a last line
-        without a newline comes when nothing can follow it. Raises Rejected for an unknown task."""
+        """Open a reader for a task's logs. Raises Rejected if the task is unknown.
+
+        Lines longer than 64 KiB are split. A final line without a newline is returned once no more
+        output can follow.
+        """
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> Execution:
-        """Run a program inside a running task. Raises Rejected for a task that isn't running here,
-        and for a program that can't be started."""
+        """Run a command inside a running task.
+
+        Raises:
+            Rejected: The task is not running on this node, or the command cannot be started.
+        """
 
     async def close(self) -> None:
-        """Close the engine; running tasks keep running."""
+        """Close the engine. Running tasks are not affected."""

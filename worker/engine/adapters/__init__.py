@@ -1,1 +1,1 @@
-"""Code that both engines use: threads, background work, and stopping tasks."""
+"""Adapters shared by both engines: threads, background work, and task shutdown."""

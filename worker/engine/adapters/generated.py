@@ -1,4 +1,4 @@
-"""Work whose output comes from a generator, in the form of a program in a task."""
+"""Adapts an async generator to the `Execution` interface."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from skep.domain.messages.execution import ExecOutput, TerminalSize
 
-# Pieces of input that wait for the work.
+# Maximum number of queued input chunks.
 INPUT_LIMIT = 8
 
 Outputs = AsyncGenerator[ExecOutput, None]
 
 
 class Generated:
-    """See `skep.worker.engine.protocol.Execution`. `generate` gets the input, and its last output
-    has an exit code."""
+    """An `Execution` backed by an async generator.
+
+    `generate` receives the input stream. The last output it yields must carry an exit code.
+    """
 
     def __init__(self, generate: Callable[[AsyncIterator[bytes]], Outputs]) -> None:
         self._input: asyncio.Queue[bytes | None] = asyncio.Queue(INPUT_LIMIT)
@@ -37,7 +39,7 @@ class Generated:
         await self._put(None)
 
     async def resize(self, size: TerminalSize) -> None:
-        """No effect: there is no terminal."""
+        """Do nothing, because there is no terminal."""
 
     async def receive(self) -> ExecOutput:
         try:
@@ -47,7 +49,7 @@ class Generated:
             self._is_over = True
             raise
         finally:
-            # A sender with more input must not wait for work that has ended.
+            # Unblock any sender that is still waiting to queue input.
             while self._is_over and not self._input.empty():
                 self._input.get_nowait()
         return output

@@ -1,7 +1,7 @@
-"""Reads the small files of /proc and of control groups.
+"""Fast reads of small procfs and cgroup files.
 
-An agent reads some for each task every few seconds. A file object takes three times as long as
-these system calls.
+The agent reads several of these per task every few seconds. Using a file object takes three times
+as long as making the system calls directly.
 """
 
 from __future__ import annotations
@@ -13,28 +13,30 @@ from collections.abc import Callable
 _READ_BYTES = 16 * 1024
 
 Read = Callable[[str], str | None]
-"""As `read`."""
+"""A function with the same contract as `read`."""
 
 
 def read(path: str) -> str | None:
-    """The content of a file; None if it can't be read, as after the end of its process."""
+    """Return a file's contents, or None if it is unreadable (for example, the process exited)."""
     try:
-        file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            # Files with many lines come a page at a time.
+            # Long files are returned one page at a time.
             data = b""
-            while part := os.read(file, _READ_BYTES):
-                data += part
+            while chunk := os.read(fd, _READ_BYTES):
+                data += chunk
             return data.decode(errors="replace")
         finally:
-            os.close(file)
+            os.close(fd)
     except OSError:
         return None
 
 
 class OpenFiles:
-    """Keeps files of control groups open between reads, which then take a quarter of the time. It
-    takes at most a quarter of the process's descriptors. For one thread."""
+    """A cache of open cgroup files, which makes repeated reads four times faster.
+
+    It uses at most a quarter of the process's file descriptors and is not thread-safe.
+    """
 
     def __init__(self) -> None:
         self._limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4
@@ -42,25 +44,25 @@ class OpenFiles:
         self._unread: dict[str, int] = {}
 
     def read(self, path: str) -> str | None:
-        """As the module's `read`, for a file that the kernel writes in one piece."""
-        file = self._unread.pop(path, None)
-        if file is None:
-            file = self._read.pop(path, None)
+        """Return the contents of a file that the kernel emits in one read, or None on error."""
+        fd = self._unread.pop(path, None)
+        if fd is None:
+            fd = self._read.pop(path, None)
         try:
-            if file is None:
+            if fd is None:
                 if len(self._read) + len(self._unread) >= self._limit:
                     return read(path)
-                file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            data = os.pread(file, _READ_BYTES, 0)
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            data = os.pread(fd, _READ_BYTES, 0)
         except OSError:
-            if file is not None:
-                os.close(file)
+            if fd is not None:
+                os.close(fd)
             return None
-        self._read[path] = file
+        self._read[path] = fd
         return data.decode(errors="replace") if len(data) < _READ_BYTES else read(path)
 
     def close_unread(self) -> None:
-        """Close the files that were not read since the last call."""
+        """Close the files that have not been read since the previous call."""
         for file in self._unread.values():
             os.close(file)
         self._unread, self._read = self._read, {}

@@ -1,4 +1,4 @@
-"""Measures directories."""
+"""Disk usage of directories."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from skep.runtime.beneath import walk_beneath
 
 
 def directory_bytes(directory: Path) -> int:
-    """The disk space that the files below a directory use; 0 if it can't be read. Blocks, and
-    doesn't follow symbolic links."""
+    """Return the disk space used by the files under a directory, or 0 if it is unreadable.
+
+    This call blocks and does not follow symbolic links.
+    """
     total = 0
     with contextlib.suppress(OSError):
         for entry in walk_beneath(directory):

@@ -1,4 +1,4 @@
-"""Stopping a task: its stop signal, its grace period, and then a kill."""
+"""Graceful task shutdown: send the stop signal, wait for the grace period, then kill."""
 
 from __future__ import annotations
 
@@ -13,22 +13,28 @@ from skep.domain.spec.stopping import StopPolicy
 
 log = logging.getLogger(__name__)
 
-# How long a killed task may take to end. It takes milliseconds.
+# How long to wait for a killed task to exit. This normally takes milliseconds.
 KILL_DEADLINE_S = 5.0
 
 
 @dataclass(frozen=True)
 class StopActions:
-    """How an engine stops a task. `send` sends a signal by its name, `kill` kills the task, and
-    `force` is called when a killed task has not ended in time."""
+    """Engine-specific callbacks for stopping a task."""
 
     send: Callable[[str], Awaitable[None]]
+    """Sends the named signal to the task."""
     kill: Callable[[], Awaitable[None]]
+    """Kills the task."""
     force: Callable[[], Awaitable[None]]
+    """Called when a killed task does not exit in time."""
 
 
 class TaskStop:
-    """The stop of one task. Its policy may change meanwhile; `ended` is set at the task's end."""
+    """An in-progress stop of one task.
+
+    The policy can be changed while the stop is running. The engine sets `ended` when the task
+    exits.
+    """
 
     def __init__(self, policy: StopPolicy, actions: StopActions, ended: asyncio.Event) -> None:
         self._policy = policy
@@ -37,16 +43,18 @@ class TaskStop:
         self._wait: asyncio.Timeout | None = None
 
     def change(self, policy: StopPolicy) -> None:
-        """Apply another policy from now on."""
+        """Replace the stop policy, effective immediately."""
         self._policy = policy
         if self._wait is not None and not self._wait.expired():
             self._wait.reschedule(0.0)
 
     async def run(self, name: str) -> None:
-        """Stop the task called `name`. Raises the errors of its actions."""
+        """Stop the task, propagating any errors from the callbacks. `name` is used for logging."""
         if await self._has_ended_in_time():
             return
-        log.info("task=%s why=grace of %s ns is over: killed", name, self._policy.grace_ns)
+        log.info(
+            "task=%s why=grace period of %s ns expired, killing task", name, self._policy.grace_ns
+        )
         while True:
             await self._actions.kill()
             with contextlib.suppress(TimeoutError):
@@ -56,17 +64,19 @@ class TaskStop:
             await self._actions.force()
 
     async def _has_ended_in_time(self) -> bool:
-        """Send the stop signal and wait for the grace period, which counts from the first
-        signal."""
+        """Send the stop signal and return whether the task exited within the grace period.
+
+        The grace period is measured from the first signal.
+        """
         clock = asyncio.get_running_loop().time
-        began, sent = clock(), None
-        while (ends := began + self._policy.grace_ns / SECOND_NS) > clock():
-            if self._policy.signal != sent:
-                sent = self._policy.signal
-                await self._actions.send(sent)
-                continue  # The policy may have changed meanwhile.
+        started_at, sent_signal = clock(), None
+        while (deadline := started_at + self._policy.grace_ns / SECOND_NS) > clock():
+            if self._policy.signal != sent_signal:
+                sent_signal = self._policy.signal
+                await self._actions.send(sent_signal)
+                continue  # The policy may have changed during the send.
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(ends) as self._wait:
+                async with asyncio.timeout_at(deadline) as self._wait:
                     await self._ended.wait()
                     return True
         return self._ended.is_set()

@@ -1,4 +1,4 @@
-"""An engine's background work: threads for files, and asyncio tasks that outlive their callers."""
+"""Background work of an engine: file I/O threads and asyncio tasks that outlive their callers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ E = TypeVar("E", bound=Execution)
 
 
 class Work:
-    """The background work of one engine. Must be used on one loop."""
+    """The thread pool and background tasks of one engine. Use it from a single event loop."""
 
     def __init__(self, env: Env, name: str, threads: int) -> None:
         self._env = env
@@ -29,38 +29,38 @@ class Work:
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, *args)
 
     def keep(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run it in the background."""
-        started = self._env.spawn(name, work)
-        self._tasks.add(started)
-        started.add_done_callback(self._tasks.discard)
-        return started
+        """Run a coroutine as a tracked background task."""
+        task = self._env.spawn(name, work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     async def ended(self, name: str) -> None:
-        """Wait until nothing of this name runs in the background."""
-        if found := [task for task in self._tasks if task.get_name() == name]:
-            await asyncio.wait(found)
+        """Wait for all background tasks with the given name to finish."""
+        if tasks := [task for task in self._tasks if task.get_name() == name]:
+            await asyncio.wait(tasks)
 
     async def whole(self, name: str, work: Coroutine[Any, Any, T]) -> T:
-        """Run it to its end, even if the caller is cancelled."""
+        """Run a coroutine to completion, even if the caller is canceled."""
         return await asyncio.shield(self.keep(name, work))
 
     async def begin(self, name: str, work: Coroutine[Any, Any, E]) -> E:
-        """Start a program. If the caller is cancelled meanwhile, the program is ended."""
-        beginning = self.keep(name, work)
+        """Start an execution, and close it if the caller is canceled while it starts."""
+        starting = self.keep(name, work)
         try:
-            return await asyncio.shield(beginning)
+            return await asyncio.shield(starting)
         except asyncio.CancelledError:
-            self.keep(f"{name}/abandoned", _close(beginning))
+            self.keep(f"{name}/abandoned", _close(starting))
             raise
 
     async def all(self, name: str, works: list[Coroutine[Any, Any, None]]) -> None:
-        """Run all of these concurrently."""
-        kept = [self.keep(name, work) for work in works]
-        if kept:
-            await asyncio.wait(kept)
+        """Run the coroutines concurrently and wait for all of them."""
+        tasks = [self.keep(name, work) for work in works]
+        if tasks:
+            await asyncio.wait(tasks)
 
     async def close(self, deadline_s: float) -> None:
-        """Wait until the work has ended, within this time."""
+        """Wait up to `deadline_s` for background tasks, then shut down the thread pool."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=deadline_s)
         self._executor.shutdown(wait=False)

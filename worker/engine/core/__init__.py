@@ -1,1 +1,1 @@
-"""Rules that both engines share."""
+"""Pure logic shared by both engines."""

@@ -1,4 +1,4 @@
-"""Exit codes of tasks, as all engines report them."""
+"""Task exit codes, in the form that all engines report."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ EXIT_KILLED = EXIT_SIGNAL_BASE + 9
 
 
 def describe_exit(exit_code: int) -> str:
-    """An exit code in words; empty for success.
+    """Return a description of an exit code, or "" for success.
 
-    A shell reports a signal as 128 + its number. A program may exit with such a code as well, which
-    looks the same.
+    Shells report death by signal as 128 plus the signal number. This is indistinguishable from a
+    process that exits with the same code.
     """
     if exit_code == 0:
         return ""

@@ -1,4 +1,4 @@
-"""The values of a task's templates on its node."""
+"""Template values for a task on its node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NOT_ATTACHED = AttachResponse()
 def values_of(
     assignment: Assignment, node: NodeFacts, attached: AttachResponse = NOT_ATTACHED
 ) -> TemplateValues:
-    """The values of a task's templates. Its name has a service, slot and id, as in Docker Swarm."""
+    """Return a task's template values. As in Swarm, its name is the service, slot and task ID."""
     task, spec = assignment.task, assignment.spec
     return TemplateValues(
         task_id=task.id,

@@ -1,66 +1,71 @@
-"""Splits a stream into lines with their offsets, and formats a reader's position."""
+"""Splits a stream into lines with offsets, and encodes log reader positions."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-# Longer lines come in pieces of this size, which bounds memory.
+# Longer lines are split into chunks of this size to bound memory use.
 PIECE_BYTES = 64 * 1024
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """A line without its newline, or a piece of a long one. `end` is the offset after it."""
+    """A line without its newline, or one chunk of a long line."""
 
     end: int
+    """Stream offset just past the line."""
     text: bytes
 
 
 @dataclass
 class Splitter:
-    """Splits a stream from offset `at` on. `waiting` is an incomplete last line."""
+    """An incremental line splitter for one stream."""
 
     at: int
+    """Stream offset of the next expected byte."""
     waiting: bytes = b""
+    """The incomplete last line."""
 
     def take(self, offset: int, data: bytes) -> list[Line]:
-        """The lines that these bytes complete. If bytes before them are lost, the waiting line ends
-        there."""
-        found = self.rest() if offset != self.at else []
-        begin = offset - len(self.waiting)
-        whole = self.waiting + data
+        """Add data at `offset` and return the lines it completes.
+
+        If there is a gap before `offset`, the pending line is terminated at the gap.
+        """
+        lines = self.rest() if offset != self.at else []
+        buffer_offset = offset - len(self.waiting)
+        buffer = self.waiting + data
         start = 0
-        while start < len(whole):
-            # One more byte for the newline of a line that just fills a piece.
-            stop = whole.find(b"\n", start, start + PIECE_BYTES + 1)
+        while start < len(buffer):
+            # Search one extra byte, for the newline of a line that exactly fills a chunk.
+            stop = buffer.find(b"\n", start, start + PIECE_BYTES + 1)
             if stop >= 0:
-                found.append(Line(begin + stop + 1, whole[start:stop]))
+                lines.append(Line(buffer_offset + stop + 1, buffer[start:stop]))
                 start = stop + 1
-            elif len(whole) - start > PIECE_BYTES:
+            elif len(buffer) - start > PIECE_BYTES:
                 stop = start + PIECE_BYTES
-                found.append(Line(begin + stop, whole[start:stop]))
+                lines.append(Line(buffer_offset + stop, buffer[start:stop]))
                 start = stop
             else:
                 break
-        self.waiting = whole[start:]
+        self.waiting = buffer[start:]
         self.at = offset + len(data)
-        return found
+        return lines
 
     def rest(self) -> list[Line]:
-        """The waiting line, which will not be completed."""
-        waiting, self.waiting = self.waiting, b""
-        return [Line(self.at, waiting)] if waiting else []
+        """Return the pending incomplete line, if any, and clear it."""
+        pending, self.waiting = self.waiting, b""
+        return [Line(self.at, pending)] if pending else []
 
 
 def write_position(offsets: tuple[int, int]) -> str:
-    """A reader's offsets in both streams as text."""
+    """Encode a reader's stdout and stderr offsets as a string."""
     return f"{offsets[0]}.{offsets[1]}"
 
 
 def read_position(text: str) -> tuple[int, int] | None:
-    """The offsets in a text by `write_position`; None for any other text."""
+    """Decode the output of `format_position`. Return None if the string is invalid."""
     first, dot, second = text.partition(".")
-    # More digits than any disk has bytes are no offset.
+    # The length limit rejects offsets larger than any real disk.
     if not (dot and first.isdecimal() and second.isdecimal() and len(text) <= 40):
         return None
     return int(first), int(second)

@@ -1,1 +1,1 @@
-"""Tasks as containers of Docker Engine, or of whatever else speaks its API."""
+"""Runs tasks as containers on Docker Engine or any engine with a compatible API."""

@@ -1,1 +1,1 @@
-"""The process engine: runs tasks as plain processes of the node."""
+"""The process engine, which runs tasks as ordinary processes on the node."""

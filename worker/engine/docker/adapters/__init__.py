@@ -1,1 +1,1 @@
-"""Code that calls the engine's API, or touches the node's files for containers."""
+"""Adapters that call the Docker Engine API or manage container files on the node."""

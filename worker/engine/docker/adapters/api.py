@@ -1,6 +1,6 @@
-"""The Docker engine's API: requests with deadlines, and Skep's errors.
+"""Docker Engine API client that adds deadlines and translates errors into Skep's.
 
-aiodocker provides the connection, the choice of the API's version, and upgraded streams.
+aiodocker provides the connection, API version negotiation, and upgraded streams.
 """
 
 from __future__ import annotations
@@ -34,24 +34,27 @@ from skep.worker.engine.docker.core.state import is_live
 T = TypeVar("T")
 
 DEFAULT_URL = "unix:///var/run/docker.sock"
-# Reading state takes milliseconds. Starting a container on a busy disk takes seconds, and should
-# rather end than be repeated.
+# Reads take milliseconds. Starting a container on a busy disk takes seconds, and it is better to
+# let it finish than to retry it.
 LOOK_DEADLINE_S = 10.0
 WORK_DEADLINE_S = 120.0
-# Podman runs half a dozen programs to report its version, which is slow on a busy machine.
+# Podman runs half a dozen subprocesses to report its version, which is slow on a busy machine.
 VERSION_DEADLINE_S = 30.0
-# The longest pause in an answer, which a disk in trouble may cause.
+# Maximum pause within a response, to allow for a struggling disk.
 ANSWER_SILENCE_S = 30.0
-# An event is a few labels.
+# A normal event contains only a few labels.
 EVENT_LIMIT_BYTES = 4 * 1024 * 1024
 READ_BYTES = 64 * 1024
 _VERSION = ApiPath("version", is_versioned=False)
 
 
 class Api:
-    """The engine at `url` ("unix:///var/run/docker.sock", "tcp://host:port"). Must be made, used
-    and closed on one loop. Methods raise ApiError for what the engine refuses, and Retryable if it
-    doesn't answer. A path with an invalid name is never sent: it is an ApiError (NOT_FOUND)."""
+    """A client for the engine at `url` ("unix:///var/run/docker.sock" or "tcp://host:port").
+
+    Create, use and close it on a single event loop. Methods raise ApiError if the engine rejects a
+    request, and Retryable if it does not respond. A request with an invalid name in its path is
+    never sent and raises ApiError with status NOT_FOUND.
+    """
 
     def __init__(self, env: Env, url: str = DEFAULT_URL) -> None:
         self._env = env
@@ -64,7 +67,7 @@ class Api:
     def _client(self) -> aiodocker.Docker:
         if self._docker is None:
             if self.url.startswith("unix://"):
-                # Streams stay open as long as they are read, so don't limit their number.
+                # Streams stay open for as long as they are read, so do not limit connections.
                 connector = aiohttp.UnixConnector(self.url.removeprefix("unix://"), limit=0)
                 self._docker = aiodocker.Docker("unix://localhost", connector=connector)
             else:
@@ -72,23 +75,27 @@ class Api:
         return self._docker
 
     def get_exec(self, exec_id: str) -> Exec:
-        """Return the client's handle of an exec, for its upgraded stream. Its errors go through
-        `ask`."""
+        """Return aiodocker's handle for an exec. Wrap calls to it in `call` to translate errors."""
         return self._client.containers.exec(_render(ApiPath(exec_id)))
 
     async def traits(self) -> Traits:
-        """The engine's peculiarities: a new object whenever it may be another engine. Raises
-        Retryable."""
+        """Return the engine's capabilities. Raises Retryable if the engine is unavailable.
+
+        A new object is returned whenever the engine may have been replaced.
+        """
         await self.version()
         return self._traits
 
     async def version(self) -> dict[str, Any]:
-        """The engine's version, asked for once until `events` begins again. Raises Retryable."""
+        """Return the engine's version. Raises Retryable if the engine is unavailable.
+
+        The result is cached until the event stream is reopened.
+        """
         if self._version is None:
             try:
                 data = await self.read(_VERSION, deadline_s=VERSION_DEADLINE_S)
             except ApiError as error:
-                raise Retryable(f"the engine doesn't report its version: {error}") from error
+                raise Retryable(f"failed to get the Docker engine version: {error}") from error
             self._version = version = json.loads(data)
             self._traits = traits_of(version)
             self._client.api_version = f"v{version['ApiVersion']}"
@@ -97,7 +104,7 @@ class Api:
     # --------------------------------------------------------------------------- requests
 
     async def ask(self, call: Awaitable[T], deadline_s: float | None = None) -> T:
-        """Await a call of the client, within `LOOK_DEADLINE_S` by default."""
+        """Await an aiodocker call with a deadline, which defaults to `READ_DEADLINE_S`."""
         deadline_s = LOOK_DEADLINE_S if deadline_s is None else deadline_s
         with self.errors():
             return await self._env.clock.within(deadline_s, call)
@@ -106,7 +113,7 @@ class Api:
     async def stream(
         self, path: ApiPath, /, method: str = "GET", **options: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """The answer to a request, to be read inside the context. Options as for `begin`."""
+        """Send a request and yield its streaming response. Takes the same options as `open`."""
         response = await self.begin(path, method, **options)
         try:
             with self.errors():
@@ -116,7 +123,7 @@ class Api:
 
     @contextlib.contextmanager
     def errors(self) -> Iterator[None]:
-        """Converts the client's errors to ApiError and Retryable."""
+        """Convert client errors to ApiError or Retryable."""
         try:
             yield
         except aiodocker.DockerError as error:
@@ -125,8 +132,8 @@ class Api:
             cause: BaseException | None = error
             while cause is not None and not isinstance(cause, OSError):
                 cause = cause.__context__
-            why = cause.strerror if cause and cause.strerror else str(error.message)
-            raise unreachable(self.url, why) from error
+            reason = cause.strerror if cause and cause.strerror else str(error.message)
+            raise unreachable(self.url, reason) from error
         except TimeoutError as error:
             raise unreachable(self.url, "the request timed out") from error
         except (aiohttp.ClientError, OSError) as error:
@@ -143,8 +150,11 @@ class Api:
         silence_s: float | None = ANSWER_SILENCE_S,
         **params: Any,
     ) -> aiohttp.ClientResponse:
-        """The answer to a request, for the caller to read within `errors` and to close. A pause of
-        more than `silence_s` in it is an error."""
+        """Send a request and return the open response.
+
+        The caller must read the response inside `translate_errors` and then close it. A read fails
+        if no data arrives for `silence_s` seconds.
+        """
         with self.errors():
             return await self._client._do_query(
                 _render(path),
@@ -168,7 +178,7 @@ class Api:
         deadline_s: float | None = None,
         **options: Any,
     ) -> bytes:
-        """The whole answer to a request. Options as for `begin`."""
+        """Send a request and return the response body. Takes the same options as `open`."""
 
         async def read() -> bytes:
             async with self.stream(path, method, silence_s=None, **options) as response:
@@ -179,8 +189,13 @@ class Api:
     async def read_limited(
         self, path: ApiPath, what: str, limit_bytes: int, **options: Any
     ) -> bytes:
-        """The response to a GET whose content comes from a registry. Options as for `begin`. Raises
-        LimitExceeded, which calls it `what`, if it is longer than `limit_bytes`."""
+        """Return the body of a GET response that contains data from a registry.
+
+        Takes the same options as `open`. `what` names the content in error messages.
+
+        Raises:
+            LimitExceeded: The body is larger than `limit_bytes`.
+        """
 
         async def read() -> bytes:
             async with self.stream(path, silence_s=None, **options) as response:
@@ -189,72 +204,72 @@ class Api:
         return await self.ask(read(), ANSWER_SILENCE_S)
 
     async def read_lines(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-        """The lines of a response. Raises LimitExceeded for one above `RESPONSE_LIMIT_BYTES`."""
-        rest = b""
+        """Yield a response's lines. Raises LimitExceeded if one exceeds `RESPONSE_LIMIT_BYTES`."""
+        pending = b""
         while chunk := await response.content.read(READ_BYTES):
-            *lines, rest = (rest + chunk).split(b"\n")
+            *lines, pending = (pending + chunk).split(b"\n")
             for line in lines:
                 yield line
-            check_size("a message from the registry", len(rest), RESPONSE_LIMIT_BYTES)
-        yield rest
+            check_size("a message from the registry", len(pending), RESPONSE_LIMIT_BYTES)
+        yield pending
 
     async def get(self, path: ApiPath, **params: Any) -> Any:
-        """The parsed answer to a GET."""
+        """Send a GET request and return the decoded JSON response."""
         return json.loads(await self.read(path, **params))
 
     async def post(
         self, path: ApiPath, body: Mapping[str, Any] | None = None, **params: Any
     ) -> Any:
-        """The parsed answer to a POST."""
+        """Send a POST request and return the decoded JSON response, or None if it is empty."""
         data = await self.read(path, "POST", deadline_s=WORK_DEADLINE_S, body=body, **params)
         return json.loads(data) if data.strip() else None
 
     async def delete(self, path: ApiPath, **params: Any) -> None:
-        """Remove something."""
+        """Send a DELETE request."""
         await self.read(path, "DELETE", deadline_s=WORK_DEADLINE_S, **params)
 
     async def info(self) -> dict[str, Any]:
-        """The engine's configuration."""
+        """Return the engine's system information (GET /info)."""
         deadline_s = VERSION_DEADLINE_S if (await self.traits()).tells_slowly else None
-        found: dict[str, Any] = json.loads(await self.read(ApiPath("info"), deadline_s=deadline_s))
-        return found
+        info: dict[str, Any] = json.loads(await self.read(ApiPath("info"), deadline_s=deadline_s))
+        return info
 
     # ------------------------------------------------------------------------- containers
 
     async def containers(self, label: str, **filters: list[str]) -> list[dict[str, Any]]:
-        """All containers with a label ("name=value"), including ended ones."""
-        found: list[dict[str, Any]] = await self.get(
+        """List all containers with the given label ("name=value"), including exited containers."""
+        containers: list[dict[str, Any]] = await self.get(
             ApiPath("containers", "json"), all=1, filters={"label": [label], **filters}
         )
-        return found
+        return containers
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
-        """The details of a container; None if there is none."""
+        """Inspect a container. Return None if it does not exist."""
         try:
-            found: dict[str, Any] = await self.get(ApiPath("containers", container, "json"))
+            details: dict[str, Any] = await self.get(ApiPath("containers", container, "json"))
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
             raise
-        return found
+        return details
 
     async def create(self, name: str, body: Mapping[str, Any]) -> str:
-        """Create a container; returns its id."""
-        made = await self.post(ApiPath("containers", "create"), body, name=name)
-        return str(made["Id"])
+        """Create a container and return its ID."""
+        response = await self.post(ApiPath("containers", "create"), body, name=name)
+        return str(response["Id"])
 
     async def start(self, container: str) -> None:
-        """Start a container, unless it is running."""
+        """Start a container if it is not already running."""
         with _ignored(NOT_MODIFIED):
             await self.post(ApiPath("containers", container, "start"))
 
     async def kill(self, container: str, signal: str) -> None:
-        """Send a signal to a container's first process, if there is one."""
+        """Send a signal to a container's main process, if it is running."""
         try:
             await self.post(ApiPath("containers", container, "kill"), signal=signal)
         except ApiError as error:
             if await self._has_missed_end(container):
-                # The engine notices the end while it stops the container, and reports an error.
+                # Stopping the container makes the engine notice the exit. It then returns an error.
                 with contextlib.suppress(ApiError):
                     await self.post(ApiPath("containers", container, "stop"), t=0)
             elif error.status not in (NOT_FOUND, CONFLICT):
@@ -263,18 +278,18 @@ class Api:
     async def _has_missed_end(self, container: str) -> bool:
         if not (await self.traits()).misses_ends:
             return False
-        found = await self.inspect(container)
+        details = await self.inspect(container)
         return (
-            found is not None
-            and is_live(found["State"])
-            and not _is_process_of(found["Id"], found["State"]["Pid"])
+            details is not None
+            and is_live(details["State"])
+            and not _is_process_of(details["Id"], details["State"]["Pid"])
         )
 
     async def remove(self, container: str, *, keep_volumes: bool = False) -> None:
-        """Remove a container in any state, by default with its anonymous volumes."""
+        """Force-remove a container and, unless `keep_volumes` is set, its anonymous volumes."""
         if (await self.traits()).stops_at_removal:
             await self.kill(container, "9")
-        # It may be removed by others at the same time.
+        # Another client may be removing it concurrently.
         with _ignored(NOT_FOUND, CONFLICT):
             await self.delete(ApiPath("containers", container), force=1, v=int(not keep_volumes))
 
@@ -282,11 +297,12 @@ class Api:
 
     @contextlib.asynccontextmanager
     async def events(self, **filters: list[str]) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
-        """The events from now on: once this is entered, none is missed."""
-        # It may be another engine than before.
+        """Subscribe to engine events. No event is missed once the context has been entered."""
+        # The engine may have been replaced since the last subscription.
         self._version = None
         await self.version()
-        # It begins at once, though it may stay silent. Errors of its reader are not the engine's.
+        # The response starts immediately but may then be idle. Errors raised by the consumer must
+        # not be translated into engine errors.
         response = await self.ask(self.begin(ApiPath("events"), silence_s=None, filters=filters))
         try:
             yield self._parsed(response)
@@ -294,15 +310,15 @@ class Api:
             response.close()
 
     async def _parsed(self, response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
-        rest = b""
+        pending = b""
         while True:
             with self.errors():
-                part = await response.content.read(READ_BYTES)
-            if not part:
-                raise unreachable(self.url, "it has ended the stream of events")
-            *lines, rest = (rest + part).split(b"\n")
-            if len(rest) > EVENT_LIMIT_BYTES:
-                raise Retryable("the Docker engine sends an endless event")
+                chunk = await response.content.read(READ_BYTES)
+            if not chunk:
+                raise unreachable(self.url, "the event stream was closed")
+            *lines, pending = (pending + chunk).split(b"\n")
+            if len(pending) > EVENT_LIMIT_BYTES:
+                raise Retryable("received an oversized event from the Docker engine")
             for line in lines:
                 if line.strip():
                     yield json.loads(line)
@@ -324,7 +340,7 @@ def _render(path: ApiPath) -> str:
 
 @contextlib.contextmanager
 def _ignored(*statuses: int) -> Iterator[None]:
-    """Ignore errors that mean that nothing had to be done."""
+    """Suppress API errors with the given statuses, which mean that there was nothing to do."""
     try:
         yield
     except ApiError as error:
@@ -333,7 +349,7 @@ def _ignored(*statuses: int) -> Iterator[None]:
 
 
 def _is_process_of(container_id: str, pid: int) -> bool:
-    """Whether a process lives and is in that container: its pid may have been reused."""
+    """Return whether a process is alive and belongs to the container, since PIDs are reused."""
     process = Path(f"/proc/{pid}")
     try:
         # A zombie has no command line.

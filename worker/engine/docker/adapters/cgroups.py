@@ -1,4 +1,4 @@
-"""Removes control groups that the engine has left behind, and kills processes in them."""
+"""Cleans up cgroups left behind by the engine, and reads container resource usage."""
 
 from __future__ import annotations
 
@@ -15,65 +15,79 @@ from skep.worker.engine.docker.core.stats import files_of, read_mounts, usage_of
 
 ROOT = Path("/sys/fs/cgroup")
 PROCESSES = Path("/proc")
-# Podman's processes for containers are in this group, below the containers' own folder.
+# Podman runs its conmon processes in this cgroup, under the containers' parent cgroup.
 HOLDERS = "conmon"
-# So many containers are remembered: more than a node runs.
+# Number of containers to cache, which is more than a node ever runs.
 CONTAINERS_KEPT = 1024
 
 
 def kill(container_id: str) -> int:
-    """Kill all processes in a container's control groups. Returns their number."""
-    found = 0
-    for folder in PROCESSES.iterdir():
+    """Kill all processes in a container's cgroups and return how many were killed."""
+    count = 0
+    for proc_dir in PROCESSES.iterdir():
         with contextlib.suppress(OSError):
-            if folder.name.isdecimal() and container_id in (folder / "cgroup").read_text():
-                os.kill(int(folder.name), signal.SIGKILL)
-                found += 1
-    return found
+            if proc_dir.name.isdecimal() and container_id in (proc_dir / "cgroup").read_text():
+                os.kill(int(proc_dir.name), signal.SIGKILL)
+                count += 1
+    return count
 
 
 def kill_holders(container_id: str) -> None:
-    """Kill Podman's processes for a removed container. Those for programs that ran in it would stay
-    for minutes to report their exits. Never raises."""
-    for folder in PROCESSES.iterdir():
+    """Kill Podman's conmon processes for a removed container, ignoring errors.
+
+    The conmon processes of exec sessions would otherwise linger for minutes to report exit codes.
+    """
+    for proc_dir in PROCESSES.iterdir():
         with contextlib.suppress(OSError):
-            if folder.name.isdecimal():
-                program, *words = (folder / "cmdline").read_bytes().split(b"\0")
-                if program.endswith(b"/conmon") and container_id.encode() in words:
-                    os.kill(int(folder.name), signal.SIGKILL)
+            if proc_dir.name.isdecimal():
+                executable, *args = (proc_dir / "cmdline").read_bytes().split(b"\0")
+                if executable.endswith(b"/conmon") and container_id.encode() in args:
+                    os.kill(int(proc_dir.name), signal.SIGKILL)
 
 
 def prune(parent: str) -> bool:
-    """Remove the empty group `parent` ("/skep/w1/containers") and its empty parents from all trees.
-    Returns whether only Podman's processes for containers are left in it. Never raises."""
+    """Remove an empty cgroup and its empty ancestors from all hierarchies, ignoring errors.
+
+    Args:
+        parent: Path of the cgroup, such as "/skep/w1/containers".
+
+    Returns:
+        Whether Podman's conmon cgroup is the only child left in it.
+    """
     if not parent:
         return False
-    is_held = False
+    has_only_conmon = False
     with contextlib.suppress(OSError):
-        trees = [ROOT, *(path for path in ROOT.iterdir() if path.is_dir())]
-        for tree in trees:
-            folder = tree / parent.lstrip("/")
+        hierarchies = [ROOT, *(path for path in ROOT.iterdir() if path.is_dir())]
+        for hierarchy in hierarchies:
+            directory = hierarchy / parent.lstrip("/")
             with contextlib.suppress(OSError):
-                (folder / HOLDERS).rmdir()
+                (directory / HOLDERS).rmdir()
             with contextlib.suppress(OSError):
-                is_held |= [path.name for path in folder.iterdir() if path.is_dir()] == [HOLDERS]
-                while folder != tree:
-                    folder.rmdir()
-                    folder = folder.parent
-    return is_held
+                has_only_conmon |= [path.name for path in directory.iterdir() if path.is_dir()] == [
+                    HOLDERS
+                ]
+                while directory != hierarchy:
+                    directory.rmdir()
+                    directory = directory.parent
+    return has_only_conmon
 
 
 class _Paths(NamedTuple):
-    """Where a container's counters are: its control groups' `files` by name, and its network
-    `devices`, which is None on the node's own network."""
+    """Paths of a container's usage counters."""
 
     files: Mapping[str, str]
+    """Paths of the cgroup files, by file name."""
     devices: str | None
+    """Path of the network device statistics, or None with host networking."""
 
 
 class UsageReader:
-    """Reads what containers use from the machine's control groups, each file of them by `read`. The
-    engine would be asked over HTTP, and read the same files. Calls block."""
+    """A blocking reader of container resource usage.
+
+    It reads cgroup files directly using `read`. The engine would read the same files, with the
+    added cost of an HTTP request.
+    """
 
     def __init__(self, read: kernelfiles.Read = kernelfiles.read) -> None:
         self._read = read
@@ -83,18 +97,17 @@ class UsageReader:
         self._known: dict[int, _Paths] = {}
 
     def read(self, pid: int) -> TaskUsage | None:
-        """The usage of the container of this process; None if there is no such process, or no
-        container."""
-        known = self._known.get(pid)
-        if known is not None and (usage := self._usage(known)) is not None:
+        """Return the usage of a process's container, or None if there is no such container."""
+        cached = self._known.get(pid)
+        if cached is not None and (usage := self._usage(cached)) is not None:
             return usage
-        # It is new, or its control groups are gone and the pid may be another container's.
+        # Either the PID is new, or its cgroups are gone and another container may have reused it.
         files = files_of(kernelfiles.read(f"/proc/{pid}/cgroup") or "", self._mounts)
         has_network = _network_of(pid) not in (self._own_network, "")
         if len(self._known) >= CONTAINERS_KEPT:
             self._known.clear()
-        found = self._known[pid] = _Paths(files, f"/proc/{pid}/net/dev" if has_network else None)
-        return self._usage(found)
+        paths = self._known[pid] = _Paths(files, f"/proc/{pid}/net/dev" if has_network else None)
+        return self._usage(paths)
 
     def _usage(self, of: _Paths) -> TaskUsage | None:
         texts = {
@@ -102,13 +115,13 @@ class UsageReader:
         }
         if not texts:
             return None
-        # Never kept open, since that would keep the namespace with its addresses.
+        # Never cache this file: holding it open would keep the namespace and its addresses alive.
         devices = of.devices and kernelfiles.read(of.devices)
         return usage_of(texts, self._machine_bytes, devices)
 
 
 def _network_of(process: int | str) -> str:
-    """The name of a process's network namespace; "" if it has ended."""
+    """Return the name of a process's network namespace, or "" if the process has exited."""
     try:
         return os.readlink(f"/proc/{process}/ns/net")
     except OSError:

@@ -1,7 +1,8 @@
-"""Removes unused images and containers from the node's disk.
+"""Garbage collection of unused images and containers.
 
-Pulled images are recorded on disk before their task continues. A pull that was never recorded
-leaves an image that is never removed, which is the safer mistake."""
+A pulled image is recorded on disk before its task proceeds. If the record is never written, the
+image is never removed, which is the safer failure mode.
+"""
 
 from __future__ import annotations
 
@@ -47,21 +48,25 @@ ROUND_PERIOD_S = 600.0
 
 @dataclass(frozen=True)
 class OwnLabel:
-    """The label and its value that this node's containers have. `tasks` returns the known tasks, or
-    None while some may be unknown. `preparing_since` returns the monotonic start times of the
-    preparations under way, which may have an image but no container yet."""
+    """Identifies the containers that belong to this node."""
 
     label: str
+    """Name of the label that holds the node ID."""
     node_id: str
     tasks: Callable[[], Collection[str] | None]
+    """Returns the IDs of all known tasks, or None while the set may be incomplete."""
     preparing_since: Callable[[], Iterable[float]] = tuple
+    """Returns the monotonic start times of tasks that are being prepared. Such tasks may have an
+    image but no container yet.
+    """
 
 
 class Cleaner:
-    """See the module. `start` it once, on the loop; before that it only keeps its record.
+    """Garbage collector for images and orphaned containers. Implements `ImageLeftovers`.
 
-    Implements `skep.worker.engine.protocol.ImageLeftovers`. No image is removed until `offers` is
-    set, which knows what the cluster needs. `on_disk_full` is called when a pull runs out of space.
+    Call `start` once, on the event loop. Until then it only records pulls. No image is removed
+    until `offers` is set, because that reports which images the cluster needs. `on_disk_full` is
+    called when a pull runs out of disk space.
     """
 
     def __init__(self, api: Api, env: Env, owner: OwnLabel, policy: CleanupPolicy) -> None:
@@ -72,20 +77,20 @@ class Cleaner:
         self.data_paths: tuple[str, ...] = ()
         self.offers: NodeOffers | None = None
         self.on_disk_full: Callable[[tuple[str, ...]], None] = lambda _: None
-        # Images that aren't in the record are never removed.
+        # Images that are not in the record are never removed.
         self._record = quarantine.load(env.disk, RECORD_FILE, read_record) or ImageRecord()
-        # Held while an image is removed, and while a task takes one.
+        # Held while removing an image and while a task acquires one.
         self._taking = asyncio.Lock()
         self._removed: set[str] = set()
         self._taken_at: dict[str, float] = {}
         self._work: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Clean up regularly."""
+        """Start periodic garbage collection."""
         self._work = self._env.spawn("docker/cleanup", self._run())
 
     async def close(self) -> None:
-        """Stop."""
+        """Stop periodic garbage collection."""
         if self._work is not None:
             self._work.cancel()
             await asyncio.wait((self._work,))
@@ -93,25 +98,29 @@ class Cleaner:
     # -------------------------------------------------------------------- called by `Images`
 
     async def local_ids(self) -> set[str]:
-        """The ids of all images. Raises Retryable."""
+        """Return the IDs of all local images. Raises Retryable if they cannot be listed."""
         try:
             return {image.id for image in await self._images()}
         except ApiError as error:
-            raise Retryable(f"the engine can't list its images: {error}") from error
+            raise Retryable(f"failed to list images: {error}") from error
 
     def is_for(self, image_id: str, login: str) -> bool:
-        """Whether a task with this login, "" for none, may use an image that is here. Those that
-        people have brought are for all."""
-        found = next((each for each in self._record.images if each.id == image_id), None)
-        return found is None or found.is_for(login)
+        """Return whether a task with the named credentials ("" for none) may use a local image.
+
+        Images that Skep did not pull are available to all tasks.
+        """
+        pulled = next((image for image in self._record.images if image.id == image_id), None)
+        return pulled is None or pulled.is_for(login)
 
     def has_pulled(self, image_id: str) -> bool:
-        """Whether Skep has pulled an image."""
-        return any(each.id == image_id for each in self._record.images)
+        """Return whether Skep pulled the image."""
+        return any(image.id == image_id for image in self._record.images)
 
     async def note_pulled(self, facts: ImageFacts, logins: tuple[str, ...]) -> None:
-        """Record an image that Skep has pulled, and that its registry gives to these logins, "" for
-        anyone. Durable when it returns, unless the disk fails."""
+        """Record a pulled image. The record is durable on return unless the disk fails.
+
+        `logins` names the credentials that the registry accepted, with "" for anonymous access.
+        """
         pulled = PulledImage(
             id=facts.id,
             names=(facts.reference,),
@@ -126,7 +135,7 @@ class Cleaner:
         await self._save()
 
     async def take(self, image_id: str) -> bool:
-        """Record that a task uses an image. False if it has just been removed."""
+        """Mark an image as used by a task. Return False if it has just been removed."""
         async with self._taking:
             self._record = with_used(self._record, {image_id}, self._env.wall())
             self._taken_at[image_id] = self._env.now()
@@ -144,8 +153,10 @@ class Cleaner:
             await self._env.clock.sleep(ROUND_PERIOD_S)
 
     async def clean(self) -> None:
-        """Remove orphaned containers, and images that have long been unused. Raises Retryable,
-        ApiError, OSError."""
+        """Remove orphaned containers and images that have been unused for too long.
+
+        Raises Retryable, ApiError or OSError on failure.
+        """
         listed_at = self._listing_time()
         containers = await self._listing(ApiPath("containers", "json"), list[LocalContainer], all=1)
         await self._remove_orphans(containers, self._env.wall())
@@ -157,7 +168,7 @@ class Cleaner:
             await self._save()
 
     async def remove_images(self, *, include_needed: bool) -> AsyncGenerator[None]:
-        """See `skep.worker.engine.protocol.ImageLeftovers`."""
+        """Remove unused images, yielding after each one. Implements `ImageLeftovers`."""
         listed_at = self._listing_time()
         try:
             containers = await self._listing(
@@ -165,7 +176,7 @@ class Cleaner:
             )
             plan_ = await self._plan(containers)
         except ApiError as error:
-            raise Retryable(f"the engine can't list its images: {error}") from error
+            raise Retryable(f"failed to list images: {error}") from error
         removals = (*plan_.removals, *plan_.spare)
         for removal in await self._expendable(removals, include_needed=include_needed):
             if await self._remove(removal, listed_at):
@@ -173,8 +184,10 @@ class Cleaner:
                 yield
 
     def _listing_time(self) -> float:
-        """The time before which every task that took an image has its container in a listing that
-        starts now."""
+        """Return a cutoff time for a container listing that starts now.
+
+        Every task that acquired an image before the cutoff has its container in the listing.
+        """
         return min(self._owner.preparing_since(), default=self._env.now())
 
     async def _plan(self, containers: list[LocalContainer]) -> Plan:
@@ -200,27 +213,30 @@ class Cleaner:
         owner, tasks = self._owner, self._owner.tasks()
         if tasks is None:
             return
-        own = (owner.label, owner.node_id)
-        for container in orphans(containers, own, tasks, TASK_LABEL, now_ns):
+        node_label = (owner.label, owner.node_id)
+        for container in orphans(containers, node_label, tasks, TASK_LABEL, now_ns):
             try:
-                # Without its task, it is unknown whether its anonymous volumes are retained.
+                # The task is unknown, so there is no way to tell whether its anonymous volumes are
+                # retained.
                 await self._delete(ApiPath("containers", container), v=0)
             except ApiError as error:
                 log.warning("container=%s removed=no why=%s", container, error.message)
                 continue
-            log.info("container=%s removed=yes why=it belongs to no task", container)
+            log.info(
+                "container=%s removed=yes why=container does not belong to any task", container
+            )
 
     async def _remove(self, removal: Removal, listed_at: float) -> bool:
         image = removal.image
         async with self._taking:
-            is_taken = image.id in self._taken_at and self._taken_at[image.id] >= listed_at
-            if is_taken or not self.has_pulled(image.id):
-                return False  # A task has taken it in the meantime.
+            is_acquired = image.id in self._taken_at and self._taken_at[image.id] >= listed_at
+            if is_acquired or not self.has_pulled(image.id):
+                return False  # A task acquired it after the listing.
             try:
                 for name in removal.names or (image.id,):
                     await self._delete(ApiPath("images", ImageReference(name)))
             except ApiError as error:
-                # Another container, or an image based on this one, needs it.
+                # It is still used by a container or a child image.
                 log.info("image=%s removed=no why=%s", image.names[0], error.message)
                 return False
             self._removed.add(image.id)
@@ -231,7 +247,7 @@ class Cleaner:
         return True
 
     async def _delete(self, path: ApiPath, **params: Any) -> None:
-        """Remove something that may be gone already. Large images take minutes on a slow disk."""
+        """Delete an object if it exists. Large images can take minutes on a slow disk."""
         try:
             async with self._api.stream(path, "DELETE", silence_s=None, **params) as response:
                 await response.read()
@@ -243,9 +259,9 @@ class Cleaner:
         return await self._listing(ApiPath("images", "json"), list[LocalImage])
 
     async def _listing(self, path: ApiPath, kind: type[list[Any]], **params: Any) -> list[Any]:
-        answer = await self._api.read(path, deadline_s=ANSWER_SILENCE_S, **params)
-        found: list[Any] = msgspec.json.decode(answer, type=kind)
-        return found
+        body = await self._api.read(path, deadline_s=ANSWER_SILENCE_S, **params)
+        items: list[Any] = msgspec.json.decode(body, type=kind)
+        return items
 
     async def _save(self) -> None:
         try:

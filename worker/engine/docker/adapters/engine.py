@@ -1,7 +1,7 @@
-"""The Docker engine: runs tasks as containers.
+"""The Docker engine, which runs tasks as containers.
 
-Containers outlive the agent, and dockerd as well if it has live-restore. Only containers that are
-labelled with this node's id are ever changed.
+Containers outlive the agent, and also dockerd if live-restore is enabled. Only containers labeled
+with this node's ID are ever modified.
 """
 
 from __future__ import annotations
@@ -69,18 +69,18 @@ from skep.worker.engine.protocol import (
 
 log = logging.getLogger(__name__)
 
-# Without an answer the saved records count, since the agent has other tasks to take up.
+# After this, fall back to the saved records so that the agent can adopt its other tasks.
 FIRST_LISTING_DEADLINE_S = 5.0
 CLOSE_DEADLINE_S = 5.0
 PRUNE_DEADLINE_S = 2.0
 PRUNE_PERIOD_S = 0.05
 THREADS = 2
-# dockerd's error for a container that runs without its knowledge.
+# dockerd's error for a running container that it has lost track of.
 IN_USE = "id already in use"
 
 
 class DockerEngine:
-    """See the module. Must be made, used and closed on one loop."""
+    """An `Engine` that runs tasks as containers. Create, use and close it on one event loop."""
 
     def __init__(self, env: Env, api: Api, setting: Setting) -> None:
         self._env = env
@@ -115,86 +115,107 @@ class DockerEngine:
         return DOCKER
 
     async def notes(self) -> Pairs:
-        """The engine's notes for the node's description. Raises Retryable if it doesn't answer."""
-        traits = await self._api.traits()
+        """Return the engine's node attributes. Raises Retryable if the engine is unavailable."""
+        capabilities = await self._api.traits()
         try:
-            if traits.tells_slowly and self._notes is not None and self._notes[0] is traits:
+            if (
+                capabilities.tells_slowly
+                and self._notes is not None
+                and self._notes[0] is capabilities
+            ):
                 await self._api.read(ApiPath("_ping"))
                 return self._notes[1]
             info = await self._api.info()
         except ApiError as error:
-            raise Retryable(f"the Docker engine doesn't report its state: {error}") from error
+            raise Retryable(f"failed to get Docker engine info: {error}") from error
         self.leftovers.data_paths = data_paths(info)
         if self.cleaner is not None:
             self.cleaner.data_paths = self.leftovers.data_paths
-        if why := why_unfit(info):
-            raise Retryable(why)
-        self._notes = traits, notes_of(info, await self._api.version())
+        if reason := why_unfit(info):
+            raise Retryable(reason)
+        self._notes = capabilities, notes_of(info, await self._api.version())
         return self._notes[1]
 
     async def create_volume(self, name: str) -> None:
-        """Create one of the engine's own volumes, unless it exists. Raises Retryable."""
+        """Create an engine volume if it does not exist. Raises Retryable on failure."""
         try:
             await self._api.post(ApiPath("volumes", "create"), {"Name": name})
         except ApiError as error:
-            raise Retryable(f"volume {name} can't be created: {error}") from error
+            raise Retryable(f"failed to create volume {name}: {error}") from error
 
     async def volume_folder(self, name: str, *, is_confined: bool = False) -> str:
-        """The folder of one of the engine's own volumes; "" if there is none. Raises Retryable, and
-        with `is_confined` Rejected for a volume that only admins may use."""
+        """Return the directory of an engine volume, or "" if the volume does not exist.
+
+        Raises:
+            Rejected: `is_confined` is set and the volume is restricted to admins.
+            Retryable: The volume cannot be inspected.
+        """
         try:
-            found = await self._api.get(ApiPath("volumes", name))
+            volume = await self._api.get(ApiPath("volumes", name))
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return ""
-            raise Retryable(f"volume {name} can't be found: {error}") from error
+            raise Retryable(f"failed to inspect volume {name}: {error}") from error
         if is_confined:
-            volumes.check_volume(as_mount(found))
-        return str(found.get("Mountpoint") or "")
+            volumes.check_volume(as_mount(volume))
+        return str(volume.get("Mountpoint") or "")
 
     async def is_admin_volume(self, name: str) -> bool:
-        """Whether a volume exists that only admins may use. Raises Retryable."""
+        """Return whether a volume exists and is restricted to admins. Raises Retryable on
+        failure.
+        """
         existing = await volumes.inspect_volume(self._api, name)
         return existing is not None and bool(find_node_access(existing))
 
     async def check_task_volumes(self, task_id: TaskId) -> None:
-        """Raise Rejected if a task has a volume that only admins may use. Tasks of other engines
-        pass. Raises Retryable."""
+        """Verify that a task has no volume restricted to admins. Other engines' tasks are ignored.
+
+        Raises:
+            Rejected: The task has such a volume.
+            Retryable: The volumes cannot be inspected.
+        """
         if (task := self._tasks.find(task_id)) is not None:
             await volumes.check_container(self._api, task.record.container_id)
 
     async def remove_volume(self, name: str) -> None:
-        """Remove one of the engine's own volumes with its files, if it exists. Tasks that have
-        ended lose their containers, which would keep it. Raises Retryable while others use it."""
+        """Remove an engine volume and its data, if it exists.
+
+        Exited task containers that still reference the volume are removed first.
+
+        Raises:
+            Retryable: The volume is still in use or cannot be removed.
+        """
         try:
-            own = f"{NODE_LABEL}={self._setting.owner.node_id}"
-            for each in await self._api.containers(own, volume=[name]):
-                if each["State"] != "running":
-                    await self._remove_container(each)
+            node_label = f"{NODE_LABEL}={self._setting.owner.node_id}"
+            for container in await self._api.containers(node_label, volume=[name]):
+                if container["State"] != "running":
+                    await self._remove_container(container)
             await self._api.delete(ApiPath("volumes", name))
         except ApiError as error:
             if error.status == CONFLICT:
-                raise Retryable("another container has it") from error
+                raise Retryable("volume is in use by another container") from error
             if error.status != NOT_FOUND:
-                raise Retryable(f"the engine can't remove it: {error}") from error
+                raise Retryable(
+                    f"the Docker engine failed to remove the volume: {error}"
+                ) from error
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
     ) -> Prepared:
-        """See `Engine.prepare`. A started task stays as it is."""
+        """Create a task's container. Do nothing if the task has already been started."""
         self._begin_watching()
         task_id = assignment.task.id
-        known = self._tasks.find(task_id)
-        if known is not None and (known.record.started or known.record.exit):
-            return Prepared(volumes=known.record.volumes)
+        task = self._tasks.find(task_id)
+        if task is not None and (task.record.started or task.record.exit):
+            return Prepared(volumes=task.record.volumes)
         undo = f"docker-undo-{task_id}"
-        await self._work.ended(undo)  # It would take away what this attempt makes.
+        await self._work.ended(undo)  # A pending cleanup would undo this attempt's work.
         self._tasks.preparing[task_id] = self._env.now()
         try:
             attached = await self._preparer.attach(assignment)
             record = await self._preparer.make(assignment, node, attached, report)
         except BaseException:
-            # An unknown task would never be detached. The next attempt attaches it again.
+            # An untracked task would never be detached. The next attempt reattaches it.
             self._work.keep(undo, self._undo_prepare(task_id))
             raise
         finally:
@@ -203,7 +224,7 @@ class DockerEngine:
         return Prepared(volumes=record.volumes)
 
     async def start(self, task_id: TaskId) -> Started:
-        """See `Engine.start`. An ended task is not started again; `wait` reports its exit."""
+        """Start a task's container. An exited task is not restarted; `wait` reports its exit."""
         task = self._get(task_id)
         if task.record.started is None:
             await self._work.whole(f"docker-start-{task_id}", self._start(task))
@@ -212,15 +233,15 @@ class DockerEngine:
         return started
 
     async def wait(self, task_id: TaskId) -> Exit:
-        """See `Engine.wait`. It continues while the engine doesn't answer."""
+        """Wait for a task to exit. The wait continues while the engine is unavailable."""
         task = self._get(task_id)
         await task.ended.wait()
         if task.record.exit is None:
-            raise Rejected(f"task {task_id} was removed before it was ever started")
+            raise Rejected(f"task {task_id} was removed before it started")
         return task.record.exit
 
     async def stop(self, task_id: TaskId, policy: StopPolicy | None = None) -> None:
-        """See `Engine.stop`. The signal goes to the container's first process."""
+        """Stop a task by signaling its container's main process. See `Engine.stop`."""
         task = self._tasks.find(task_id)
         if task is None:
             return
@@ -245,17 +266,17 @@ class DockerEngine:
         await asyncio.shield(task.stopping)
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
-        """See `Engine.remove`. Raises Rejected for a running task."""
+        """Remove a task's containers and files. Raises Rejected if the task is running."""
         await self._work.whole(f"docker-remove-{task_id}", self._remove(task_id, retained_volumes))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | None:
-        """See `Engine.probe`. Raises Retryable if the engine doesn't answer."""
+        """Run a task's health check once. Raises Retryable if the engine does not respond."""
         task = self._get(task_id)
-        wanted = task.record.health or health
+        check = task.record.health or health
         if not task.is_running:
             return probe.NOT_RUNNING
-        container_id, timeout_s = task.record.container_id, wanted.timeout_ns / SECOND_NS
-        return await probe.run(self._api, self._env, container_id, wanted.test, timeout_s)
+        container_id, timeout_s = task.record.container_id, check.timeout_ns / SECOND_NS
+        return await probe.run(self._api, self._env, container_id, check.test, timeout_s)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
         if run.is_confined:
@@ -263,19 +284,22 @@ class DockerEngine:
         return await self._hooks.run(self._get(task_id), run)
 
     async def existing(self) -> Sequence[ExistingTask]:
-        """See `Engine.existing`. While the engine doesn't answer, the tasks are as recorded; its
-        next listing corrects them."""
+        """Return all tasks that the engine has.
+
+        If the engine does not respond, the saved records are returned. The next container listing
+        corrects them.
+        """
         for record in await self._work.in_thread(self._files.records):
             if self._tasks.find(record.task_id) is None:
                 self._tasks.add(KnownTask(record))
         self._begin_watching()
         with contextlib.suppress(TimeoutError):
             await self._env.clock.within(FIRST_LISTING_DEADLINE_S, self.watch.asked.wait())
-        found = [_existing(task.record) for task in self._tasks]
-        live = [each.task_id for each in found if each.state is not ExistingState.ENDED]
+        tasks = [_existing(task.record) for task in self._tasks]
+        live = [existing.task_id for existing in tasks if existing.state is not ExistingState.ENDED]
         self._network.take_over(live, DOCKER)
         self._tasks.is_reported = True
-        return found
+        return tasks
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = self._get(task_id)
@@ -294,14 +318,16 @@ class DockerEngine:
         return await execution.start(self._api, self._env, task.record.container_id, spec)
 
     def work_for(self, job: TaskJob) -> Generated:
-        """Begin a job for a running task. Raises Rejected."""
+        """Start an operation, such as top or cp, on a task. Raises Rejected if it is not
+        running.
+        """
         task = self._get(TaskId(job.task))
         if not task.is_running:
             raise Rejected(f"task {job.task} is not running")
         return jobs.begin(self._api, task.record.container_id, job)
 
     def let_go_of_memory(self) -> None:
-        """Unmount the tmpfs of secrets, once there are no more tasks."""
+        """Unmount the secrets tmpfs. Call this only when no tasks are left."""
         let_go_of_memory(self._setting.places.secrets)
 
     async def close(self) -> None:
@@ -310,10 +336,10 @@ class DockerEngine:
         self._is_closed = True
         if self.cleaner is not None:
             await self.cleaner.close()
-        endless = [task.stopping for task in self._tasks] + [self._watching]
-        for each in endless:
-            if each is not None:
-                each.cancel()
+        long_running = [task.stopping for task in self._tasks] + [self._watching]
+        for background in long_running:
+            if background is not None:
+                background.cancel()
         await self.images.close()
         await self._work.close(CLOSE_DEADLINE_S)
         await self._api.close()
@@ -325,13 +351,13 @@ class DockerEngine:
             raise Fatal("the Docker engine is closed")
         task = self._tasks.find(task_id)
         if task is None:
-            raise Rejected(f"task {task_id} was never prepared on this node")
+            raise Rejected(f"task {task_id} has not been prepared on this node")
         return task
 
     def _begin_watching(self) -> None:
         if self._watching is None and not self._is_closed:
-            following = self.watch.run(self._on_listing, self._tasks.on_event)
-            self._watching = self._work.keep("docker-watch", following)
+            watching = self.watch.run(self._on_listing, self._tasks.on_event)
+            self._watching = self._work.keep("docker-watch", watching)
             if self.cleaner is not None:
                 self.cleaner.start()
 
@@ -339,16 +365,19 @@ class DockerEngine:
         await self._tasks.on_listing(listing)
         late, self._tasks.late = self._tasks.late, []
         for task_id in late:
-            log.warning("task=%s why=found after it was replaced: stopped", task_id)
+            log.warning(
+                "task=%s why=task was already replaced when it was discovered, stopping it", task_id
+            )
             self._work.keep(f"docker-late-{task_id}", self._end(task_id))
 
     async def _end(self, task_id: TaskId) -> None:
         with contextlib.suppress(Rejected, Retryable):
             await self.stop(task_id)
-            # Without an assignment, it is unknown whether its anonymous volumes are retained.
+            # Without an assignment, there is no way to tell whether its anonymous volumes are
+            # retained.
             await self.remove(task_id, *dict(self._get(task_id).record.volumes).values())
 
-    # ------------------------------------------------------------------ starting and ending
+    # ---------------------------------------------------------------- starting and stopping
 
     async def _start(self, task: KnownTask) -> None:
         async with task.change:
@@ -363,15 +392,15 @@ class DockerEngine:
             except ApiError as error:
                 self._trials.forget()
                 if IN_USE in str(error):
-                    # dockerd was killed before it had saved that it started this container, and
-                    # can't start it again while it runs.
+                    # dockerd was killed after starting this container but before saving its state.
+                    # It cannot start the container again while it is running.
                     await self._kill_unseen(record)
-                raise refusal(error, "its container can't be started") from error
-            found = await self._tasks.inspect(record.container_id)
-            state = found["State"] if found is not None else {}
+                raise refusal(error, "failed to start container") from error
+            details = await self._tasks.inspect(record.container_id)
+            state = details["State"] if details is not None else {}
             started = started_of(state, record.health)
             if started is None:
-                # It was removed meanwhile.
+                # The container was removed right after it started.
                 started = Started(pid=0, started_ns=self._env.wall(), health=record.health)
             task.record = replace(record, started=started)
             await self._work.in_thread(self._files.write, task.record)
@@ -384,7 +413,7 @@ class DockerEngine:
         record = task.record
 
         async def send(name: str) -> None:
-            # Records of older releases have only the resulting signal.
+            # Records from older releases store only the effective signal.
             signal = stop_signal(name, record.image_stop_signal or record.stop_signal)
             number = parse_signal(signal, "stop_signal")
             await self._api.kill(record.container_id, str(number))
@@ -399,7 +428,7 @@ class DockerEngine:
         try:
             await stop.run(task_id)
         except ApiError as error:
-            raise refusal(error, "its container can't be stopped") from error
+            raise refusal(error, "failed to stop container") from error
 
     async def _undo_prepare(self, task_id: TaskId) -> None:
         await self._tasks.leave(task_id)
@@ -418,7 +447,9 @@ class DockerEngine:
                 return
             async with task.change:
                 if task.is_running:
-                    raise Rejected(f"task {task_id} is running: stop it first")
+                    raise Rejected(
+                        f"cannot remove task {task_id} while it is running: stop it first"
+                    )
                 await self._remove_containers(task_id)
                 await remove_scratch_volumes(self._api, task.record, retained_volumes)
                 if task.record.started is None and task.may_run:
@@ -431,13 +462,14 @@ class DockerEngine:
                 await self._work.in_thread(self._files.forget, task_id)
                 self._tasks.forget(task)
         except ApiError as error:
-            raise refusal(error, "its container can't be removed") from error
+            raise refusal(error, "failed to remove container") from error
 
     async def _prune(self, cgroup_parent: str) -> None:
-        """Remove empty folders of control groups. Podman's process for the container ends a moment
-        later."""
-        until = self._env.now() + PRUNE_DEADLINE_S
-        while await self._work.in_thread(cgroups.prune, cgroup_parent) and self._env.now() < until:
+        """Remove empty cgroups, waiting briefly for Podman's conmon process to exit."""
+        deadline = self._env.now() + PRUNE_DEADLINE_S
+        while (
+            await self._work.in_thread(cgroups.prune, cgroup_parent) and self._env.now() < deadline
+        ):
             await self._env.clock.sleep(PRUNE_PERIOD_S)
 
     async def _kill_unseen(self, record: ContainerRecord) -> None:
@@ -445,17 +477,21 @@ class DockerEngine:
         if record.container_id:
             count = await self._work.in_thread(cgroups.kill, record.container_id)
             if count:
-                log.warning("task=%s killed=%d why=dockerd had lost it", record.task_id, count)
+                log.warning(
+                    "task=%s killed=%d why=dockerd lost track of the container",
+                    record.task_id,
+                    count,
+                )
 
     async def _remove_containers(self, task_id: TaskId) -> None:
-        """Remove all containers of a task, including those of interrupted attempts."""
+        """Remove all of a task's containers, including any left by interrupted attempts."""
         label = f"{TASK_LABEL}={task_id}"
-        for each in await self._api.containers(label):
-            if each["Labels"].get(NODE_LABEL) == self._setting.owner.node_id:
-                await self._remove_container(each)
-                await self._work.in_thread(self._files.unlink, each["Id"])
+        for container in await self._api.containers(label):
+            if container["Labels"].get(NODE_LABEL) == self._setting.owner.node_id:
+                await self._remove_container(container)
+                await self._work.in_thread(self._files.unlink, container["Id"])
                 if (await self._api.traits()).keeps_holders:
-                    await self._work.in_thread(cgroups.kill_holders, each["Id"])
+                    await self._work.in_thread(cgroups.kill_holders, container["Id"])
 
     async def _remove_container(self, listed: dict[str, Any]) -> None:
         task = self._tasks.find(TaskId(listed["Labels"].get(TASK_LABEL, "")))

@@ -1,4 +1,4 @@
-"""Runs a program inside a container, with streams or a terminal."""
+"""Runs a command in a container, with pipes or a terminal."""
 
 from __future__ import annotations
 
@@ -23,8 +23,15 @@ END_OF_INPUT = b"\x04"
 
 
 async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> ContainerExecution:
-    """Run it. Raises Rejected, and Retryable if the engine doesn't answer. As with `docker exec`, a
-    missing program ends with 127 and the engine's message in its output."""
+    """Start a command in a container.
+
+    As with `docker exec`, a missing executable results in exit code 127, with the engine's message
+    in the output.
+
+    Raises:
+        Rejected: The command cannot be started.
+        Retryable: The engine does not respond.
+    """
     body = {
         "AttachStdin": spec.has_input,
         "AttachStdout": True,
@@ -36,18 +43,18 @@ async def start(api: Api, env: Env, container_id: str, spec: ExecSpec) -> Contai
         "Env": [f"{name}={value}" for name, value in spec.env],
     }
     try:
-        made = await api.post(ApiPath("containers", container_id, "exec"), body)
-        running = ContainerExecution(api, env, str(made["Id"]), container_id, spec)
-        await running.begin()
+        response = await api.post(ApiPath("containers", container_id, "exec"), body)
+        execution = ContainerExecution(api, env, str(response["Id"]), container_id, spec)
+        await execution.begin()
     except ApiError as error:
-        raise refusal(error, f"{spec.argv[0]} can't be run") from error
+        raise refusal(error, f"failed to exec {spec.argv[0]}") from error
     if spec.size is not None:
-        await running.resize(spec.size)
-    return running
+        await execution.resize(spec.size)
+    return execution
 
 
 class ContainerExecution:
-    """See `skep.worker.engine.protocol.Execution`. Made by `start`."""
+    """An `Execution` in a container. Use `start` to create one."""
 
     def __init__(self, api: Api, env: Env, exec_id: str, container_id: str, spec: ExecSpec) -> None:
         self._api = api
@@ -61,7 +68,7 @@ class ContainerExecution:
         self._is_closed = False
 
     async def begin(self) -> None:
-        """Start it. Raises ApiError, Retryable."""
+        """Start the exec and attach to its stream. Raises ApiError or Retryable on failure."""
         await self._api.ask(self._stream.__aenter__())
 
     async def send(self, data: bytes) -> None:
@@ -69,7 +76,7 @@ class ContainerExecution:
             await self._stream.write_in(data)
 
     async def end_input(self) -> None:
-        """See `Execution.end_input`. In a terminal, Ctrl-D ends the input."""
+        """Close the command's input. With a terminal, this sends Ctrl-D."""
         if self._is_tty:
             await self.send(END_OF_INPUT)
             return
@@ -79,22 +86,22 @@ class ContainerExecution:
 
     async def resize(self, size: TerminalSize) -> None:
         if self._is_tty and not self._is_over:
-            # The terminal exists from a moment after the start until the end.
+            # The terminal only exists from shortly after the start until the command exits.
             with contextlib.suppress(ApiError, Retryable):
                 await self._api.ask(self._handle.resize(h=size.rows, w=size.columns))
 
     async def receive(self) -> ExecOutput:
         try:
-            part = await self._stream.read_out()
+            chunk = await self._stream.read_out()
         except (aiohttp.ClientError, aiodocker.DockerError, OSError) as error:
-            return ExecOutput(problem=f"the Docker engine is gone: {error}")
-        if part is not None:
-            stream = LogStream.STDERR if part.stream == STDERR else LogStream.STDOUT
-            return ExecOutput(stream=stream, data=part.data)
+            return ExecOutput(problem=f"lost connection to the Docker engine: {error}")
+        if chunk is not None:
+            stream = LogStream.STDERR if chunk.stream == STDERR else LogStream.STDOUT
+            return ExecOutput(stream=stream, data=chunk.data)
         try:
             code = await probe.exit_code(self._api, self._env, self._id)
         except (ApiError, Retryable) as error:
-            return ExecOutput(problem=f"how it ended is unknown: {error}")
+            return ExecOutput(problem=f"failed to get the exit code: {error}")
         self._is_over = True
         return ExecOutput(exit_code=code)
 

@@ -1,7 +1,8 @@
-"""The node's files for containers: records, configs, secrets, and links to network namespaces.
+"""Container files on the node: records, configs, secrets, and network namespace links.
 
-Secrets are on a tmpfs, never on a disk, and are removed at their task's end. Nothing is synced,
-since no container survives a power failure."""
+Secrets are stored on a tmpfs, never on disk, and are removed when their task exits. Nothing is
+fsynced, because containers do not survive a power failure.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from skep.worker.engine.docker.core.records import (
 from skep.worker.engine.docker.runtime.create import CGROUP_SUFFIX
 
 RUN_FOLDER = Path("/run/skep")
-# The runtime reads the links there.
+# Skep's OCI runtime reads the links from this directory.
 LINKS_FOLDER = RUN_FOLDER / "containers"
 _MEMORY = frozenset({"tmpfs", "ramfs"})
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC = 2, 4, 8
@@ -35,7 +36,7 @@ _MOUNTING = threading.Lock()
 
 
 def _link(path: Path, target: str) -> None:
-    """Create or replace a link atomically."""
+    """Atomically create or replace a symbolic link."""
     temporary = path.with_name(f".{path.name}")
     temporary.unlink(missing_ok=True)
     temporary.symlink_to(target)
@@ -44,7 +45,7 @@ def _link(path: Path, target: str) -> None:
 
 @dataclass(frozen=True)
 class Places:
-    """The places of a node's files for containers. Records and configs are in `folder`."""
+    """Locations of a node's container files. Records and configs are stored in `directory`."""
 
     folder: Path
     node_id: str
@@ -53,64 +54,76 @@ class Places:
 
     @property
     def secrets(self) -> Path:
-        """The folder of secrets, which is on a tmpfs."""
+        """The secrets directory, which is on a tmpfs."""
         return self.run / self.node_id / "secrets"
 
 
 class Files:
-    """The files of one node's containers. All methods block, and raise OSError unless
-    documented."""
+    """The container files of one node.
+
+    All methods block and raise OSError unless documented otherwise.
+    """
 
     def __init__(self, places: Places) -> None:
         self._places = places
 
     def records(self) -> list[ContainerRecord]:
-        """All readable records. The others are set aside: their containers have them, too."""
-        found, root = [], self._places.folder
+        """Return all readable records and quarantine the rest.
+
+        A quarantined record can be recovered from its container's label.
+        """
+        records, root = [], self._places.folder
         with contextlib.suppress(FileNotFoundError):
-            for folder in root.iterdir():
-                # Others are not Skep's, such as lost+found.
-                if not folder.name.isalnum():
+            for directory in root.iterdir():
+                # Skip directories that Skep did not create, such as lost+found.
+                if not directory.name.isalnum():
                     continue
-                path, why = folder / RECORD_FILE, "it is damaged, or of a newer release"
+                path, reason = (
+                    directory / RECORD_FILE,
+                    "record is corrupt or was written by a newer release",
+                )
                 try:
                     record = decode_record(path.read_bytes())
                 except (FileNotFoundError, NotADirectoryError):
                     continue
                 except OSError as error:
                     quarantine.raise_passing(error)
-                    record, why = None, str(error)
-                if record is not None and record.task_id == folder.name:
-                    found.append(record)
+                    record, reason = None, str(error)
+                if record is not None and record.task_id == directory.name:
+                    records.append(record)
                 else:
-                    quarantine.set_aside(root, path, why)
-        return found
+                    quarantine.set_aside(root, path, reason)
+        return records
 
     def write(self, record: ContainerRecord) -> None:
-        """Write a task's record. Raises Retryable for errors of the disk."""
+        """Write a task's record. Raises Retryable on disk errors."""
         try:
-            folder = self._folder(record.task_id)
-            temporary = folder / (RECORD_FILE + ".new")
+            directory = self._folder(record.task_id)
+            temporary = directory / (RECORD_FILE + ".new")
             temporary.write_text(encode_record(record))
-            temporary.rename(folder / RECORD_FILE)
+            temporary.rename(directory / RECORD_FILE)
         except OSError as error:
-            raise Retryable(f"its record can't be written: {error}") from error
+            raise Retryable(f"failed to write container record: {error}") from error
 
     def write_files(self, task_id: str, files: Iterable[TaskFile]) -> tuple[FileMount, ...]:
-        """Write a task's configs and secrets. Raises Rejected if secrets can't be kept off the
-        disk, Retryable for errors of the disk."""
+        """Write a task's configs and secrets, and return their mounts.
+
+        Raises:
+            Rejected: No tmpfs is available for the secrets.
+            Retryable: A disk error occurred.
+        """
         try:
             self.forget_files(task_id)
             return tuple(self._write(task_id, number, file) for number, file in enumerate(files))
         except OSError as error:
-            raise Retryable(f"its configs or secrets can't be written: {error}") from error
+            raise Retryable(f"failed to write configs or secrets: {error}") from error
 
     def locate_hook_log(self, task_id: str) -> Path:
         """Return the path of the file with a task's hook output, which may not exist."""
         return self._places.folder / task_id / "hooks.log"
 
     def forget_hook_log(self, task_id: str) -> None:
-        """Remove a task's hook output, if possible."""
+        """Remove a task's hook output, ignoring errors."""
         with contextlib.suppress(OSError):
             self.locate_hook_log(task_id).unlink()
 
@@ -124,18 +137,18 @@ class Files:
         shutil.rmtree(self._places.folder / task_id / "configs", ignore_errors=True)
 
     def link(self, record: ContainerRecord) -> None:
-        """Set the network namespace and the control groups that a container will have."""
+        """Create the links that tell the runtime a container's network namespace and cgroup."""
         if not record.namespace:
             return
         links, name = self._places.links, record.container_id
         links.mkdir(parents=True, exist_ok=True, mode=0o755)
         if record.cgroup_parent:
             _link(links / f"{name}{CGROUP_SUFFIX}", record.cgroup_parent)
-        # The runtime requires this link, so it comes last.
+        # The runtime requires this link, so create it last.
         _link(links / name, record.namespace)
 
     def unlink(self, container_id: str) -> None:
-        """Undo `link`."""
+        """Remove the links created by `link`."""
         if container_id:
             for name in (container_id, f"{container_id}{CGROUP_SUFFIX}"):
                 (self._places.links / name).unlink(missing_ok=True)
@@ -146,18 +159,18 @@ class Files:
         shutil.rmtree(self._places.folder / task_id, ignore_errors=True)
 
     def _folder(self, task_id: str) -> Path:
-        folder = self._places.folder / task_id
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        return folder
+        directory = self._places.folder / task_id
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        return directory
 
     def _write(self, task_id: str, number: int, file: TaskFile) -> FileMount:
         if file.is_secret:
             hold_in_memory(self._places.secrets)
-            folder = self._places.secrets / task_id
+            directory = self._places.secrets / task_id
         else:
-            folder = self._folder(task_id) / "configs"
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        path = folder / str(number)
+            directory = self._folder(task_id) / "configs"
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        path = directory / str(number)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         fd = os.open(path, flags, 0o600)
         try:
@@ -172,8 +185,8 @@ class Files:
 
 
 def hold_in_memory(folder: Path) -> None:
-    """Put a folder on a tmpfs. Raises Rejected if it can't."""
-    # The first tasks of a node start together, and a second tmpfs would hide the first one's files.
+    """Ensure that a directory is on a tmpfs. Raises Rejected if one cannot be mounted."""
+    # A node's first tasks start concurrently, and a second tmpfs would hide the files in the first.
     with _MOUNTING:
         _hold_in_memory(folder)
 
@@ -185,12 +198,12 @@ def _hold_in_memory(folder: Path) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     flags = _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
     if libc.mount(b"skep", os.fsencode(folder), b"tmpfs", flags, b"mode=0711") != 0:
-        why = os.strerror(ctypes.get_errno())
-        raise Rejected(f"secrets need a tmpfs at {folder}, and none can be mounted: {why}")
+        reason = os.strerror(ctypes.get_errno())
+        raise Rejected(f"failed to mount a tmpfs for secrets at {folder}: {reason}")
 
 
 def let_go_of_memory(folder: Path) -> None:
-    """Unmount what `hold_in_memory` has mounted."""
+    """Unmount a tmpfs mounted by `ensure_tmpfs`."""
     if folder.is_dir() and folder.is_mount() and _kind_of(folder) in _MEMORY:
         ctypes.CDLL(None).umount2(os.fsencode(folder), _MNT_DETACH)
         with contextlib.suppress(OSError):
@@ -199,11 +212,11 @@ def let_go_of_memory(folder: Path) -> None:
 
 
 def _kind_of(folder: Path) -> str:
-    """The type of a folder's file system."""
+    """Return the type of the file system that contains a directory."""
     device = os.stat(folder).st_dev
-    wanted = f"{os.major(device)}:{os.minor(device)}"
+    device_id = f"{os.major(device)}:{os.minor(device)}"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         head, _, tail = line.partition(" - ")
-        if head.split()[2] == wanted:
+        if head.split()[2] == device_id:
             return tail.split()[0]
     return ""

@@ -26,7 +26,8 @@ log = logging.getLogger(__name__)
 
 # How long a reader at the end of a container's log waits for a hook's last lines.
 FLUSH_DEADLINE_S = 1.0
-# A position is the container's, followed by this and the time of the last hook line, if any.
+# A position is the container log's position, optionally followed by this separator and the
+# timestamp of the last hook line.
 _SEPARATOR = "."
 _TIME_DIGITS = 20
 
@@ -47,7 +48,7 @@ class HookLog:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[None]:
-        """Mark that more lines may come, for `wait_for_writers`."""
+        """Register an active writer for the duration of the context. See `wait_for_writers`."""
         self._writers += 1
         self._idle.clear()
         try:
@@ -58,23 +59,25 @@ class HookLog:
                 self._idle.set()
 
     async def wait_for_writers(self) -> None:
-        """Wait until no hook's output is being read, for at most FLUSH_DEADLINE_S."""
+        """Wait up to `FLUSH_DEADLINE_S` for all active writers to finish."""
         with contextlib.suppress(TimeoutError):
             await self._env.clock.within(FLUSH_DEADLINE_S, self._idle.wait())
 
     async def append(self, texts: Sequence[bytes]) -> None:
-        """Add lines with the current time. If the disk fails, they are lost and that is logged."""
+        """Append lines with the current time. On a disk error, log a warning and drop them."""
         if texts:
             now_ns = self._env.wall()
             await self._store([(now_ns, text) for text in texts], is_replacing=False)
 
     async def replace_all(self, lines: Sequence[LogLine]) -> None:
-        """Replace the content with lines that keep their times. Fails as `append` does."""
+        """Replace the contents with timestamped lines. Disk errors are handled as in `append`."""
         if lines:
             await self._store([(line.time_ns, line.text) for line in lines], is_replacing=True)
 
     async def read_after(self, time_ns: int) -> list[LogLine]:
-        """Return the lines that are newer than this wall time, oldest first. Raises OSError."""
+        """Return the lines newer than a wall time, oldest first. Raises OSError if the read
+        fails.
+        """
         if not self._path.exists():
             # Most tasks have no hooks, and their readers should not queue for a thread.
             return []
@@ -83,7 +86,7 @@ class HookLog:
     async def _store(self, lines: list[tuple[int, bytes]], *, is_replacing: bool) -> None:
         try:
             await self._work.in_thread(self._write, lines, is_replacing)
-        except (OSError, RuntimeError) as error:  # The latter if the engine is closed.
+        except (OSError, RuntimeError) as error:  # RuntimeError if the engine is closed.
             log.warning("file=%s lost_lines=%d why=%s", self._path, len(lines), error)
         self.version += 1
         while self.listeners:
@@ -112,8 +115,10 @@ class HookLog:
 
 
 class MergedLog:
-    """A container's log and its hook output, ordered by time; see
-    `skep.worker.engine.protocol.LogReader`. Created by `open_merged_log`."""
+    """A `LogReader` that merges a container's log and its hook output by timestamp.
+
+    Use `open_merged_log` to create one.
+    """
 
     def __init__(self, container: ContainerLog, hooks: HookLog, after_ns: int) -> None:
         self._container = container
@@ -175,7 +180,7 @@ class MergedLog:
             self._version = version
 
     def _pop(self) -> LogLine | None:
-        """Return the oldest line; None if either source must be read first, or both are empty."""
+        """Pop the oldest line. Return None if a source needs refilling or both are empty."""
         head = self._container.peek()
         if not self._pending:
             is_current = self._version == self._hooks.version
@@ -191,7 +196,10 @@ class MergedLog:
 async def open_merged_log(
     open_container: Callable[[LogQuery], Awaitable[ContainerLog]], hooks: HookLog, query: LogQuery
 ) -> MergedLog:
-    """Open a reader of a task's whole output. Raises OSError, and what `open_container` raises."""
+    """Open a reader for a task's container log and hook output.
+
+    Raises OSError, or any error raised by `open_container`.
+    """
     position, after_ns = _split_position(query.position)
     query = replace(query, position=position)
     excess = 0
@@ -200,7 +208,7 @@ async def open_merged_log(
         if query.tail is not None and (lines := await hooks.read_after(after_ns)):
             if len(lines) > query.tail:
                 after_ns = lines[-query.tail - 1].time_ns
-            # Each source supplies its own newest lines, and the oldest of these are skipped.
+            # Each source returns its own tail, so skip the oldest lines of the merged result.
             count = await _count_lines(await open_container(replace(query, is_follow=False)))
             excess = min(count, query.tail) + min(len(lines), query.tail) - query.tail
     merged = MergedLog(await open_container(query), hooks, after_ns)
@@ -221,7 +229,7 @@ async def _count_lines(container: ContainerLog) -> int:
 
 
 def _split_position(position: str) -> tuple[str, int]:
-    """Return the container's position and the last hook line's time; ("", 0) if it is invalid."""
+    """Return the container log position and last hook timestamp, or ("", 0) if invalid."""
     if read_position(position) is not None:
         return position, 0
     container, _, digits = position.rpartition(_SEPARATOR)

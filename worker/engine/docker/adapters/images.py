@@ -1,10 +1,10 @@
-"""Images of this node: finding them, pulling them, and asking registries for their digests.
+"""Finds and pulls images on this node, and resolves their digests.
 
-All tasks that need an image with the same login share one pull. A pull ends with the last task that
-waits for it; the engine then drops what it has loaded.
+Tasks that need the same image with the same credentials share one pull. The pull is canceled when
+no task is waiting for it, and the engine then discards what it has downloaded.
 
-An image that a registry has given to one login isn't for tasks with another one, also where the
-engine has it: the registry is asked again for these.
+An image pulled with one set of credentials is not available to tasks with other credentials, even
+if the engine already has it. The registry is contacted again for those tasks.
 """
 
 from __future__ import annotations
@@ -58,19 +58,19 @@ from skep.worker.engine.protocol import NodeOffers, Offer, Report, ignore_report
 
 log = logging.getLogger(__name__)
 
-# Engines report each second of a download, and retry it. Checking a layer of many gigabytes takes a
-# while without a report.
+# Engines report download progress every second and retry on their own. Verifying a layer of many
+# gigabytes takes a while and reports no progress.
 PULL_SILENCE_S = 180.0
 # Enough for 20 GB at 10 Mbit/s.
 PULL_DEADLINE_S = 6 * 3600.0
-# An image's labels are part of every event of its containers, and all tasks share the stream of
-# events, so this is well below `EVENT_LIMIT_BYTES`.
+# Every container event includes the image's labels, and all tasks share one event stream, so this
+# must be well below `EVENT_LIMIT_BYTES`.
 DETAILS_LIMIT_BYTES = 3 * MIB
-# Managers wait for 2.5 s, and then deploy without a digest.
+# Managers wait 2.5 s and then deploy without a digest.
 RESOLVE_DEADLINE_S = 2.0
-# Each report is a commit of the cluster's database.
+# Each progress report causes a write to the cluster store.
 REPORT_PERIOD_S = 3.0
-# Podman's error for an image that is being removed, instead of 404.
+# Podman returns this error instead of 404 for an image that is being removed.
 _LEAVING = "layer not known"
 _HUB_LOGIN = "https://index.docker.io/v1/"
 _HANDLERS = "/proc/sys/fs/binfmt_misc"
@@ -78,7 +78,7 @@ _HANDLERS = "/proc/sys/fs/binfmt_misc"
 
 @dataclass
 class _Pull:
-    """A pull under way, and the reports of those who wait for it."""
+    """An in-progress pull and the progress callbacks of the tasks waiting for it."""
 
     work: asyncio.Task[ImageFacts]
     reports: list[Report] = field(default_factory=list)
@@ -86,8 +86,11 @@ class _Pull:
 
 
 class Images:
-    """See the module. The `cleaner` keeps a record of pulled images. `offers` are those of this
-    node's agent."""
+    """The images on this node.
+
+    The `cleaner` records which images were pulled. `offers` provides the images served by this
+    node's agent.
+    """
 
     def __init__(self, api: Api, env: Env, cleaner: Cleaner | None = None) -> None:
         self._api = api
@@ -105,68 +108,84 @@ class Images:
         login: RegistryLogin | None,
         report: Report = ignore_report,
     ) -> ImageFacts:
-        """Have an image, with this `digest` if there is one. Raises Rejected for an image that this
-        node can't have, and Retryable."""
+        """Make an image available locally, pulling it if the policy requires.
+
+        If `digest` is not empty, the image is pinned to it.
+
+        Raises:
+            Rejected: The image cannot be obtained or cannot run on this node.
+            Retryable: The pull failed for a temporary reason.
+        """
         name = parse_image(image)
         if digest:
             name = replace(name, digest=digest)
-        is_own = name.server == OWN_SERVER
-        if is_own:
+        is_builtin = name.server == OWN_SERVER
+        if is_builtin:
             name = _local_name(name)
-        facts = await self.find(name)
-        if facts is not None and self._cleaner and not await self._cleaner.take(facts.id):
-            facts = await self.find(name)  # It has just been removed.
-        if facts is not None and not is_own:
-            if self._cleaner and not self._cleaner.is_for(facts.id, _name_of(login)):
-                log.info("image=%s here=yes but not for login=%s", name.familiar, _name_of(login))
-                facts = None
+        info = await self.find(name)
+        if info is not None and self._cleaner and not await self._cleaner.take(info.id):
+            info = await self.find(name)  # It has just been removed.
+        if info is not None and not is_builtin:
+            if self._cleaner and not self._cleaner.is_for(info.id, _name_of(login)):
+                log.info(
+                    "image=%s here=yes but not authorized for login=%s",
+                    name.familiar,
+                    _name_of(login),
+                )
+                info = None
             elif name.digest and self.offers is not None:
                 self.offers.use(name, login)
-        match choose(policy, is_here=facts is not None, is_pinned=is_own or bool(name.digest)):
+        match choose(policy, is_here=info is not None, is_pinned=is_builtin or bool(name.digest)):
             case Choice.REFUSE:
                 raise Rejected(
-                    f'image "{name.familiar}" is not on this node, and its pull policy is "never"'
+                    f'image "{name.familiar}" is not present on this node and the pull policy is '
+                    '"never"'
                 )
             case Choice.PULL:
-                facts = await self._shared_pull(name, login, report)
-        assert facts is not None
-        node = (await self._api.traits()).architecture
-        if not runs_on(facts.architecture, node, _handlers()):
+                info = await self._shared_pull(name, login, report)
+        assert info is not None
+        node_architecture = (await self._api.traits()).architecture
+        if not runs_on(info.architecture, node_architecture, _handlers()):
             raise Rejected(
-                f'image "{facts.reference}" {causes.BUILT_FOR} {facts.architecture}; '
-                f"this node is {node}"
+                f'image "{info.reference}" {causes.BUILT_FOR} {info.architecture}; '
+                f"this node is {node_architecture}"
             )
-        return facts
+        return info
 
     async def find(self, name: ImageName) -> ImageFacts | None:
-        """The node's image with this name. If the name has a digest, its tag is ignored. Images
-        that were built on the node come first. Raises Retryable, and LimitExceeded if the image's
-        configuration is too large."""
-        traits = await self._api.traits()
-        if traits.built_under and name.server == DOCKER_HUB:
+        """Return the local image with the given name, or None.
+
+        If the name has a digest, its tag is ignored. Images built on the node take precedence.
+
+        Raises:
+            LimitExceeded: The image's configuration is too large.
+            Retryable: The image cannot be inspected.
+        """
+        capabilities = await self._api.traits()
+        if capabilities.built_under and name.server == DOCKER_HUB:
             repository = short_repository(name)
-            built = replace(name, server=traits.built_under, repository=repository)
-            if (facts := await self._find(built)) is not None:
-                return facts
+            built_name = replace(name, server=capabilities.built_under, repository=repository)
+            if (info := await self._find(built_name)) is not None:
+                return info
         return await self._find(name)
 
     async def has(self, name: ImageName) -> bool:
-        """Whether the node has a usable image with this name. Raises Retryable."""
+        """Return whether a usable image with this name is present. Raises Retryable on failure."""
         with contextlib.suppress(LimitExceeded):
             return await self.find(name) is not None
         return False
 
     async def _find(self, name: ImageName) -> ImageFacts | None:
-        found = await self._inspect(name)
-        if found is None and name.digest:
-            # As it is called if it came from this node's agent.
+        info = await self._inspect(name)
+        if info is None and name.digest:
+            # Try the name it would have if it was pulled from this node's agent.
             return await self._inspect(_local_name(name))
-        return found
+        return info
 
     async def _inspect(self, name: ImageName) -> ImageFacts | None:
-        wanted = replace(name, tag="") if name.digest else name
-        path = (await self._api.traits()).images / ImageReference(wanted.text) / "json"
-        what = f'image "{name.familiar}": its configuration'
+        reference = replace(name, tag="") if name.digest else name
+        path = (await self._api.traits()).images / ImageReference(reference.text) / "json"
+        what = f'image "{name.familiar}": configuration'
         try:
             return facts_of(await self._api.read_limited(path, what, DETAILS_LIMIT_BYTES), name)
         except ApiError as error:
@@ -174,7 +193,9 @@ class Images:
                 return None
             raise Retryable(f'image "{name.familiar}": {error.message}') from error
         except msgspec.DecodeError as error:
-            raise Retryable(f'image "{name.familiar}": the engine answers: {error}') from error
+            raise Retryable(
+                f'image "{name.familiar}": invalid response from the engine: {error}'
+            ) from error
 
     async def resolve(self, image: str, login: RegistryLogin | None) -> str:
         name = parse_image(image)
@@ -184,16 +205,18 @@ class Images:
             return await self._env.clock.within(RESOLVE_DEADLINE_S, self._ask_digest(name, login))
         except TimeoutError:
             raise Retryable(
-                f'image "{name.familiar}": registry {name.server} did not answer within '
+                f'image "{name.familiar}": registry {name.server} did not respond within '
                 f"{RESOLVE_DEADLINE_S:g} s"
             ) from None
 
     async def served_digest(self, name: ImageName, login: RegistryLogin | None) -> str:
-        """The digest under which a registry serves an image right now; "" if it doesn't, or can't
-        be reached. Never pulls."""
+        """Return the digest that the registry currently serves for an image, without pulling it.
+
+        Return "" if the registry does not have the image or is unreachable.
+        """
         if self.offers is not None and (digest := await self.offers.digest(name, login)):
             return digest
-        # The engine may reach registries that the agent can't.
+        # The engine may be able to reach registries that the agent cannot.
         with contextlib.suppress(Rejected, Retryable):
             if (await self._api.traits()).asks_registries:
                 return await self._ask_digest(name, login)
@@ -201,31 +224,34 @@ class Images:
 
     async def close(self) -> None:
         """Cancel all pulls."""
-        works = [pull.work for pull in self._pulls.values()]
-        for work in works:
-            work.cancel()
-        if works:
-            await asyncio.wait(works)
+        tasks = [pull.work for pull in self._pulls.values()]
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
 
     async def _ask_digest(self, name: ImageName, login: RegistryLogin | None) -> str:
         if not (await self._api.traits()).asks_registries:
-            here = await self.find(name)
-            if here is not None and here.reference != name.familiar:
-                raise Rejected(f'image "{name.familiar}" was built on a node')
+            local_image = await self.find(name)
+            if local_image is not None and local_image.reference != name.familiar:
+                raise Rejected(f'image "{name.familiar}" was built locally on a node')
             if self.offers is not None and (digest := await self.offers.digest(name, login)):
                 return digest
-            # The engine may know other ways to the registry. What it pulls so, no other node gets.
+            # The engine may have another route to the registry. An image pulled this way is not
+            # shared with other nodes.
             return (await self._shared_pull(name, login, ignore_report)).digest
         path = ApiPath("distribution", ImageReference(name.text), "json")
         headers = _login_header(login)
         try:
-            what = f'image "{name.familiar}": its index'
+            what = f'image "{name.familiar}": index'
             data = await self._api.read_limited(path, what, DOCUMENT_LIMIT_BYTES, headers=headers)
             return msgspec.json.decode(data, type=_Distribution).descriptor.digest
         except ApiError as error:
             raise failure(error.message, name, login) from error
         except msgspec.DecodeError as error:
-            raise Retryable(f'image "{name.familiar}": the engine answers: {error}') from error
+            raise Retryable(
+                f'image "{name.familiar}": invalid response from the engine: {error}'
+            ) from error
 
     async def _shared_pull(
         self, name: ImageName, login: RegistryLogin | None, report: Report
@@ -234,7 +260,7 @@ class Images:
         pull = self._pulls.get(key)
         if pull is None or pull.work.done():
             work = self._env.spawn(f"pull/{name.familiar}", self._pull(name, login))
-            # Retrieve the error, which is unused if all callers were cancelled.
+            # Retrieve the exception, which is otherwise never read if all callers are canceled.
             work.add_done_callback(lambda done: done.cancelled() or done.exception())
             pull = self._pulls[key] = _Pull(work)
         pull.reports.append(report)
@@ -245,16 +271,16 @@ class Images:
         finally:
             pull.reports.remove(report)
             if not pull.reports:
-                # A later task begins a new pull, since this one may be ending.
+                # This pull is being canceled, so later tasks must start a new one.
                 if self._pulls.get(key) is pull:
                     del self._pulls[key]
                 pull.work.cancel()
 
     async def _pull(self, name: ImageName, login: RegistryLogin | None) -> ImageFacts:
-        log.info("image=%s pull=begun login=%s", name.familiar, "yes" if login else "no")
+        log.info("image=%s pull=started login=%s", name.familiar, "yes" if login else "no")
         report = partial(self._report, (name, _name_of(login)))
         report(Progress(_shown(name)).text)
-        before = await self._cleaner.local_ids() if self._cleaner else set()
+        existing_ids = await self._cleaner.local_ids() if self._cleaner else set()
         try:
             if name.server == OWN_SERVER:
                 await self._load_own(name, report)
@@ -265,23 +291,23 @@ class Images:
                 self._cleaner.on_disk_full(self._cleaner.data_paths)
             raise
         try:
-            facts = await self._find(name)
+            info = await self._find(name)
         except LimitExceeded:
             await self._discard(name)
             raise
-        if facts is None:
-            raise Retryable(f'image "{name.familiar}" was pulled, and is gone again')
-        if self._cleaner and (facts.id not in before or self._cleaner.has_pulled(facts.id)):
-            # A login may only be there because it gets more images a day than others.
+        if info is None:
+            raise Retryable(f'image "{name.familiar}" was removed right after it was pulled')
+        if self._cleaner and (info.id not in existing_ids or self._cleaner.has_pulled(info.id)):
+            # The credentials may only be used for a higher rate limit, so the image may still be
+            # public.
             is_private = login is not None and not await self._is_public(name, login)
             logins = (_name_of(login),) if is_private else ("",)
-            await self._cleaner.note_pulled(facts, logins)
-        log.info("image=%s pull=done id=%s", name.familiar, facts.id)
-        return facts
+            await self._cleaner.note_pulled(info, logins)
+        log.info("image=%s pull=done id=%s", name.familiar, info.id)
+        return info
 
     async def _discard(self, name: ImageName) -> None:
-        """Remove an image that was just pulled and can't be used. The cleaner has no record of
-        it."""
+        """Remove a freshly pulled image that is unusable. The cleaner has no record of it."""
         for alias in (replace(name, tag=""), _local_name(name)) if name.digest else (name,):
             with contextlib.suppress(ApiError):
                 await self._api.delete(ApiPath("images", ImageReference(alias.text)))
@@ -292,10 +318,10 @@ class Images:
         return await self.offers.is_public(name, login)
 
     async def _load_own(self, name: ImageName, report: Report) -> None:
-        """Pull one of the cluster's own images from this node's agent."""
+        """Pull an image of the built-in registry through this node's agent."""
         if self.offers is None:
             raise Rejected(
-                f"image \"{name.familiar}\": this node can't get the cluster's own images"
+                f'image "{name.familiar}": this node cannot pull from the built-in registry'
             )
         digest = name.tag.replace("-", ":", 1)
         offer = await self.offers.offer(name.repository, digest)
@@ -304,8 +330,10 @@ class Images:
     async def _load_shared(
         self, name: ImageName, login: RegistryLogin | None, report: Report
     ) -> bool:
-        """Pull an image of a registry from this node's agent, who gets it from other nodes if they
-        have it. False if the engine has to ask the registry."""
+        """Pull a registry image through this node's agent, which fetches it from peers if possible.
+
+        Return False if the engine must pull from the registry itself.
+        """
         if not name.digest or self.offers is None:
             return False
         offer = await self.offers.share(name, login)
@@ -323,7 +351,7 @@ class Images:
     async def _load_offered(
         self, offer: Offer, name: ImageName, digest: str, report: Report
     ) -> None:
-        """Pull an image from this node's agent, and give it its local name."""
+        """Pull an image from this node's agent and tag it with its local name."""
         repository = offer.repository or name.repository
         source = ImageName(server=offer.server, repository=repository, digest=digest)
         await self._load(source, offer.login, _shown(name), report, is_offered=True)
@@ -333,7 +361,7 @@ class Images:
             )
             await self._api.delete(ApiPath("images", ImageReference(source.text)))
         except ApiError as error:
-            raise Retryable(f'image "{name.familiar}" gets no name: {error.message}') from error
+            raise Retryable(f'failed to tag image "{name.familiar}": {error.message}') from error
 
     async def _load(
         self,
@@ -344,11 +372,11 @@ class Images:
         *,
         is_offered: bool = False,
     ) -> None:
-        """Pull an image; `shown` is its name for progress reports."""
+        """Have the engine pull an image. `display_name` is used in progress reports."""
         path = ApiPath("images", "create")
         params = {"fromImage": name.name, "tag": name.digest or name.tag}
-        if is_offered and (other := (await self._api.traits()).pull_without_tls):
-            path, params = other, {"reference": name.text, "tlsVerify": "false"}
+        if is_offered and (insecure_path := (await self._api.traits()).pull_without_tls):
+            path, params = insecure_path, {"reference": name.text, "tlsVerify": "false"}
         try:
             async with self._api.stream(
                 path, "POST", headers=_login_header(login), silence_s=PULL_SILENCE_S, **params
@@ -362,8 +390,10 @@ class Images:
             raise failure(error, name, login)
 
     async def _follow(self, lines: AsyncIterator[bytes], shown: str, report: Report) -> str:
-        """Report a pull's progress until it ends. Returns the engine's error, or "". Raises
-        LimitExceeded and TooSlow."""
+        """Report a pull's progress until it finishes, and return the engine's error or "".
+
+        Raises LimitExceeded or TooSlow if the pull exceeds its limits.
+        """
         started = self._env.now()
         progress, pace = Progress(shown), Pace("the download", started)
         next_report = started + REPORT_PERIOD_S
@@ -371,7 +401,7 @@ class Images:
             try:
                 line = read_line(text)
             except msgspec.DecodeError:
-                continue  # An empty line, or one of an unknown kind.
+                continue  # Skip empty and unrecognized lines.
             if line.error:
                 return line.error
             now = self._env.now()
@@ -392,7 +422,7 @@ class Images:
 
 
 def _shown(name: ImageName) -> str:
-    """A name for progress reports."""
+    """Return the image name to show in progress reports."""
     return (replace(name, tag="") if DIGEST_TAG.fullmatch(name.tag) else name).familiar
 
 
@@ -401,11 +431,18 @@ def _name_of(login: RegistryLogin | None) -> str:
 
 
 def _local_name(name: ImageName) -> ImageName:
-    """The name in the engine of an image that came from this node's agent. Some engines forget
-    digests if they pull from one address, and give the image the name of another. Raises
-    Rejected."""
+    """Return the local name of an image that was pulled from this node's agent.
+
+    The digest is encoded in the tag, because some engines drop the digest when an image pulled from
+    one registry is tagged with the name of another.
+
+    Raises:
+        Rejected: The name has no digest.
+    """
     if not name.digest:
-        raise Rejected(f'image "{name.familiar}" needs its digest: skep.internal is no registry')
+        raise Rejected(
+            f'image "{name.familiar}" requires a digest: skep.internal is not a real registry'
+        )
     return replace(name, tag=name.digest.replace(":", "-"), digest="")
 
 
@@ -418,18 +455,18 @@ class _Distribution(msgspec.Struct, frozen=True):
 
 
 def _login_header(login: RegistryLogin | None) -> Pairs:
-    """The login as the engine expects it. Without one, it asks the registry anonymously."""
-    words = {}
+    """Return the X-Registry-Auth header. Without credentials, the engine pulls anonymously."""
+    auth = {}
     if login is not None:
         address = login.server.rpartition("@")[2]
         server = _HUB_LOGIN if address == DOCKER_HUB else address
-        words = {"username": login.username, "password": login.password, "serveraddress": server}
-    encoded = base64.urlsafe_b64encode(msgspec.json.encode(words)).decode()
+        auth = {"username": login.username, "password": login.password, "serveraddress": server}
+    encoded = base64.urlsafe_b64encode(msgspec.json.encode(auth)).decode()
     return (("X-Registry-Auth", encoded),)
 
 
 def _handlers() -> list[str]:
-    """The node's interpreters for programs of other machines."""
+    """Return the node's binfmt_misc handlers, which run binaries of other architectures."""
     try:
         return os.listdir(_HANDLERS)
     except OSError:

@@ -1,7 +1,8 @@
-"""Users' work with a container besides running programs in it: its engine does the work.
+"""Container operations other than exec (top and cp), which are delegated to the engine.
 
-The engine keeps copied files inside the container, whatever links are in there or in the archive.
-It is not safe against a task that changes paths during the call, so managers let only admins copy.
+The engine confines copied files to the container, regardless of symbolic links in the container or
+the archive. It is not safe against a task that changes paths during the call, so managers allow
+only admins to copy.
 """
 
 from __future__ import annotations
@@ -22,24 +23,24 @@ from skep.worker.engine.docker.core.processes import USUAL, why_refused
 
 FILE_HEADER = "X-Docker-Container-Path-Stat"
 _TAR = (("Content-Type", "application/x-tar"),)
-# The parameters that clients may give, and no others of the engine's.
+# The only engine parameters that clients are allowed to set.
 _OPTIONS = ("ps_args", "noOverwriteDirNonDir", "copyUIDGID")
 
 
 def begin(api: Api, container_id: str, job: TaskJob) -> Generated:
-    """Begin a job for this container."""
-    work = {
+    """Start an operation on a container."""
+    handler = {
         TaskAction.PROCESSES: _processes,
         TaskAction.READ: _read,
         TaskAction.WRITE: _write,
     }[job.action]
     return Generated(
-        partial(_guarded, partial(work, api, ApiPath("containers", container_id), job))
+        partial(_guarded, partial(handler, api, ApiPath("containers", container_id), job))
     )
 
 
 async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outputs:
-    """The output of the work. A refusal has the engine's status as its exit code."""
+    """Yield the handler's output. An API error is reported with its HTTP status as exit code."""
     try:
         async for output in work(given):
             yield output
@@ -52,17 +53,17 @@ async def _guarded(work: partial[Outputs], given: AsyncIterator[bytes]) -> Outpu
 
 async def _processes(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
     options = _options(job).get("ps_args") or USUAL
-    if why := why_refused(options):
-        raise ApiError(400, why)
-    found = await api.get(path / "top", ps_args=options)
-    yield ExecOutput(data=json.dumps(found).encode(), exit_code=0)
+    if reason := why_refused(options):
+        raise ApiError(400, reason)
+    processes = await api.get(path / "top", ps_args=options)
+    yield ExecOutput(data=json.dumps(processes).encode(), exit_code=0)
 
 
 async def _read(api: Api, path: ApiPath, job: TaskJob, given: AsyncIterator[bytes]) -> Outputs:
     async with api.stream(path / "archive", silence_s=None, path=job.path) as response:
         yield ExecOutput(data=response.headers.get(FILE_HEADER, "").encode())
-        async for piece in in_pieces(response.content.iter_any()):
-            yield ExecOutput(data=piece)
+        async for chunk in in_pieces(response.content.iter_any()):
+            yield ExecOutput(data=chunk)
     yield ExecOutput(exit_code=0)
 
 

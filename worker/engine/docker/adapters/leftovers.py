@@ -28,14 +28,13 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 
 log = logging.getLogger(__name__)
 
-# The files of the json-file and local drivers, and the cache of remote drivers.
+# Matches the files of the json-file and local drivers, and the local cache of remote drivers.
 _ROTATED_LOG = re.compile(r".+\.log\.[0-9]+(\.gz)?")
 
 
 @dataclass
 class ContainerLeftovers:
-    """Implements `skep.worker.engine.protocol.TaskLeftovers`. `remove_containers` removes all
-    containers of a task."""
+    """`TaskLeftovers` for containers. `remove_containers` removes all containers of one task."""
 
     api: Api
     tasks: Tasks
@@ -48,8 +47,9 @@ class ContainerLeftovers:
         self, task_id: TaskId, min_bytes: int = 0, scratch_volumes: tuple[str, ...] = ()
     ) -> bool:
         if not self.tasks.listed.is_set():
-            # Only the listing reveals the anonymous volumes of an earlier release's containers.
-            raise Retryable("the engine has not listed its containers yet")
+            # The anonymous volumes of containers from earlier releases are only known after a
+            # listing.
+            raise Retryable("containers have not been listed yet")
         task = self.tasks.find(task_id)
         if task is None:
             return False
@@ -68,10 +68,10 @@ class ContainerLeftovers:
                 retained = [name for _, name in task.record.volumes if name not in scratch]
                 await remove_scratch_volumes(self.api, task.record, retained)
             except ApiError as error:
-                raise refusal(error, f"the container of task {task_id} can't be removed") from error
+                raise refusal(error, f"failed to remove the container of task {task_id}") from error
             await self.work.in_thread(self.files.forget_hook_log, task_id)
             task.record = replace(task.record, is_reclaimed=True)
-            # This also saves an exit that didn't fit on the disk before.
+            # This also persists an exit status that could not be written while the disk was full.
             with contextlib.suppress(Retryable):
                 await self.work.in_thread(self.files.write, task.record)
         return True
@@ -86,7 +86,7 @@ class ContainerLeftovers:
                 yield
 
     async def _find_volumes(self, names: tuple[str, ...]) -> dict[str, str]:
-        """The mount points of those volumes that still exist, by name."""
+        """Return the mount points of the named volumes that still exist, by name."""
         mount_points = {}
         for name in names:
             try:
@@ -106,7 +106,7 @@ class ContainerLeftovers:
         return total
 
     async def _size_bytes(self, container_id: str) -> int:
-        """The size of a container's writable layer and logs."""
+        """Return the size of a container's writable layer and logs."""
         try:
             container = await self.api.get(ApiPath("containers", container_id, "json"), size=1)
         except ApiError as error:
@@ -117,13 +117,15 @@ class ContainerLeftovers:
         return int(container.get("SizeRw") or 0) + logs_bytes
 
     def _directory(self, container_id: str) -> Path:
-        """Where Docker stores a container's logs. Podman doesn't rotate them."""
+        """Return the directory of a Docker container's logs. Podman does not rotate logs."""
         return Path(self.data_paths[0], "containers", container_id)
 
 
 def _remove_rotated_logs(directory: Path) -> bool:
-    """Remove a container's log files except the current one; return whether there were any. Docker
-    skips missing files when it reads or rotates logs."""
+    """Remove a container's rotated log files and return whether there were any.
+
+    Docker skips missing files when it reads or rotates logs.
+    """
     is_removed = False
     for parent in (directory, directory / "local-logs"):
         with contextlib.suppress(FileNotFoundError):

@@ -1,9 +1,9 @@
-"""Reads a container's output from its engine.
+"""Reads a container's logs from the engine.
 
-One request returns the history and ends. A reader that follows continues with another request,
-which stays open. When that one ends, for whatever reason, the history after the reader's position
-is read again, and decides whether the output is at its end. So followers survive a restart of the
-engine."""
+One request fetches the existing logs. A following reader then makes a second request that stays
+open. When that request closes for any reason, the logs after the reader's position are fetched
+again to determine whether they are complete. This lets followers survive an engine restart.
+"""
 
 from __future__ import annotations
 
@@ -25,27 +25,27 @@ from skep.worker.engine.docker.core.loglines import LogLines, Mark
 from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.protocol import LogChunk, LogQuery
 
-# As the process engine's: a page must not hold the loop for more than a millisecond.
+# Same as in the process engine: a page must not block the event loop for over a millisecond.
 PAGE_BYTES = 32 * 1024
 PAGE_LINES = 200
-# The interval at which a silent container that hasn't ended, such as one yet to be started, is read
-# again; the same for an engine that doesn't answer.
+# Polling interval for an unresponsive engine, and for a container that has not exited but has no
+# open log stream, such as one that has not started yet.
 RETRY_S = 0.5
-# Errors for log drivers that keep no output on the node.
+# Errors returned for log drivers that do not store logs on the node.
 _UNREADABLE = 501
 _UNREADABLE_WORDS = ("does not support reading", "is not logging output")
-# Podman reads times as floating-point numbers, and would omit the line with exactly this time.
+# Podman parses timestamps as floats, and would otherwise omit the line at exactly this time.
 ROUNDING_NS = 1_000
 
 
 class _Phase(enum.Enum):
     """The state of a reader."""
 
-    BEGIN = "the history is to be read"
+    BEGIN = "history not yet requested"
     HISTORY = "reading the history"
     FOLLOW = "reading new lines"
-    PAUSE = "waiting for the next attempt"
-    END = "at the end"
+    PAUSE = "waiting to retry"
+    END = "finished"
 
 
 class _State(msgspec.Struct, frozen=True, rename="pascal"):
@@ -72,60 +72,70 @@ class _Container(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def is_over(self) -> bool:
-        """Whether its output is complete."""
+        """Whether the container has exited, so that its logs are complete."""
         return self.state.status in ("exited", "dead", "removing")
 
 
 class ContainerLog:
-    """See `skep.worker.engine.protocol.LogReader`. Made by `open_log`."""
+    """A `LogReader` for a container. Use `open_log` to create one."""
 
     def __init__(self, api: Api, env: Env, container: str, query: LogQuery) -> None:
         self._api = api
         self._env = env
         self._container = container
         self._query = query
-        place = read_position(query.position)
-        self._has_begun = place is not None
-        self._lines = LogLines(Mark(*(place or (query.since_ns or 0, 0))))
+        position = read_position(query.position)
+        self._has_begun = position is not None
+        self._lines = LogLines(Mark(*(position or (query.since_ns or 0, 0))))
         self._frames: Frames | TerminalFrames = Frames()
         self._phase = _Phase.BEGIN
         self._is_over = False
         self._response: aiohttp.ClientResponse | None = None
 
     async def open(self) -> None:
-        """Read the first lines, which determine the position. Raises Rejected for a missing
-        container and for output that can't be read, Retryable."""
-        asked_ns = self._env.wall()
+        """Read the first lines to establish the reader's position.
+
+        Raises:
+            Rejected: The container does not exist or its log driver does not support reading.
+            Retryable: The engine does not respond.
+        """
+        requested_at_ns = self._env.wall()
         try:
             await self._begin_history()
             await self._fill()
             if not self._has_begun:
-                self._lines.began_after(await self._beginning(asked_ns))
+                self._lines.began_after(await self._beginning(requested_at_ns))
                 self._has_begun = True
         except BaseException:
             self.close()
             raise
 
     async def _beginning(self, asked_ns: int) -> Mark:
-        """The position before the first line. Without any line yet, all lines will be later than
-        the request."""
+        """Return the position before the first line.
+
+        If there are no lines yet, all future lines will be newer than the request.
+        """
         if not self._lines.ready:
             return Mark(max(asked_ns, self._lines.mark.time_ns))
         first_ns = self._lines.ready[0].mark.time_ns
         if not (self._query.tail and (await self._api.traits()).shares_times):
             return Mark(first_ns)
-        # The newest lines may begin amid others with the same time.
+        # The tail may start in the middle of a run of lines with the same timestamp.
         while self._phase is _Phase.HISTORY and self._lines.last.time_ns == first_ns:
             await self._take_some()
-        read = max(each.mark.count for each in self._lines.ready if each.mark.time_ns == first_ns)
-        whole = await open_log(self._api, self._env, self._container, LogQuery(since_ns=first_ns))
+        read_count = max(
+            ready.mark.count for ready in self._lines.ready if ready.mark.time_ns == first_ns
+        )
+        full_log = await open_log(
+            self._api, self._env, self._container, LogQuery(since_ns=first_ns)
+        )
         try:
-            return Mark(first_ns, max(0, await whole._count_first() - read))
+            return Mark(first_ns, max(0, await full_log._count_first() - read_count))
         finally:
-            whole.close()
+            full_log.close()
 
     async def _count_first(self) -> int:
-        """The number of messages with the time of the first line."""
+        """Return the number of messages that share the first line's timestamp."""
         time_ns, count = self._lines.mark.time_ns, 0
         while self._lines.ready and self._lines.ready[0].mark.time_ns == time_ns:
             self._lines.pop()
@@ -153,7 +163,7 @@ class ContainerLog:
         return self._phase is _Phase.HISTORY
 
     def peek(self) -> LogLine | None:
-        """Return the next line without consuming it; None if none has been fetched."""
+        """Return the next line without consuming it, or None if none has been fetched."""
         return self._lines.ready[0].line if self._lines.ready else None
 
     def pop(self) -> LogLine:
@@ -161,7 +171,12 @@ class ContainerLog:
         return self._lines.pop()
 
     async def fill(self) -> None:
-        """Fetch a page of existing lines. Raises Rejected, and Retryable unless following."""
+        """Fetch a page of existing lines.
+
+        Raises:
+            Rejected: The logs cannot be read.
+            Retryable: The engine does not respond and the reader is not following.
+        """
         try:
             if self._phase is _Phase.BEGIN:
                 await self._begin_history()
@@ -202,12 +217,12 @@ class ContainerLog:
             self._response = None
 
     async def _fill(self) -> None:
-        """Get a page of what is there already, or all of it. What comes isn't waited for."""
+        """Buffer up to a page of existing lines, without waiting for new output."""
         while self._phase is _Phase.HISTORY and len(self._lines.ready) < PAGE_LINES:
             await self._take_some()
 
     async def _take_some(self) -> None:
-        """Read more of the stream. Safe to cancel."""
+        """Read the next chunk of the stream. Safe to cancel."""
         if self._phase is _Phase.FOLLOW and self._response is None:
             await self._request(is_follow=True)
         assert self._response is not None
@@ -232,7 +247,7 @@ class ContainerLog:
         self._phase = _Phase.END if is_final else _Phase.FOLLOW
 
     def _pause(self) -> None:
-        """Read the history again after a pause."""
+        """Close the stream and schedule the history to be read again after a delay."""
         self.close()
         self._phase = _Phase.PAUSE
 
@@ -240,13 +255,13 @@ class ContainerLog:
         container = await self._inspect()
         if container is None:
             if not self._has_begun:
-                raise Rejected("its container is gone, and its output with it")
+                raise Rejected("logs are unavailable because the container no longer exists")
             self._phase = _Phase.END
             return
         self._is_over = container.is_over
         self._is_tty = container.config.tty
-        traits = await self._api.traits()
-        self._lines.ends_are_marked = traits.marks_line_ends and not self._is_tty
+        capabilities = await self._api.traits()
+        self._lines.ends_are_marked = capabilities.marks_line_ends and not self._is_tty
         self._driver = container.host_config.log_config.type
         await self._request(is_follow=False)
         self._phase = _Phase.HISTORY
@@ -254,12 +269,12 @@ class ContainerLog:
     async def _inspect(self) -> _Container | None:
         try:
             path = ApiPath("containers", self._container, "json")
-            answer = await self._api.read(path, deadline_s=ANSWER_SILENCE_S)
+            body = await self._api.read(path, deadline_s=ANSWER_SILENCE_S)
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
-            raise Retryable(f"its output: {error.message}") from error
-        return msgspec.json.decode(answer, type=_Container)
+            raise Retryable(f"failed to read logs: {error.message}") from error
+        return msgspec.json.decode(body, type=_Container)
 
     async def _request(self, *, is_follow: bool) -> None:
         self.close()
@@ -273,13 +288,13 @@ class ContainerLog:
             )
         except ApiError as error:
             if error.status == _UNREADABLE or any(
-                words in error.message for words in _UNREADABLE_WORDS
+                phrase in error.message for phrase in _UNREADABLE_WORDS
             ):
                 raise Rejected(
-                    f"its log driver {self._driver!r} keeps no output on its node; read it where "
-                    "that driver sends it"
+                    f"log driver {self._driver!r} does not store logs on the node; read them at "
+                    "the driver's destination"
                 ) from error
-            raise Retryable(f"its output: {error.message}") from error
+            raise Retryable(f"failed to read logs: {error.message}") from error
 
     def _params(self, *, is_follow: bool) -> dict[str, Any]:
         params: dict[str, Any] = {
@@ -290,22 +305,22 @@ class ContainerLog:
         }
         if self._has_begun or is_follow or self._query.since_ns is not None:
             since_ns = max(0, self._lines.mark.since_ns - ROUNDING_NS)
-            seconds, rest = divmod(since_ns, SECOND_NS)
-            params["since"] = f"{seconds}.{rest:09}"
+            seconds, nanoseconds = divmod(since_ns, SECOND_NS)
+            params["since"] = f"{seconds}.{nanoseconds:09}"
         if not self._has_begun and not is_follow and self._query.tail is not None:
             params["tail"] = str(self._query.tail)
         return params
 
 
 async def open_log(api: Api, env: Env, container: str, query: LogQuery) -> ContainerLog:
-    """A reader of a container's output. Raises Rejected if there is none, Retryable."""
+    """Open a reader for a container's logs. See `ContainerLog.open` for the errors raised."""
     log = ContainerLog(api, env, container, query)
     await log.open()
     return log
 
 
 async def read_tail(api: Api, env: Env, container: str, count: int) -> list[LogLine]:
-    """Return the last lines of an ended container, oldest first. Raises as `open_log`."""
+    """Return an exited container's last lines, oldest first. Raises the errors of `open_log`."""
     log = await open_log(api, env, container, LogQuery(tail=count))
     lines: list[LogLine] = []
     try:
@@ -317,6 +332,6 @@ async def read_tail(api: Api, env: Env, container: str, count: int) -> list[LogL
 
 
 async def last_lines(api: Api, env: Env, container: str, count: int) -> list[str]:
-    """Return the texts of `read_tail`."""
+    """Return an exited container's last lines as strings."""
     lines = await read_tail(api, env, container, count)
     return [line.text.decode(errors="replace") for line in lines]

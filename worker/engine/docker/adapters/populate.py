@@ -1,8 +1,9 @@
-"""Gives empty volumes the files that the image has at their targets.
+"""Populates empty volumes with the image's files at their mount targets.
 
-The engine is not safe against concurrent writers, so it may populate only a volume that nothing
-else can write to: a new anonymous one. All others are mounted with `NoCopy`. For those, the engine
-populates a private volume, and a `Filler` copies that."""
+The engine is not safe against concurrent writers, so it may only populate a volume that nothing
+else can write to: a new anonymous volume. All other volumes are mounted with `NoCopy`. For these,
+the engine populates a private volume, and a `Filler` copies its contents.
+"""
 
 from __future__ import annotations
 
@@ -35,20 +36,28 @@ Body = dict[str, Any]
 
 
 class Filler(Protocol):
-    """Works in the directory `subpath` ("" for the root) of a volume that others may write to.
-    `name` is for messages. Methods raise Retryable."""
+    """Copies files into a volume that may have concurrent writers.
+
+    Methods operate on the directory `subpath` ("" for the root), use `name` in messages, and raise
+    Retryable on temporary failures.
+    """
 
     async def has_files(self, name: str, volume: MountSource, subpath: str) -> bool:
-        """Whether the volume is known to need no `fill`."""
+        """Return whether the volume is known to have files already, so `fill` can be skipped."""
 
     async def fill(self, name: str, volume: MountSource, subpath: str, directory: str) -> str:
-        """Copy the content, owner and mode of a private `directory` to the volume if that is empty.
-        Returns why it failed, or ""."""
+        """Copy the contents, owner and mode of a private `directory` to the volume if it is empty.
+
+        Return an error message, or "" on success.
+        """
 
 
 class Populator:
-    """See the module. Without a `filler`, the engine also populates a plain local volume that no
-    other container uses, and all others stay empty."""
+    """Populates the volumes of new containers.
+
+    Without a `filler`, the engine populates plain local volumes that no other container uses, and
+    all other volumes stay empty.
+    """
 
     def __init__(self, api: Api, work: Work, filler: Filler | None) -> None:
         self._api = api
@@ -58,15 +67,18 @@ class Populator:
 
     @contextlib.asynccontextmanager
     async def guard(self, task_name: str, body: Body) -> AsyncIterator[Body]:
-        """Populate the volumes of a container, and yield the body to create it with inside the
-        context. Raises ApiError, Rejected and Retryable."""
+        """Populate a container's volumes and yield the request body for creating it.
+
+        The container must be created inside the context. Raises ApiError, Rejected or Retryable on
+        failure.
+        """
         if (await self._api.traits()).confines_copies:
             yield body
             return
         mounts = [dict(mount) for mount in body["HostConfig"]["Mounts"]]
         exposed = [mount for mount in mounts if _may_have_writers(mount)]
         async with contextlib.AsyncExitStack() as locks:
-            # In one order, so that two tasks never wait for each other.
+            # Lock in sorted order to avoid deadlocks between tasks.
             for name in sorted({mount["Source"] for mount in exposed if mount.get("Source")}):
                 await locks.enter_async_context(self._locks.setdefault(name, asyncio.Lock()))
             for mount in exposed:
@@ -75,7 +87,7 @@ class Populator:
             yield {**body, "HostConfig": {**body["HostConfig"], "Mounts": mounts}}
 
     async def _populate(self, task_name: str, body: Body, mount: Body) -> bool:
-        """Populate a volume if necessary and possible. Returns False to leave it to the engine."""
+        """Populate a volume if necessary and possible. Return False to leave it to the engine."""
         if _options(mount).get("NoCopy"):
             return True
         volume = await self._ensure_volume(mount)
@@ -85,8 +97,8 @@ class Populator:
             if _is_plain(volume) and not await self._is_used(name):
                 return False
             log.warning(
-                "task=%s volume=%s why=only an agent that is root on the engine's machine can "
-                "populate it safely, and never with a plugin's driver: not populated",
+                "task=%s volume=%s why=not populated: this requires an agent running as root on "
+                "the engine's host, and is not supported with plugin drivers",
                 *(task_name, name),
             )
             return True
@@ -96,25 +108,25 @@ class Populator:
         async with self._copy_privately(task_name, body, mount["Target"]) as directory:
             if not await self._work.in_thread(_has_content, directory):
                 return True
-            if why := await self._filler.fill(name, source, subpath, directory):
-                what = "the image's files can't be copied (the option `nocopy` skips them)"
-                raise refusal(ApiError(0, why), what)
+            if reason := await self._filler.fill(name, source, subpath, directory):
+                what = "failed to copy the image's files to the volume (set `nocopy` to skip this)"
+                raise refusal(ApiError(0, reason), what)
         return True
 
     async def _ensure_volume(self, mount: Body) -> Body:
-        """Describe a mount's volume as the engine does. Creates it if it has a name."""
+        """Return the engine's description of a mount's volume, creating it if it is named."""
         driver = _options(mount).get("DriverConfig", {})
-        kind, options = driver.get("Name") or LOCAL, driver.get("Options", {})
+        driver_name, options = driver.get("Name") or LOCAL, driver.get("Options", {})
         if not (name := mount.get("Source")):
-            return {"Name": f"at {mount['Target']}", "Driver": kind, "Options": options}
+            return {"Name": f"at {mount['Target']}", "Driver": driver_name, "Options": options}
         try:
             return dict(await self._api.get(ApiPath("volumes", name)))
         except ApiError as error:
             if error.status != NOT_FOUND:
                 raise
         labels = _options(mount).get("Labels", {})
-        wanted = {"Name": name, "Driver": kind, "DriverOpts": options, "Labels": labels}
-        return dict(await self._api.post(ApiPath("volumes", "create"), wanted))
+        request = {"Name": name, "Driver": driver_name, "DriverOpts": options, "Labels": labels}
+        return dict(await self._api.post(ApiPath("volumes", "create"), request))
 
     async def _is_used(self, name: str) -> bool:
         path = ApiPath("containers", "json")
@@ -122,9 +134,11 @@ class Populator:
 
     @contextlib.asynccontextmanager
     async def _copy_privately(self, task_name: str, body: Body, target: str) -> AsyncIterator[str]:
-        """Yield the directory of a new volume with the image's files at `target`. Its container
-        never runs, and is named like a trial's, so that it is removed with the task at the
-        latest."""
+        """Yield the directory of a temporary volume that holds the image's files at `target`.
+
+        The helper container never runs. It is named like a preflight container, so it is removed
+        with the task at the latest.
+        """
         name = task_name + TRIAL_SUFFIX
         host = {
             "NetworkMode": "none",
@@ -137,7 +151,9 @@ class Populator:
         try:
             volumes = dict(generated_volumes(await self._api.inspect(container_id) or {}))
             if (volume := volumes.get(normalize_path(target))) is None:
-                raise Retryable(f"the container with the image's files at {target} was removed")
+                raise Retryable(
+                    f"the helper container for copying the image's files at {target} was removed"
+                )
             yield (await self._api.get(ApiPath("volumes", volume)))["Mountpoint"]
         finally:
             with contextlib.suppress(ApiError):
@@ -149,7 +165,7 @@ def _options(mount: Body) -> Body:
 
 
 def _may_have_writers(mount: Body) -> bool:
-    """Whether a mount is of a volume other than a new local one with a random name."""
+    """Return whether a mount is a volume other than a new, anonymous, local volume."""
     driver = _options(mount).get("DriverConfig", {})
     is_plain = _is_plain({"Driver": driver.get("Name") or LOCAL, "Options": driver.get("Options")})
     return mount["Type"] == "volume" and (bool(mount.get("Source")) or not is_plain)
@@ -160,7 +176,7 @@ def _is_plain(volume: Body) -> bool:
 
 
 def _locate(volume: Body) -> MountSource | None:
-    """Return how to mount a volume of the engine; None if only the engine can. Blocks."""
+    """Return how to mount an engine volume, or None if only the engine can mount it. Blocks."""
     if volume["Driver"] != LOCAL:
         return None
     if not _is_plain(volume):
@@ -171,11 +187,11 @@ def _locate(volume: Body) -> MountSource | None:
 
 
 def _has_content(directory: str) -> bool:
-    """Whether a private volume differs from one for which the image has nothing. Blocks."""
+    """Return whether the image provided any files, owner or mode for a private volume. Blocks."""
     try:
         status = os.stat(directory)
     except FileNotFoundError:
-        log.warning("directory=%s why=the agent can't see the engine's volumes", directory)
+        log.warning("directory=%s why=the agent cannot access the engine's volumes", directory)
         return False
     attributes = (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode))
     return attributes != (0, 0, 0o755) or bool(os.listdir(directory))

@@ -1,10 +1,13 @@
-"""Finds settings that a node can't give a container, before the task that it replaces is stopped.
+"""Detects container settings that a node cannot provide, before the old task is stopped.
 
-Engines look at devices, kernel parameters and the like only when a container starts. So another
-container with the same settings is started first, without volumes and with a program that no image
-has. The task is rejected if anything else fails, and managers try another node at once. A trial
-takes as long as a start, so few settings have one, and those that have passed none until a
-container can't be started."""
+Engines validate devices, sysctls and similar settings only when a container starts. A preflight
+container with the same settings is therefore started first, with no volumes and a command that
+exists in no image. If it fails for any other reason, the task is rejected and managers immediately
+try another node.
+
+A preflight check takes as long as a real start, so only a few settings trigger one. Successful
+results are cached until a container fails to start.
+"""
 
 from __future__ import annotations
 
@@ -25,18 +28,18 @@ from skep.worker.engine.docker.core.paths import ApiPath
 from skep.worker.engine.docker.core.records import TRIAL_SUFFIX, ContainerRecord
 
 PROGRAM = "/.skep-trial"
-# Of `ContainerSpec`. The others are checked when a container is created, or work on all nodes.
+# Fields of `ContainerSpec`. The rest are validated at container creation or work on every node.
 TRIED = (
     *("devices", "device_requests", "device_cgroup_rules", "block_limits", "sysctls", "ulimits"),
     *("group_add", "security_opt", "cpu_realtime_period", "cpu_realtime_runtime", "log_driver"),
     *("log_options", "cgroup_parent", "runtime", "userns_mode"),
 )
-# Of different settings; all begin anew beyond it.
+# Maximum number of cached results. The cache is cleared when it is full.
 PASSED_LIMIT = 1000
 
 
 class Trials:
-    """See the module."""
+    """Runs preflight containers and caches the settings that passed."""
 
     def __init__(self, api: Api, files: Files, work: Work) -> None:
         self._api = api
@@ -48,13 +51,17 @@ class Trials:
     async def check(
         self, run: RunSpec, body: dict[str, Any], record: ContainerRecord, traits: Traits
     ) -> None:
-        """Raises Rejected if the container with this body couldn't be started here, and Retryable
-        if that may pass."""
+        """Verify that a container with this request body can start on this node.
+
+        Raises:
+            Rejected: The container cannot start here.
+            Retryable: The check failed for a temporary reason.
+        """
         settings = tuple(getattr(run.container, name) for name in TRIED)
         if not any(settings):
             return
         key = (run.image, run.user, settings)
-        # The first of many replicas tries them for all.
+        # The first replica runs the check on behalf of all of them.
         lock = self._locks.setdefault(key, asyncio.Lock())
         async with lock:
             if key in self._passed:
@@ -65,28 +72,28 @@ class Trials:
             self._passed.add(key)
 
     def forget(self) -> None:
-        """A container could not be started, so that the node may have changed."""
+        """Discard cached results after a failed container start, as the node may have changed."""
         self._passed.clear()
 
     async def _try(self, body: dict[str, Any], record: ContainerRecord) -> None:
         name = record.name + TRIAL_SUFFIX
         try:
-            # One may be left of an agent that was killed.
+            # A killed agent may have left a container with this name.
             await self._remove(name)
             container_id = await self._api.create(name, body)
             try:
-                trial = replace(record, container_id=container_id)
-                await self._work.in_thread(self._files.link, trial)
+                preflight_record = replace(record, container_id=container_id)
+                await self._work.in_thread(self._files.link, preflight_record)
                 await self._api.start(container_id)
             finally:
                 await self._work.in_thread(self._files.unlink, container_id)
                 await self._remove(container_id)
         except ApiError as error:
             if PROGRAM not in error.message:
-                raise refusal(error, "its container can't be started") from error
+                raise refusal(error, "failed to start container") from error
 
     async def _remove(self, container: str) -> None:
-        """Remove a trial's container, in which nothing runs. What is left goes with the task's."""
+        """Remove a preflight container. If this fails, it is removed with the task's containers."""
         with contextlib.suppress(ApiError):
             await self._api.delete(ApiPath("containers", container), force=1, v=1)
 

@@ -1,4 +1,4 @@
-"""Prepares a task's container: its image, its files, and the container, which isn't started yet."""
+"""Prepares a container task: pulls its image, writes its files, and creates the container."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class Preparer:
-    """See the module."""
+    """Creates the containers of tasks without starting them."""
 
     api: Api
     images: Images
@@ -78,8 +78,12 @@ class Preparer:
     _creating: dict[TaskId, asyncio.Task[ContainerRecord]] = field(default_factory=dict)
 
     async def attach(self, assignment: Assignment) -> AttachResponse:
-        """Connect a task to Skep's networks, unless it has a `network_mode`. Raises Retryable, and
-        Rejected if containers can't be on them."""
+        """Attach a task to Skep's networks, unless it sets `network_mode`.
+
+        Raises:
+            Rejected: The node's data plane does not support containers.
+            Retryable: The netproxy cannot attach the task yet.
+        """
         task, run = assignment.task, assignment.spec.task.run
         if run.container.network_mode:
             return AttachResponse()
@@ -87,22 +91,21 @@ class Preparer:
         attached = await network.attach(assignment)
         if task.attachments and network.plane != KERNEL:
             raise Rejected(
-                "containers can be on Skep's networks only where the node's data plane is the "
-                f"kernel's, and this one's is {network.plane}; with `network_mode: host` they "
-                "need no network of their own"
+                "containers on Skep networks require the kernel data plane, but this node uses "
+                f"{network.plane}; use `network_mode: host` to run without a separate network"
             )
         return attached
 
     async def make(
         self, assignment: Assignment, node: NodeFacts, attached: AttachResponse, report: Report
     ) -> ContainerRecord:
-        """Create the container and its record. Raises Rejected and Retryable."""
-        traits = await self.api.traits()
+        """Create a task's container and its record. Raises Rejected or Retryable on failure."""
+        capabilities = await self.api.traits()
         values = values_of(assignment, node, attached)
         run = expand_run(assignment.spec.task.run, values)
         if assignment.is_confined:
             check_expanded_run(assignment.spec.task.run, run)
-        refuse_unsupported(run, traits.unsupported)
+        refuse_unsupported(run, capabilities.unsupported)
         files = self._files(run, values)
         stack = assignment.stack
         image = await self._image(run, run.image, run.image_digest, stack, report)
@@ -118,9 +121,9 @@ class Preparer:
         await self.settled(task_id)
         mounts = await self.work.in_thread(self.files.write_files, task_id, files)
         creation = Creation(assignment, run, image, attached, self.setting.owner, mounts, values)
-        # The engine creates the container even if this call is cancelled.
-        making = self._made(creation, traits, steps, retained)
-        creating = self.work.keep(f"docker-create-{task_id}", making)
+        # The engine creates the container even if this call is canceled.
+        creation_work = self._made(creation, capabilities, steps, retained)
+        creating = self.work.keep(f"docker-create-{task_id}", creation_work)
         self._creating[task_id] = creating
         creating.add_done_callback(lambda _: self._creating.pop(task_id, None))
         return await asyncio.shield(creating)
@@ -135,8 +138,11 @@ class Preparer:
     async def _mounted(
         self, run: RunSpec, mount: Mount, assignment: Assignment, report: Report
     ) -> Mount:
-        """The mount; an image is pulled, and has the name that the engine knows it by. A volume of
-        Skep's storage becomes one of the engine that mounts the same."""
+        """Return a mount in the form that the engine needs.
+
+        An image mount is pulled and given its local name. A volume in Skep's storage becomes an
+        engine volume with the same source.
+        """
         storage = self.setting.storage
         if storage is not None and not storage.is_engines(mount):
             source = await self.work.in_thread(storage.pin, mount, assignment.task.id)
@@ -147,12 +153,12 @@ class Preparer:
         return replace(mount, source=image.reference)
 
     async def release(self, task_id: TaskId) -> None:
-        """Release the shared volumes of a task that will not start again. Raises Retryable."""
+        """Release the shared volumes of a task that will not start. Raises Retryable on failure."""
         if self.setting.storage is not None:
             await self.work.in_thread(self.setting.storage.release, task_id)
 
     async def settled(self, task_id: TaskId) -> None:
-        """Wait until no container is being created for a task, so that listings are complete."""
+        """Wait for a task's pending container creation, so that listings include the container."""
         if (creating := self._creating.get(task_id)) is not None:
             await asyncio.wait((creating,))
 
@@ -166,7 +172,7 @@ class Preparer:
         run = creation.run
         record = replace(record_of(creation), volumes=retained, retains_volumes=bool(retained))
         body = create_body(creation, record)
-        # Written first, so that a restarted agent finds the container.
+        # Write the record first, so that a restarted agent can find the container.
         await self.work.in_thread(self.files.write, record)
         if traits.makes_folders:
             await self.work.in_thread(refuse_missing, run.mounts)
@@ -179,18 +185,18 @@ class Preparer:
                 await self.api.post(ApiPath("volumes", "create"), volume)
             container_id = await self._create(record.name, body, record, traits)
             record = replace(record, container_id=container_id)
-            # Only now does the container keep its volumes from being replaced.
+            # Check again: only now does the container prevent its volumes from being replaced.
             await ensure_volumes(self.api, checked)
             if anonymous_targets(run.mounts, creation.image.volumes):
                 details = await self.api.inspect(container_id)
                 record = replace(record, volumes=generated_volumes(details or {}))
-            # A new volume has gotten the files of the task's own image by now.
+            # By now, new volumes have been populated from the task's main image.
             for number, (step, image) in enumerate(steps):
                 name = step_name(record.name, number)
                 body = step_body(creation, step, image, record, name)
                 await self._create(name, body, record, traits)
         except ApiError as error:
-            raise refusal(error, "its container can't be created") from error
+            raise refusal(error, "failed to create container") from error
         await self.work.in_thread(self.files.write, record)
         is_waiting = creation.assignment.task.desired_state is DesiredState.READY
         if is_waiting and _can_check_start(creation, run.mounts):
@@ -198,21 +204,25 @@ class Preparer:
         return record
 
     def _files(self, run: RunSpec, values: TemplateValues) -> list[TaskFile]:
-        """The container's configs and secrets. Raises Retryable for one that hasn't arrived yet,
-        and Rejected for templates that name something that the service doesn't have."""
+        """Return the container's configs and secrets, with templates expanded.
+
+        Raises:
+            Rejected: A template refers to something that the service does not have.
+            Retryable: A config or secret has not been received yet.
+        """
         files = []
         for references, is_secret in ((run.configs, False), (run.secrets, True)):
             for reference in references:
-                found = self.setting.dependencies.files.get(reference.id)
-                if found is None:
+                dependency = self.setting.dependencies.files.get(reference.id)
+                if dependency is None:
                     kind = "secret" if is_secret else "config"
-                    raise Retryable(f"{kind} {reference.name} has not arrived yet")
+                    raise Retryable(f"{kind} {reference.name} has not been received yet")
                 file = TaskFile(
                     reference=reference,
                     target=file_target(reference, is_secret=is_secret),
-                    data=found.data,
+                    data=dependency.data,
                     is_secret=is_secret,
-                    is_template=found.is_template,
+                    is_template=dependency.is_template,
                 )
                 files.append(file)
         return expanded(files, values, run.env)
@@ -220,7 +230,7 @@ class Preparer:
     async def _create(
         self, name: str, body: dict[str, Any], record: ContainerRecord, traits: Traits
     ) -> str:
-        """Create the container of a task or of one of its steps, with populated volumes."""
+        """Create a task's main or pre-start container, with its volumes populated."""
         async with self.populator.guard(record.name, body) as guarded:
             translated = traits.translated(guarded, record)
             return await self._replace(name, translated, keep_volumes=record.retains_volumes)
@@ -229,47 +239,49 @@ class Preparer:
         try:
             return await self.api.create(name, body)
         except ApiError as error:
-            holder = holder_of_name(error)
-            if holder is None:
+            existing_id = holder_of_name(error)
+            if existing_id is None:
                 raise
-        # An interrupted attempt has created it, perhaps from an older spec.
-        found = await self.api.inspect(name)
-        if found is not None:
-            labels = found["Config"].get("Labels") or {}
+        # An interrupted attempt created it, possibly from an older spec.
+        details = await self.api.inspect(name)
+        if details is not None:
+            labels = details["Config"].get("Labels") or {}
             if labels.get(NODE_LABEL) != self.setting.owner.node_id:
-                raise Rejected(f"there is a container {name} on this node that isn't Skep's")
-        # A Podman that was killed meanwhile may have the name without the container.
-        log.info("container=%s why=made by an earlier attempt: replaced", name)
-        await self.api.remove(holder, keep_volumes=keep_volumes)
-        await self.work.in_thread(self.files.unlink, holder)
+                raise Rejected(
+                    f"container {name} already exists on this node and is not managed by Skep"
+                )
+        # If Podman was killed during creation, the name may be reserved without a container.
+        log.info("container=%s why=replacing a container left by an earlier attempt", name)
+        await self.api.remove(existing_id, keep_volumes=keep_volumes)
+        await self.work.in_thread(self.files.unlink, existing_id)
         return await self.api.create(name, body)
 
 
 def refuse_missing(mounts: Iterable[Mount]) -> None:
-    """Raises Rejected for a missing folder or file that the spec doesn't allow to be created."""
+    """Raise Rejected if a bind source is missing and the spec does not allow creating it."""
     for mount in mounts:
         is_needed = mount.kind is MountKind.BIND and not mount.creates_host_path
         if is_needed and not os.path.exists(mount.source):
-            raise Rejected(f"there is no {mount.source} on this node to mount")
+            raise Rejected(f"bind source {mount.source} does not exist on this node")
 
 
-# Finds out before a container starts what the engine would say only then.
+# Checks for errors that the engine would otherwise report only when the container starts.
 #
-# A task that waits for its predecessor is checked in this way, since that one goes on serving if
-# its successor can't start. For others it would only take time.
+# They run for a task that is waiting to replace another, so that the old task keeps serving if the
+# new one cannot start. For other tasks they would only add latency.
 
-# The engine's, for images that set none.
+# The engine's default for images that do not set PATH.
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _STAT_HEADER = "X-Docker-Container-Path-Stat"
-# Go's modes of a folder and of a symbolic link.
+# Go's file mode bits for directories and symbolic links.
 _FOLDER_BIT = 1 << 31
 _LINK_BIT = 1 << 27
 _EXECUTABLE_BITS = 0o111
 
 
 def _can_check_start(creation: Creation, mounts: tuple[Mount, ...]) -> bool:
-    """Whether the engine may mount a container's volumes while an earlier task still uses them."""
-    # Others may have a volume's storage mounted, and only they know whether that can be shared.
+    """Return whether a container's volumes can be mounted while an earlier task is using them."""
+    # The volume's backing storage may be mounted elsewhere and may not be safe to share.
     if any(mount.driver_options for mount in mounts):
         return False
     # The check creates mount points, and the engine is not safe against concurrent writers. Links
@@ -281,53 +293,62 @@ def _can_check_start(creation: Creation, mounts: tuple[Mount, ...]) -> bool:
 
 
 async def check_start(api: Api, container_id: str) -> None:
-    """Raises Rejected if the container's program is missing, or something can't be mounted, and
-    Retryable if the engine doesn't answer. Whatever else is wrong shows at the start."""
-    found = await api.inspect(container_id)
-    if found is None or not found["Path"]:
+    """Verify that a container's executable exists and that its mounts work.
+
+    Other problems are only detected when the container starts.
+
+    Raises:
+        Rejected: The executable is missing or not executable, or a mount fails.
+        Retryable: The engine does not respond.
+    """
+    details = await api.inspect(container_id)
+    if details is None or not details["Path"]:
         return
-    is_there = False
-    for path in _places(found):
+    exists = False
+    for path in _places(details):
         try:
             mode = await _mode(api, container_id, path)
         except ApiError as error:
-            why = refusal(error, "its container can't be started")
-            if isinstance(why, Rejected):
-                raise why from error
+            failure = refusal(error, "failed to start container")
+            if isinstance(failure, Rejected):
+                raise failure from error
             return
         if mode is not None and mode & 0o111 and not mode & _FOLDER_BIT:
             return
-        is_there |= mode is not None
-    program = found["Path"]
-    if is_there:
-        raise Rejected(f'"{program}" {causes.IN_IMAGE} may not be executed (exit code 126)')
-    raise Rejected(f'no program "{program}" {causes.IN_IMAGE} (exit code 127)')
+        exists |= mode is not None
+    program = details["Path"]
+    if exists:
+        raise Rejected(f'"{program}" {causes.IN_IMAGE} is not executable (exit code 126)')
+    raise Rejected(f'executable "{program}" not found {causes.IN_IMAGE} (exit code 127)')
 
 
 def _places(found: dict[str, Any]) -> list[str]:
-    """Where a container's program may be."""
+    """Return the paths to search for a container's executable."""
     program, config = found["Path"], found["Config"]
-    folder = config.get("WorkingDir") or "/"
+    working_dir = config.get("WorkingDir") or "/"
     if "/" in program:
-        return [posixpath.join(folder, program)]
-    env = dict(each.partition("=")[::2] for each in config.get("Env") or ())
+        return [posixpath.join(working_dir, program)]
+    env = dict(entry.partition("=")[::2] for entry in config.get("Env") or ())
     return [
-        posixpath.join(folder, each, program)
-        for each in (env.get("PATH") or DEFAULT_PATH).split(":")
+        posixpath.join(working_dir, entry, program)
+        for entry in (env.get("PATH") or DEFAULT_PATH).split(":")
     ]
 
 
 async def _mode(api: Api, container_id: str, path: str, *, follows_link: bool = True) -> int | None:
-    """The mode of a file in a container, also behind a link; None if there is none. To answer that,
-    Docker mounts all that the container will have. Raises ApiError and Retryable."""
-    call = ApiPath("containers", container_id, "archive")
+    """Return the mode of a file in a container, or None if it does not exist.
+
+    Docker sets up all of the container's mounts to serve this request. Raises ApiError or Retryable
+    on failure.
+    """
+    api_path = ApiPath("containers", container_id, "archive")
     try:
-        async with api.stream(call, "HEAD", path=path) as response:
+        async with api.stream(api_path, "HEAD", path=path) as response:
             stat = json.loads(base64.b64decode(response.headers[_STAT_HEADER]))
     except (ApiError, ValueError):
-        # Such an answer has no message, but that to a GET has.
+        # A HEAD response has no error message, so repeat the request as a GET.
         try:
-            await api.read(call, path=path)
+            await api.read(api_path, path=path)
         except ApiError as error:
             if error.status == NOT_FOUND:
                 return None
@@ -335,7 +356,7 @@ async def _mode(api: Api, container_id: str, path: str, *, follows_link: bool = 
         return _EXECUTABLE_BITS
     mode = int(stat["mode"])
     if mode & _LINK_BIT and follows_link:
-        # Engines name the last target of a chain of links. Podman names one for other files, too
-        # (findings/podman-link-target.sh).
+        # Engines report the final target of a symlink chain. Podman also reports a target for other
+        # files (findings/podman-link-target.sh).
         return await _mode(api, container_id, stat["linkTarget"], follows_link=False)
     return mode

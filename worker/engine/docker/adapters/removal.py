@@ -1,5 +1,4 @@
-"""Removes containers, and deletes their anonymous volumes only when those are known to be
-scratch."""
+"""Removes containers, deleting anonymous volumes only if they are known to be scratch volumes."""
 
 from __future__ import annotations
 
@@ -16,8 +15,11 @@ from skep.worker.engine.docker.core.records import ContainerRecord, record_of_li
 async def remove_container(
     api: Api, listed: Mapping[str, Any], record: ContainerRecord | None
 ) -> None:
-    """Remove a container from a listing, but no anonymous volume that may hold data. `record` is
-    that of its task, if the engine knows the task. Raises ApiError and Retryable."""
+    """Remove a listed container, preserving any anonymous volume that may hold data.
+
+    `record` is the task's record, or None for an unknown task. Raises ApiError or Retryable on
+    failure.
+    """
     has_run = record is None and listed["State"] != "created" and bool(generated_volumes(listed))
     record = record or record_of_listed(listed)
     keep = has_run or (record is not None and record.may_hold_data)
@@ -27,13 +29,15 @@ async def remove_container(
 async def remove_scratch_volumes(
     api: Api, record: ContainerRecord, retained: Collection[str]
 ) -> None:
-    """Delete the anonymous volumes of a removed container, except for the `retained` ones. Raises
-    ApiError and Retryable."""
+    """Delete a removed container's anonymous volumes, except those named in `retained`.
+
+    Raises ApiError or Retryable on failure.
+    """
     for _, name in () if record.retains_volumes else record.volumes:
         try:
             if name not in retained:
                 await api.delete(ApiPath("volumes", name))
         except ApiError as error:
-            # As with `docker rm --volumes`, a volume that another container uses stays.
+            # As with `docker rm --volumes`, skip volumes that another container uses.
             if error.status not in (NOT_FOUND, CONFLICT):
                 raise

@@ -1,5 +1,8 @@
-"""Prepares a machine's engine for Skep's networks: Docker needs a runtime, which is two files and
-an entry in its configuration, and Podman a setting."""
+"""Configures a host's container engine for Skep's networks.
+
+Docker needs Skep's OCI runtime, which consists of two files and an entry in daemon.json. Podman
+only needs a configuration file.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +21,20 @@ PID_FILE = Path("/var/run/docker.pid")
 PROGRAM = "skep-runtime"
 PODMAN_FILE = Path("/etc/containers/containers.conf.d/skep.conf")
 _PODMAN_TEXT = """\
-# Written by `skep node setup-podman`: containers with virtual addresses are in control groups of
-# Skep's, and systemd has no place for them. Each health test leaves two processes behind for as
-# many seconds as the delay says.
+# Written by `skep node setup-podman`: containers with virtual IPs run in Skep's cgroups, which
+# the systemd cgroup manager does not support. Each health check leaves two processes running for
+# exit_command_delay seconds.
 [engine]
 cgroup_manager = "cgroupfs"
 exit_command_delay = 30
 """
-# What is installed, by its name there.
+# Maps installed file names to their source files.
 _FILES = {PROGRAM: "skep-runtime", "skep-runtime-create.py": "create.py"}
 _PACKAGE = "skep.worker.engine.docker.runtime"
 
 
 def install(folder: Path) -> list[Path]:
-    """Install the runtime in a folder. Returns the files that were written. Raises OSError."""
+    """Install the runtime in a directory and return the files written. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o755)
     written = []
     for name, source in _FILES.items():
@@ -46,8 +49,12 @@ def install(folder: Path) -> list[Path]:
 
 
 def configure(daemon_file: Path, program: Path) -> bool:
-    """Add the runtime to dockerd's configuration. Returns whether that changed the file. Raises
-    Rejected for an invalid file, OSError."""
+    """Add the runtime to dockerd's configuration and return whether the file changed.
+
+    Raises:
+        Rejected: The existing file is invalid.
+        OSError: The file cannot be read or written.
+    """
     try:
         text = daemon_file.read_text()
         mode = daemon_file.stat().st_mode & 0o777
@@ -56,17 +63,17 @@ def configure(daemon_file: Path, program: Path) -> bool:
     try:
         changed = with_runtime(text, str(program))
     except Rejected as error:
-        raise Rejected(f"{daemon_file}: {error}; nothing was changed") from None
+        raise Rejected(f"{daemon_file}: {error}; no changes were made") from None
     if changed is None:
         return False
     daemon_file.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
-    # A symbolic link to the file stays one.
+    # Resolve the path, so that a symbolic link is preserved.
     _write(daemon_file.resolve(), changed.encode(), mode)
     return True
 
 
 def configure_podman(file: Path) -> bool:
-    """Write Podman's settings. Returns whether that changed the file. Raises OSError."""
+    """Write Podman's configuration and return whether the file changed. Raises OSError."""
     with contextlib.suppress(FileNotFoundError):
         if file.read_text() == _PODMAN_TEXT:
             return False
@@ -76,7 +83,7 @@ def configure_podman(file: Path) -> bool:
 
 
 def running_dockerd(pid_file: Path) -> int | None:
-    """The pid of the dockerd that wrote this file, if it is running."""
+    """Return the PID in a dockerd PID file, or None if that dockerd is not running."""
     try:
         pid = int(pid_file.read_text())
         name = Path(f"/proc/{pid}/comm").read_text().strip()
@@ -86,7 +93,7 @@ def running_dockerd(pid_file: Path) -> int | None:
 
 
 def reload_dockerd(pid: int) -> None:
-    """Have dockerd reload its configuration, without effect on containers. Raises OSError."""
+    """Make dockerd reload its configuration. Containers are not affected. Raises OSError."""
     os.kill(pid, signal.SIGHUP)
 
 

@@ -1,4 +1,4 @@
-"""The Docker engine's tasks, kept up to date by its events and listings of containers."""
+"""Tracks container tasks using the engine's events and container listings."""
 
 from __future__ import annotations
 
@@ -50,29 +50,32 @@ from skep.worker.storage.adapters.storage import Storage
 log = logging.getLogger(__name__)
 
 SIGKILL = 9
-# A foreign signal explains an end within this time. When dockerd ends, it waits 15 s for
-# containers.
+# An exit within this time of an external signal is attributed to that signal. dockerd waits 15 s
+# for containers when it shuts down.
 OTHERS_SIGNAL_S = 30.0
-# Managers wait for a task's end, to replace it.
+# Keep this short: managers cannot replace a task until its exit is reported.
 LAST_OUTPUT_DEADLINE_S = 2.0
-# The engine may report that a container was out of memory only after its end: 170 ms later with
-# Docker 20.10 on a busy machine.
+# The OOM event can arrive after the exit event: 170 ms later was measured with Docker 20.10 on a
+# busy machine.
 OUT_OF_MEMORY_DEADLINE_S = 1.0
 
 
 @dataclass
 class KnownTask:
-    """One task in the engine's memory. `may_run` says that it may have been started. `has_died`
-    says that the engine has reported its end, with the exit code `died_with`. `others_signal` is
-    the last signal that Skep hasn't sent, with its time. `stopping` runs the `stop`."""
+    """In-memory state of a container task."""
 
     record: ContainerRecord
     may_run: bool = True
+    """Whether the container may have been started."""
     has_died: bool = False
+    """Whether the engine has reported that the container exited."""
     died_with: int | None = None
+    """Exit code from the engine's "die" event."""
     is_stop_requested: bool = False
     others_signal: tuple[str, float] | None = None
+    """The last signal that was not sent by Skep, and its monotonic time."""
     stopping: asyncio.Task[None] | None = None
+    """The background task that runs `stop`."""
     stop: TaskStop | None = None
     change: asyncio.Lock = field(default_factory=asyncio.Lock)
     out_of_memory: asyncio.Event = field(default_factory=asyncio.Event)
@@ -80,27 +83,28 @@ class KnownTask:
 
     @property
     def is_running(self) -> bool:
-        """Whether it was started and is not known to have ended."""
+        """Whether the task was started and is not known to have exited."""
         return self.record.started is not None and self.record.exit is None
 
 
 @dataclass(frozen=True)
 class Setting:
-    """The containers' owner, the places of their files, and what their tasks depend on. Without a
-    `cleanup` policy nothing is cleaned up. `storage` has the volumes that the engine hasn't.
-    `filler` populates empty volumes; an agent that is not root has none."""
+    """Configuration and dependencies of a `DockerEngine`."""
 
     owner: Owner
     places: Places
     network: TaskNetwork
     dependencies: Dependencies
     cleanup: CleanupPolicy | None = None
+    """Garbage collection policy, or None to disable garbage collection."""
     storage: Storage | None = None
+    """Provides the volumes that the engine does not manage itself."""
     filler: Filler | None = None
+    """Populates empty volumes. None if the agent is not running as root."""
 
 
 class Tasks:
-    """See the module."""
+    """The set of container tasks on this node, kept in sync with the engine."""
 
     def __init__(self, env: Env, api: Api, files: Files, work: Work, setting: Setting) -> None:
         self._env = env
@@ -112,30 +116,30 @@ class Tasks:
         self._tasks: dict[TaskId, KnownTask] = {}
         self._by_container: dict[str, KnownTask] = {}
         self.preparing: dict[TaskId, float] = {}
-        """Tasks that are being prepared, with the monotonic time at which that started."""
+        """Monotonic start time of each task that is being prepared."""
         self.is_reported = False
-        """Whether the agent has been given the tasks that an earlier one had."""
+        """Whether the existing tasks have been reported to the agent after its start."""
         self.late: list[TaskId] = []
-        """Tasks that were found too late for that, so that the agent has replaced them."""
+        """Tasks discovered after that report. The agent has already replaced them."""
         self.listed = asyncio.Event()
-        """Set when all containers of the first listing are known."""
+        """Set once the first container listing has been processed."""
 
     def __iter__(self) -> Iterator[KnownTask]:
         return iter(tuple(self._tasks.values()))
 
     def ids(self) -> set[TaskId] | None:
-        """The known tasks; None while there may be unknown ones."""
+        """Return the IDs of all known tasks, or None while the set may be incomplete."""
         return {*self._tasks, *self.preparing} if self.listed.is_set() else None
 
     def find(self, task_id: TaskId) -> KnownTask | None:
-        """A task, if it is known."""
+        """Return the task with the given ID, or None."""
         return self._tasks.get(task_id)
 
     def add(self, task: KnownTask) -> None:
         """Add or replace a task."""
-        before = self._tasks.get(task.record.task_id)
-        if before is not None:
-            self._by_container.pop(before.record.container_id, None)
+        previous = self._tasks.get(task.record.task_id)
+        if previous is not None:
+            self._by_container.pop(previous.record.container_id, None)
         self._tasks[task.record.task_id] = task
         if task.record.container_id:
             self._by_container[task.record.container_id] = task
@@ -143,31 +147,31 @@ class Tasks:
             task.ended.set()
 
     def forget(self, task: KnownTask) -> None:
-        """Remove a task, and release those who wait for its end."""
+        """Stop tracking a task and wake any callers waiting for it to exit."""
         self._tasks.pop(task.record.task_id, None)
         self._by_container.pop(task.record.container_id, None)
         task.ended.set()
 
-    # -------------------------------------------------------------------- what the engine says
+    # -------------------------------------------------------------------- listings and events
 
     async def on_listing(self, listing: Sequence[Mapping[str, Any]]) -> None:
-        """Handle a listing. Containers that have ended unnoticed are settled first."""
-        why = WHILE_AWAY if self.listed.is_set() else ""
+        """Reconcile tasks with a container listing, recording any exits that were missed."""
+        reason = WHILE_AWAY if self.listed.is_set() else ""
         work = []
-        there = {str(each["Id"]): str(each["State"]) for each in listing}
-        for each in listing:
-            is_known = each["Id"] in self._by_container or is_helper(each)
+        states = {str(entry["Id"]): str(entry["State"]) for entry in listing}
+        for entry in listing:
+            is_known = entry["Id"] in self._by_container or is_helper(entry)
             if not self.listed.is_set() and not is_known:
-                work.append(self._adopt(each))
+                work.append(self._adopt(entry))
         for task in self._tasks.values():
-            state = there.get(task.record.container_id)
+            state = states.get(task.record.container_id)
             if task.is_running and state not in LIVE:
                 task.has_died = True
-                work.append(self.settle(task, why if state else ""))
+                work.append(self.settle(task, reason if state else ""))
             elif task.is_running:
                 # Docker keeps listing a container as running if it exited while the disk was full
                 # (findings/docker-list-after-full-disk.sh).
-                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, why))
+                self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, reason))
             elif task.record.started is None and task.may_run and state != "created":
                 work.append(self._adopt_whole(task, is_there=state is not None))
             elif task.record.exit is not None and state in LIVE:
@@ -175,24 +179,27 @@ class Tasks:
         await self._work.all("docker-listed", work)
         for container in listing:
             # Records of earlier releases do not list anonymous volumes.
-            known = self._by_container.get(container["Id"])
-            if known is not None and not known.record.volumes:
-                known.record = replace(known.record, volumes=generated_volumes(container))
+            tracked = self._by_container.get(container["Id"])
+            if tracked is not None and not tracked.record.volumes:
+                tracked.record = replace(tracked.record, volumes=generated_volumes(container))
         self.listed.set()
 
     def on_event(self, event: Mapping[str, Any]) -> None:
-        """Handle an event of a container."""
+        """Handle a container event."""
         actor = event.get("Actor") or {}
-        task, more = self._by_container.get(actor.get("ID", "")), actor.get("Attributes") or {}
+        task, attributes = (
+            self._by_container.get(actor.get("ID", "")),
+            actor.get("Attributes") or {},
+        )
         if task is None:
             return
         match event.get("Action"):
             case "kill" if not task.is_stop_requested:
-                task.others_signal = (str(more.get("signal", "")), self._env.now())
+                task.others_signal = (str(attributes.get("signal", "")), self._env.now())
             case "oom":
                 task.out_of_memory.set()
             case "die":
-                task.has_died, task.died_with = True, int(more.get("exitCode") or 0)
+                task.has_died, task.died_with = True, int(attributes.get("exitCode") or 0)
                 self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, ""))
             case "start" if task.record.exit is not None:
                 self._work.keep(f"docker-again-{task.record.task_id}", self._kill_again(task))
@@ -201,27 +208,29 @@ class Tasks:
                 self._work.keep(f"docker-end-{task.record.task_id}", self.settle(task, ""))
 
     async def _kill_again(self, task: KnownTask) -> None:
-        """Kill a container that was started again after its task's end. Managers have replaced
-        it."""
+        """Kill a container that was restarted after its task exited and was replaced."""
         container_id = task.record.container_id
         with contextlib.suppress(Retryable, Rejected, ApiError):
-            found = await self.inspect(container_id)
-            if found is None or not is_live(found["State"]):
-                # Podman may report the task's own start after its end.
+            details = await self.inspect(container_id)
+            if details is None or not is_live(details["State"]):
+                # Podman may report the original start event after the exit event.
                 return
             log.warning(
-                "task=%s why=it has ended, and was started again: killed", task.record.task_id
+                "task=%s why=container was restarted after the task exited, killing it",
+                task.record.task_id,
             )
             await self._api.kill(container_id, str(SIGKILL))
 
     async def _adopt(self, listed: Mapping[str, Any]) -> None:
-        """Take up a container by the record in its label."""
+        """Adopt a container using the record stored in its label."""
         record = record_of_listed(listed)
         if record is None:
-            log.warning("container=%s why=its labels name no task: left alone", listed["Id"])
+            log.warning(
+                "container=%s why=labels do not identify a task, ignoring container", listed["Id"]
+            )
             return
-        known = self._tasks.get(record.task_id)
-        is_known = known is not None and known.record.container_id
+        tracked = self._tasks.get(record.task_id)
+        is_known = tracked is not None and tracked.record.container_id
         if is_known or record.task_id in self.preparing:
             return
         task = KnownTask(record)
@@ -235,19 +244,22 @@ class Tasks:
             async with task.change:
                 await self.adopt_state(task)
         if not is_there and task.record.started is None:
-            # An interrupted attempt has made no container, so the task has to be prepared again.
+            # An interrupted attempt never created the container, so the task must be prepared
+            # again.
             self.forget(task)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
             await self._work.in_thread(self._files.forget, task.record.task_id)
         await self.settle(task, "")
 
     async def adopt_state(self, task: KnownTask) -> None:
-        """Read whether a container was started. Raises Retryable, Rejected."""
-        found = await self.inspect(task.record.container_id or task.record.name)
-        if task.record.started is not None or found is None or not self._is_ours(found):
+        """Update a task's record with whether its container started. Raises Retryable or
+        Rejected.
+        """
+        details = await self.inspect(task.record.container_id or task.record.name)
+        if task.record.started is not None or details is None or not self._is_ours(details):
             return
-        started = started_of(found["State"], task.record.health)
-        record = replace(task.record, container_id=found["Id"], started=started)
+        started = started_of(details["State"], task.record.health)
+        record = replace(task.record, container_id=details["Id"], started=started)
         await self._work.in_thread(self._files.write, record)
         task.record = record
         if self._tasks.get(record.task_id) is task:
@@ -258,41 +270,44 @@ class Tasks:
         return bool(labels.get(NODE_LABEL) == self._node_id)
 
     async def inspect(self, container: str) -> dict[str, Any] | None:
-        """A container's details, if there is one. Raises Rejected, Retryable."""
+        """Inspect a container, or return None if it does not exist. Raises Retryable or
+        Rejected.
+        """
         try:
             return await self._api.inspect(container)
         except ApiError as error:
-            raise refusal(error, "its state can't be read") from error
+            raise refusal(error, "failed to inspect container") from error
 
-    # ------------------------------------------------------------------------- what came of it
+    # ----------------------------------------------------------------------------- task exits
 
     async def settle(self, task: KnownTask, why: str) -> None:
-        """Record the exit of a container that has ended or was removed."""
+        """Record the exit of a task if its container has exited or was removed."""
         async with task.change:
             if not task.is_running:
                 return
             try:
-                found = await self.inspect(task.record.container_id)
+                details = await self.inspect(task.record.container_id)
             except (Retryable, Rejected) as error:
                 log.info("task=%s state=ended why=%r", task.record.task_id, str(error))
                 if task.died_with is None:
-                    # The next listing settles it.
+                    # The next listing will record the exit.
                     return
-                # An engine that shuts down reports its containers' ends, and may be away for long.
-                found = {"State": {"ExitCode": task.died_with}}
-            if found is not None and is_live(found["State"]):
+                # An engine reports container exits as it shuts down, and may then be down for a
+                # long time.
+                details = {"State": {"ExitCode": task.died_with}}
+            if details is not None and is_live(details["State"]):
                 return
-            if found is not None and _may_have_lacked_memory(task, found["State"]):
+            if details is not None and _may_have_lacked_memory(task, details["State"]):
                 with contextlib.suppress(TimeoutError):
                     await self._env.clock.within(
                         OUT_OF_MEMORY_DEADLINE_S, task.out_of_memory.wait()
                     )
-            exit_ = self._exit(task, found["State"] if found else None, why)
+            exit_ = self._exit(task, details["State"] if details else None, why)
             if why == WHILE_AWAY and not exit_.exit_code and await self._ends_containers():
                 exit_ = replace(exit_, is_interrupted=True)
             is_explained = exit_.reason != describe_exit(exit_.exit_code)
             if exit_.exit_code and not (is_explained or task.is_stop_requested):
-                exit_ = await self._explained(task, exit_, (found or {}).get("LogPath", ""))
+                exit_ = await self._explained(task, exit_, (details or {}).get("LogPath", ""))
             await self.leave(task.record.task_id)
             await self._work.in_thread(self._files.unlink, task.record.container_id)
             record = replace(task.record, exit=exit_)
@@ -304,8 +319,10 @@ class Tasks:
             task.ended.set()
 
     async def _ends_containers(self) -> bool:
-        """Whether containers end with the engine, so that one which has exited with 0 meanwhile may
-        have been stopped."""
+        """Return whether the engine stops its containers when it shuts down.
+
+        If so, a container that exited with code 0 while the engine was down may not have completed.
+        """
         with contextlib.suppress(Retryable, ApiError):
             if not (await self._api.traits()).outlives_engine:
                 return not (await self._api.info()).get("LiveRestoreEnabled")
@@ -314,8 +331,8 @@ class Tasks:
     def _exit(self, task: KnownTask, state: Mapping[str, Any] | None, why: str) -> Exit:
         now, is_interrupted = self._env.wall(), False
         if task.others_signal is not None and not task.is_stop_requested:
-            signal, at = task.others_signal
-            if self._env.now() - at < OTHERS_SIGNAL_S:
+            signal, signaled_at = task.others_signal
+            if self._env.now() - signaled_at < OTHERS_SIGNAL_S:
                 why, is_interrupted = why or by_others(signal), True
         if state is None:
             exit_ = taken_away(now)
@@ -327,14 +344,14 @@ class Tasks:
             reason = out_of_memory(exit_.exit_code, task.record.memory_bytes)
             return replace(exit_, reason=reason)
         if exit_.reason == describe_exit(EXIT_KILLED) and _may_have_lacked_memory(task, state):
-            # An engine with much to do may end a container's watcher before it reports this.
+            # A busy engine may stop monitoring the container before it reports the OOM event.
             reason = out_of_memory(exit_.exit_code, task.record.memory_bytes)
-            return replace(exit_, reason=f"{exit_.reason}, perhaps {reason}")
+            return replace(exit_, reason=f"{exit_.reason}, possibly {reason}")
         return exit_
 
     async def _explained(self, task: KnownTask, exit_: Exit, log_path: str) -> Exit:
-        """Add the reason from a container's last output, if that has one."""
-        # The log driver may keep no output here, and the engine may be gone again.
+        """Add a reason to an exit if the container's last log lines reveal one."""
+        # The log driver may not store logs locally, and the engine may be unavailable again.
         with contextlib.suppress(Retryable, Rejected, TimeoutError):
             lines = await self._env.clock.within(
                 LAST_OUTPUT_DEADLINE_S,
@@ -347,13 +364,13 @@ class Tasks:
         return exit_
 
     async def leave(self, task_id: TaskId) -> None:
-        """Remove an ended task's secrets, and detach it from its networks."""
+        """Remove an exited task's secrets and detach it from its networks."""
         await self._work.in_thread(self._files.forget_secrets, task_id)
         await self._network.detach(task_id)
 
 
 def _may_have_lacked_memory(task: KnownTask, state: Mapping[str, Any]) -> bool:
-    """Whether a container with a memory limit was killed for no reason known so far."""
+    """Return whether a container with a memory limit was killed for an unknown reason."""
     return (
         task.record.memory_bytes is not None
         and state.get("ExitCode") == EXIT_KILLED
@@ -362,8 +379,10 @@ def _may_have_lacked_memory(task: KnownTask, state: Mapping[str, Any]) -> bool:
 
 
 def _is_full(log_path: str) -> bool:
-    """Whether the disk of a container's log is full, if that is on this node. Some space may have
-    been reclaimed since its last output failed to fit."""
+    """Return whether the local disk that holds a container's log is full or nearly full.
+
+    Some space may have been reclaimed since the container's last write failed.
+    """
     if not log_path:
         return False
     try:

@@ -1,7 +1,8 @@
-"""Keeps deployers away from existing engine volumes that give access to the node.
+"""Prevents deployers from using existing engine volumes that grant access to the node.
 
-The engine reuses a volume by its name, whatever driver and options a mount states. Managers do not
-know volumes that were created by hand or whose services are gone, so the agent asks the engine.
+The engine reuses a volume by name, regardless of the driver and options that a mount specifies.
+Managers do not know about volumes that were created manually or belonged to removed services, so
+the agent queries the engine.
 """
 
 from __future__ import annotations
@@ -18,35 +19,39 @@ from skep.worker.engine.docker.core.paths import ApiPath
 
 
 async def inspect_volume(api: Api, name: str) -> Mount | None:
-    """Return a volume's actual driver and options; None if it doesn't exist. Raises Retryable."""
+    """Return a volume's actual driver and options, or None if it does not exist.
+
+    Raises Retryable if the volume cannot be inspected.
+    """
     try:
         return as_mount(await api.get(ApiPath("volumes", name)))
     except ApiError as error:
         if error.status == NOT_FOUND:
             return None
-        raise Retryable(f"volume {name} can't be inspected: {error}") from error
+        raise Retryable(f"failed to inspect volume {name}: {error}") from error
 
 
 def check_volume(existing: Mount, declared: Mount | None = None) -> None:
-    """Raise Rejected if only admins may use a volume, unless it is as `declared`."""
+    """Raise Rejected if a volume is restricted to admins and does not match `declared`."""
     if what := find_node_access(existing, declared):
         raise Rejected(
-            f"volume {existing.source} exists on this node with {what}, which only admins may use; "
-            "use a volume with another name, or ask an admin"
+            f"volume {existing.source} exists on this node with {what}, which only admins may "
+            "use; use a different volume name, or ask an admin"
         )
 
 
 async def ensure_volumes(api: Api, mounts: Iterable[Mount]) -> None:
-    """Create the named volumes that are missing, so that no other task defines them first, and
-    check all of them.
+    """Create any missing named volumes, and validate all of them.
+
+    Creating them here prevents another task from defining them first.
 
     Raises:
-        Rejected: A volume gives access to the node that its mount does not state.
-        ApiError: A volume can't be created.
-        Retryable: The engine doesn't answer.
+        Rejected: A volume grants access to the node that its mount does not declare.
+        ApiError: A volume cannot be created.
+        Retryable: The engine does not respond.
     """
     for mount in mounts:
-        # Other names are rejected when the container's settings are built.
+        # Invalid names are rejected later, when the container's settings are built.
         if mount.kind is not MountKind.VOLUME or not VOLUME_NAME.fullmatch(mount.source):
             continue
         existing = await inspect_volume(api, mount.source)
@@ -60,24 +65,26 @@ async def ensure_volumes(api: Api, mounts: Iterable[Mount]) -> None:
             await api.post(ApiPath("volumes", "create"), body)
             existing = await inspect_volume(api, mount.source)
         if existing is None:
-            raise Retryable(f"volume {mount.source} was removed right after its creation")
+            raise Retryable(f"volume {mount.source} was removed right after it was created")
         check_volume(existing, mount)
 
 
 async def check_container(api: Api, container_id: str) -> None:
-    """Raise Rejected if a container has a volume that only admins may use, other than those of
-    Skep's storage. Raises Retryable."""
+    """Raise Rejected if a container has a volume that is restricted to admins.
+
+    Volumes in Skep's storage are exempt. Raises Retryable if an inspection fails.
+    """
     try:
         details = await api.inspect(container_id)
     except ApiError as error:
-        raise Retryable(f"its container can't be inspected: {error}") from error
+        raise Retryable(f"failed to inspect container: {error}") from error
     if details is None:
-        raise Rejected("its container is gone")
+        raise Rejected("container no longer exists")
     for mount in details.get("Mounts") or ():
         if mount.get("Type") != "volume":
             continue
         existing = await inspect_volume(api, mount["Name"])
         if existing is None:
-            raise Retryable(f"the engine can't find its volume {mount['Name']}")
+            raise Retryable(f"container volume {mount['Name']} not found")
         if not is_of_storage(existing):
             check_volume(existing)

@@ -1,4 +1,4 @@
-"""Follows the engine's containers by a stream of events, with a listing whenever it begins."""
+"""Watches the engine's containers, relisting them whenever the event stream is opened."""
 
 from __future__ import annotations
 
@@ -23,30 +23,33 @@ OnEvent = Callable[[Mapping[str, Any]], None]
 
 
 class Watch:
-    """Follows the containers with a label. `on_listing` gets all of them at the beginning of each
-    stream, and `on_event` its events once `on_listing` has returned."""
+    """A list-and-watch loop for the containers with a given label.
+
+    `on_listing` receives all containers each time the stream is opened. `on_event` receives the
+    stream's events after `on_listing` returns.
+    """
 
     def __init__(self, api: Api, env: Env, label: str) -> None:
         self._api = api
         self._env = env
         self._label = label
         self._gone_since: Monotonic | None = env.now()
-        self._why = "not asked yet"
+        self._why = "not connected yet"
         self.asked = asyncio.Event()
-        """Set after the first attempt."""
+        """Set after the first connection attempt."""
 
     @property
     def gone_since(self) -> Monotonic | None:
-        """When the engine stopped answering; None while it answers."""
+        """The time at which the engine became unavailable, or None if it is available."""
         return self._gone_since
 
     @property
     def why(self) -> str:
-        """Why it doesn't answer."""
+        """The reason the engine is unavailable."""
         return self._why
 
     async def run(self, on_listing: OnListing, on_event: OnEvent) -> None:
-        """Follow until cancelled."""
+        """Watch until canceled, reconnecting with backoff."""
         delay_s = FIRST_DELAY_S
         while True:
             try:

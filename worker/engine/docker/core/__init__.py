@@ -1,1 +1,1 @@
-"""The rules of the Docker engine, without any I/O."""
+"""Pure logic of the Docker engine, with no I/O."""

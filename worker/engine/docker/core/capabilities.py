@@ -1,6 +1,6 @@
-"""Differences between the engines with Docker's API, by their answers to GET /version.
+"""Differences between Docker-compatible engines, detected from GET /version.
 
-Other code checks these traits, and never the engine's name.
+Other code checks these capabilities and never the engine's name.
 """
 
 from __future__ import annotations
@@ -16,54 +16,53 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 
 Body = dict[str, Any]
 
-# The first version of Docker's API with a setting, which older ones ignore.
+# The Docker API version that introduced each setting. Older versions silently ignore it.
 _SINCE = {unsupported.SUBPATH: (1, 45), unsupported.ANNOTATIONS: (1, 43)}
 _IMAGES = ApiPath("images")
 
 
 @dataclass(frozen=True)
 class Traits:
-    """The traits of one engine. The defaults are Docker's."""
+    """The capabilities and quirks of one engine. The defaults describe Docker."""
 
     architecture: str = ""
-    """The machine's."""
+    """CPU architecture of the engine's host."""
     unsupported: Mapping[str, str] = field(default_factory=dict)
-    """Settings that it would silently ignore, each with a message for users."""
+    """Settings that the engine would silently ignore, each mapped to an error message."""
     translated: Callable[[Body, ContainerRecord], Body] = lambda body, _: body
-    """Translates the body that creates a container with Docker."""
+    """Translates a Docker container create request for this engine."""
     volumes_of: Callable[[Body], list[Body]] = lambda _: []
-    """The volumes that must be created before the container of that body."""
+    """Returns the volumes that must be created before sending a container create request."""
     images: ApiPath = _IMAGES
-    """The path of images' details."""
+    """API path prefix for inspecting images."""
     built_under: str = ""
-    """The server in the names of images that were built on the node."""
+    """Registry host in the names of locally built images."""
     pull_without_tls: ApiPath | None = None
-    """The path of the call that pulls from a registry without TLS, where others need that also on
-    loopback addresses."""
+    """API path for pulling without TLS, if the regular endpoint requires TLS even on loopback."""
     asks_registries: bool = True
-    """It can look up a tag's digest without pulling the image."""
+    """Whether the engine can resolve a tag to a digest without pulling the image."""
     tells_slowly: bool = False
-    """GET /info is expensive, and its answer stays the same while the engine runs."""
+    """Whether GET /info is expensive, and its response is constant while the engine runs."""
     marks_line_ends: bool = False
-    """Its log messages have a newline only where a line ends."""
+    """Whether a log message ends with a newline only if it completes a line."""
     outlives_engine: bool = False
-    """Containers always continue without it."""
+    """Whether containers always keep running while the engine is down."""
     shares_times: bool = False
-    """Log messages that were written at once have the same time."""
+    """Whether log messages from a single write share the same timestamp."""
     makes_folders: bool = False
-    """It creates missing folders that are to be mounted, instead of refusing them."""
+    """Whether the engine creates missing bind sources instead of rejecting the mount."""
     keeps_holders: bool = False
-    """Its processes for programs that ran in a container outlive the container for a while."""
+    """Whether the monitor processes of exec sessions outlive the container for a while."""
     misses_ends: bool = False
-    """It doesn't notice a container's end if its own process for the container was killed too."""
+    """Whether the engine misses a container's exit if its monitor process is also killed."""
     stops_at_removal: bool = False
-    """It waits for a running container to stop before it removes it, instead of killing it."""
+    """Whether removing a running container waits for it to stop instead of killing it."""
     confines_copies: bool = False
-    """It populates a volume when a container first mounts it, and confined to that volume."""
+    """Whether the engine populates a volume on first mount without ever writing outside it."""
 
 
 def traits_of(version: Mapping[str, Any]) -> Traits:
-    """The traits of the engine with this answer to GET /version."""
+    """Return an engine's capabilities, given its GET /version response."""
     architecture = str(version.get("Arch", ""))
     if is_podman(version):
         return Traits(
@@ -75,7 +74,7 @@ def traits_of(version: Mapping[str, Any]) -> Traits:
             built_under=podman.BUILT_UNDER,
             pull_without_tls=podman.PULL,
             asks_registries=False,
-            # It asks the package manager for the owner of each program that it uses.
+            # Podman queries the package manager for each helper binary that it uses.
             tells_slowly=True,
             marks_line_ends=True,
             outlives_engine=True,
@@ -92,16 +91,18 @@ def traits_of(version: Mapping[str, Any]) -> Traits:
 
 
 def is_podman(version: Mapping[str, Any]) -> bool:
-    """Whether this answer to GET /version is Podman's."""
-    names = [str(each.get("Name", "")) for each in version.get("Components") or ()]
+    """Return whether a GET /version response came from Podman."""
+    names = [str(component.get("Name", "")) for component in version.get("Components") or ()]
     return any(name.startswith("Podman") for name in names)
 
 
 def _unsupported(api: str) -> dict[str, str]:
-    known = tuple(int(part) for part in re.findall(r"\d+", api))
+    api_version = tuple(int(part) for part in re.findall(r"\d+", api))
     return {
-        setting: f"this node's Docker engine doesn't know `{setting.rpartition('.')[2]}`: its API "
-        f"is {api}, and {since[0]}.{since[1]} is needed"
+        setting: (
+            f"`{setting.rpartition('.')[2]}` requires Docker API version {since[0]}.{since[1]}, "
+            f"but this node's engine has version {api}"
+        )
         for setting, since in _SINCE.items()
-        if known < since
+        if api_version < since
     }

@@ -1,7 +1,7 @@
-"""Decides which unused images and containers are removed.
+"""Decides which unused images and containers to remove.
 
-Only images that Skep itself has added by a pull are considered. If people have given such an image
-another name since, it stays.
+Only images that Skep pulled are considered. If a user has since tagged such an image with another
+name, it is not deleted.
 """
 
 from __future__ import annotations
@@ -17,45 +17,52 @@ from skep.domain.spec.imagename import ImageName, parse_image
 from skep.errors import Rejected
 
 RECORD_FORMAT = 1
-# A younger container may belong to a task that is being prepared.
+# A newer container may belong to a task that is still being prepared.
 ORPHAN_AGE_S = 600.0
-# Nodes have some hundred images; more means that others remove images that Skep pulls again.
+# Nodes hold a few hundred images. More entries mean that something else keeps removing images,
+# which Skep then pulls again.
 RECORD_LIMIT = 10_000
 DIGEST_TAG = re.compile("sha256-[0-9a-f]{64}")
 _ENDED = ("exited", "dead", "created")
 
 
 class CleanupPolicy(Struct, frozen=True, kw_only=True):
-    """Unused images are removed after `unused_s`; with 0, only under disk pressure."""
+    """Image garbage collection policy."""
 
     unused_s: float = 24 * 3600.0
+    """Remove images that have been unused for this long. If 0, remove them only under disk
+    pressure.
+    """
 
 
 class PulledImage(Struct, frozen=True, kw_only=True):
-    """An image that Skep has pulled by these names, last seen in use at wall time `used_ns`.
-    `logins` are those with which registries have given it, by their names, "" for none at all; ()
-    if that isn't known."""
+    """An image that Skep has pulled."""
 
     id: str
     names: tuple[str, ...]
+    """The names it was pulled by."""
     used_ns: int
+    """Wall time at which it was last seen in use."""
     size_bytes: int = 0
     logins: tuple[str, ...] = ()
+    """Names of the credentials it was pulled with, with "" for anonymous access. Empty if
+    unknown.
+    """
 
     def is_for(self, login: str) -> bool:
-        """Whether a task may use it that has this login, "" for none."""
+        """Return whether a task with the named credentials ("" for none) may use the image."""
         return not self.logins or "" in self.logins or login in self.logins
 
 
 class ImageRecord(Struct, frozen=True, kw_only=True):
-    """All pulled images, as saved on disk."""
+    """The on-disk record of all pulled images."""
 
     format: int = RECORD_FORMAT
     images: tuple[PulledImage, ...] = ()
 
 
 class LocalImage(msgspec.Struct, frozen=True, rename="pascal"):
-    """One image in an engine's listing."""
+    """An entry in the engine's image listing."""
 
     id: str
     repo_tags: list[str] | None = None
@@ -64,7 +71,7 @@ class LocalImage(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class LocalContainer(msgspec.Struct, frozen=True, rename="pascal"):
-    """One container in an engine's listing. `created` is in seconds of wall time."""
+    """An entry in the engine's container listing. `created` is a Unix time in seconds."""
 
     id: str
     image_i_d: str = msgspec.field(name="ImageID", default="")
@@ -75,38 +82,41 @@ class LocalContainer(msgspec.Struct, frozen=True, rename="pascal"):
 
 @dataclass(frozen=True)
 class Removal:
-    """An image to remove by these names, or by its id if it has none. `references` are its digests
-    and full names with tags, by which services may need it."""
+    """An image selected for removal."""
 
     image: PulledImage
     names: tuple[str, ...]
+    """The names to remove. If empty, the image is removed by ID."""
     why: str
     references: tuple[str, ...] = ()
+    """The digests and fully qualified tags by which services may refer to the image."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The images to remove now, and further ones for disk pressure, least recently used first."""
+    """The result of garbage collection planning. Images are ordered least recently used first."""
 
     record: ImageRecord
     removals: tuple[Removal, ...]
+    """Images to remove now."""
     spare: tuple[Removal, ...]
+    """Additional images to remove under disk pressure."""
 
 
 _decoder = msgspec.json.Decoder(ImageRecord)
 
 
 def read_record(data: bytes) -> ImageRecord:
-    """The record in a file. Raises msgspec.DecodeError, also for one of a newer release."""
+    """Decode a record. Raises msgspec.DecodeError if it is invalid or from a newer release."""
     record = _decoder.decode(data)
     if record.format > RECORD_FORMAT:
-        raise msgspec.DecodeError(f"format {record.format} is of a newer release")
+        raise msgspec.DecodeError(f"format {record.format} was written by a newer release")
     return record
 
 
 def with_pulled(record: ImageRecord, pulled: PulledImage) -> ImageRecord:
-    """Add a pull. An image that was pulled by another name before has both."""
-    others = [image for image in record.images if image.id != pulled.id]
+    """Return the record with a pull added, merging names and credentials for a known image."""
+    other_images = [image for image in record.images if image.id != pulled.id]
     for image in record.images:
         if image.id == pulled.id:
             pulled = replace(
@@ -115,12 +125,12 @@ def with_pulled(record: ImageRecord, pulled: PulledImage) -> ImageRecord:
                 logins=tuple(sorted({*image.logins, *pulled.logins})),
                 used_ns=max(pulled.used_ns, image.used_ns),
             )
-    newest = sorted((*others, pulled), key=lambda image: image.used_ns)[-RECORD_LIMIT:]
-    return ImageRecord(images=tuple(sorted(newest, key=lambda image: image.id)))
+    most_recent = sorted((*other_images, pulled), key=lambda image: image.used_ns)[-RECORD_LIMIT:]
+    return ImageRecord(images=tuple(sorted(most_recent, key=lambda image: image.id)))
 
 
 def with_used(record: ImageRecord, used: Collection[str], wall_ns: int) -> ImageRecord:
-    """Mark these images (by id) as in use now."""
+    """Return the record with the given image IDs marked as used at `wall_ns`."""
     return ImageRecord(
         images=tuple(
             replace(image, used_ns=max(wall_ns, image.used_ns)) if image.id in used else image
@@ -136,11 +146,11 @@ def plan(
     images: Iterable[LocalImage],
     containers: Iterable[LocalContainer],
 ) -> Plan:
-    """Decide about images. Those used by any container, even an ended one, stay."""
+    """Select images for removal. Images used by any container, even an exited one, are skipped."""
     used = {container.image_i_d for container in containers}
     record = with_used(record, used, wall_ns)
     local = {image.id: image for image in images}
-    # Forget images that others have removed.
+    # Drop entries for images that were removed externally.
     record = ImageRecord(images=tuple(image for image in record.images if image.id in local))
     removals, spare = [], []
     for image in sorted(record.images, key=lambda image: (image.used_ns, image.id)):
@@ -150,16 +160,19 @@ def plan(
         names = _own_names(image, local[image.id])
         if names is None:
             continue
-        why, references = f"unused for {_duration(unused_s)}", _references(image, local[image.id])
+        reason, references = (
+            f"unused for {_duration(unused_s)}",
+            _references(image, local[image.id]),
+        )
         if policy.unused_s and unused_s >= policy.unused_s:
-            removals.append(Removal(image, names, why, references))
+            removals.append(Removal(image, names, reason, references))
         else:
-            spare.append(Removal(image, names, f"{why}, under disk pressure", references))
+            spare.append(Removal(image, names, f"{reason}, under disk pressure", references))
     return Plan(record, tuple(removals), tuple(spare))
 
 
 def without(record: ImageRecord, removed: Collection[str]) -> ImageRecord:
-    """Forget images (by id)."""
+    """Return the record without the given image IDs."""
     return ImageRecord(images=tuple(image for image in record.images if image.id not in removed))
 
 
@@ -170,40 +183,46 @@ def orphans(
     task_label: str,
     wall_ns: int,
 ) -> list[str]:
-    """The ids of containers with this node's label (name and value) that aren't running and belong
-    to no known task."""
+    """Return the IDs of this node's stopped containers that do not belong to a known task.
+
+    `node` is the name and value of the label that identifies this node.
+    """
     label, node_id = node
-    found = []
+    orphan_ids = []
     for container in containers:
         labels = container.labels or {}
         is_old = wall_ns / SECOND_NS - container.created > ORPHAN_AGE_S
         is_ours = labels.get(label) == node_id and task_label in labels
         if is_ours and is_old and container.state in _ENDED and labels[task_label] not in tasks:
-            found.append(container.id)
-    return sorted(found)
+            orphan_ids.append(container.id)
+    return sorted(orphan_ids)
 
 
 def _own_names(image: PulledImage, local: LocalImage) -> tuple[str, ...] | None:
-    """The image's names from Skep's pulls; () if it has no names at all, None if it has only other
-    people's."""
+    """Return the image's names that came from Skep's pulls.
+
+    Return () if the image has no names, and None if all of its names were added by someone else.
+    """
     pulled = [name for text in image.names if (name := _parsed(text)) is not None]
     tags = {(name.name, name.tag) for name in pulled if not name.digest}
     repositories = {name.name for name in pulled}
-    own, others = [], 0
+    pulled_names, other_count = [], 0
     for text in (*(local.repo_tags or ()), *(local.repo_digests or ())):
         name = _parsed(text)
         if name is None:
             continue  # "<none>:<none>"
-        is_own = name.name in repositories and (name.digest or (name.name, name.tag) in tags)
-        if is_own:
-            own.append(text)
+        is_pulled = name.name in repositories and (name.digest or (name.name, name.tag) in tags)
+        if is_pulled:
+            pulled_names.append(text)
         else:
-            others += 1
-    return tuple(own) if own or not others else None
+            other_count += 1
+    return tuple(pulled_names) if pulled_names or not other_count else None
 
 
 def _references(image: PulledImage, local: LocalImage) -> tuple[str, ...]:
-    """An image's digests and current tags. The agent uses digests as tags."""
+    """Return an image's digests and current tags, including digests encoded as tags by the
+    agent.
+    """
     current = filter(None, map(_parsed, (*(local.repo_tags or ()), *(local.repo_digests or ()))))
     references = {name.digest or name.text for name in current}
     references |= {name.digest for name in filter(None, map(_parsed, image.names)) if name.digest}

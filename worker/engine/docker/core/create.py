@@ -1,4 +1,4 @@
-"""Converts a task to a request of Docker's API that creates its container."""
+"""Converts a task into a Docker container create request."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ from skep.worker.engine.docker.core.records import (
     encode_record,
 )
 
-# Where a task of the kernel's data plane asks for names.
+# The DNS server of tasks on the kernel data plane.
 TASK_DNS = "127.0.0.11"
-# So that names without a dot, which services have, are asked for as they are.
+# Makes the resolver try names without a dot, such as service names, as absolute names first.
 DNS_OPTIONS = ("ndots:0",)
-# The tree of version 2: beside those of version 1, or alone.
+# Mount points of the cgroup v2 hierarchy in hybrid and unified mode.
 CGROUP_ROOTS = ("/sys/fs/cgroup/unified/", "/sys/fs/cgroup/")
 DEFAULT_STOP_SIGNAL = RunSpec().stop_signal
 _BLOCK_LIMITS = {
@@ -51,7 +51,7 @@ _BLOCK_LIMITS = {
 
 @dataclass(frozen=True)
 class Owner:
-    """The node that containers belong to; others leave them alone."""
+    """The node that owns a container. Other nodes never modify it."""
 
     node_id: str
     cluster_id: str
@@ -59,7 +59,7 @@ class Owner:
 
 @dataclass(frozen=True)
 class Creation:
-    """All that a container is made of. `run` is the spec's with its templates resolved."""
+    """Everything needed to create a container. `run` has its templates expanded."""
 
     assignment: Assignment
     run: RunSpec
@@ -71,9 +71,11 @@ class Creation:
 
 
 def cgroup_parent(cgroup: str) -> str:
-    """Where a container's control groups must be so that what hangs at the one above `cgroup`, by
-    which virtual addresses are its tasks', is for the container as well: in a folder beside it.
-    runc has them at the same path in the trees of both versions."""
+    """Return the parent cgroup for containers, which is a sibling of `cgroup`.
+
+    The virtual IP programs are attached to the parent of `cgroup`, so they also apply to a sibling.
+    runc uses the same path in the v1 and v2 hierarchies.
+    """
     for root in CGROUP_ROOTS:
         if cgroup.startswith(root):
             return "/" + posixpath.dirname(cgroup.removeprefix(root)) + "/containers"
@@ -81,22 +83,22 @@ def cgroup_parent(cgroup: str) -> str:
 
 
 def container_name(assignment: Assignment) -> str:
-    """The name that Docker Swarm would give the container: service, slot and id of the task."""
+    """Return the container's name, which as in Swarm is the service, slot and task ID."""
     return assignment.task.full_name
 
 
 def stop_signal(asked: str, image_stop_signal: str) -> str:
-    """The signal that stops a container: its service's, unless that is the default."""
+    """Return the service's stop signal, or the image's if the service uses the default."""
     return image_stop_signal if asked in ("", DEFAULT_STOP_SIGNAL) else asked
 
 
 def record_of(of: Creation) -> ContainerRecord:
-    """The record by which the engine recognizes a container."""
+    """Build the record that is used to track a container."""
     task = of.assignment.task
     image_stop_signal = of.image.stop_signal or DEFAULT_STOP_SIGNAL
     signal = stop_signal(of.run.stop_signal, image_stop_signal)
-    for each in (signal, image_stop_signal):
-        parse_signal(each, "spec.task.run.stop_signal")
+    for signal_name in (signal, image_stop_signal):
+        parse_signal(signal_name, "spec.task.run.stop_signal")
     return ContainerRecord(
         format=RECORD_FORMAT,
         task_id=task.id,
@@ -115,11 +117,11 @@ def record_of(of: Creation) -> ContainerRecord:
 
 
 def create_body(of: Creation, record: ContainerRecord) -> dict[str, Any]:
-    """The body of POST /containers/create. Raises Rejected for what can't be a container here."""
+    """Build the body of POST /containers/create. Raises Rejected if the spec cannot run here."""
     run, container = of.run, of.run.container
     if not (run.command or run.args or of.image.entrypoint or of.image.command):
         raise Rejected(
-            f"image {run.image} {causes.NO_DEFAULT_COMMAND}, and the service sets none",
+            f"image {run.image} {causes.NO_DEFAULT_COMMAND}, and the service does not specify one",
             field="spec.task.run.command",
         )
     body: dict[str, Any] = {
@@ -130,7 +132,7 @@ def create_body(of: Creation, record: ContainerRecord) -> dict[str, Any]:
         "Labels": _labels(of, record),
         "StopSignal": record.stop_signal,
         "StopTimeout": -(-record.stop_grace_ns // SECOND_NS),
-        # Skep asks, so that a test counts in the same way whatever runs a task.
+        # Skep runs health checks itself, so that they behave the same on every engine.
         "Healthcheck": {"Test": ["NONE"]},
         **_given(User=run.user, WorkingDir=run.working_dir),
         **_given(Entrypoint=list(run.command), Cmd=list(run.args)),
@@ -143,13 +145,13 @@ def create_body(of: Creation, record: ContainerRecord) -> dict[str, Any]:
 
 
 def hostname_of(of: Creation) -> str:
-    """The hostname inside a container."""
+    """Return the container's hostname."""
     return of.run.container.hostname or default_hostname(of.assignment.task.id)
 
 
 def _has_own_name(container: ContainerSpec) -> bool:
-    is_nodes = "host" in (container.uts, container.network_mode)
-    return bool(container.hostname) or not is_nodes
+    uses_host_name = "host" in (container.uts, container.network_mode)
+    return bool(container.hostname) or not uses_host_name
 
 
 def _labels(of: Creation, record: ContainerRecord) -> dict[str, str]:
@@ -165,13 +167,13 @@ def _labels(of: Creation, record: ContainerRecord) -> dict[str, str]:
         "com.docker.swarm.task.name": record.name,
         NODE_LABEL: of.owner.node_id,
         CLUSTER_LABEL: of.owner.cluster_id,
-        # Each listing has all labels.
+        # Omit template values, because every container listing includes all labels.
         RECORD_LABEL: encode_record(replace(record, values=None)),
     }
 
 
 def _host_config(of: Creation) -> dict[str, Any]:
-    """The settings that depend on more than one option."""
+    """Return the HostConfig settings that depend on more than one option."""
     run, container, task = of.run, of.run.container, of.assignment.spec.task
     return {
         "RestartPolicy": {"Name": "no"},
@@ -185,62 +187,65 @@ def _host_config(of: Creation) -> dict[str, Any]:
             PidsLimit=task.limits.pids,
             MemoryReservation=task.reservations.memory_bytes,
             SecurityOpt=list(container.security_opt),
-            # Skep's own is passed to the runtime instead: dockerd would refuse it if systemd
-            # manages control groups.
+            # Skep's parent cgroup is passed to the runtime instead, because dockerd rejects it when
+            # using the systemd cgroup driver.
             CgroupParent="" if of.joined.cgroup else container.cgroup_parent,
         ),
     }
 
 
 def _network(of: Creation) -> dict[str, Any]:
-    container, joined = of.run.container, of.joined
+    container, attached = of.run.container, of.joined
     hosts = [_extra_host(text) for text in container.extra_hosts]
-    if not joined.namespace:
+    if not attached.namespace:
         mode = container.network_mode or "bridge"
         return {"NetworkMode": mode, **_given(Runtime=container.runtime, ExtraHosts=hosts)}
     if container.runtime:
         raise Rejected(
-            f"runtime '{container.runtime}' can't be had on Skep's networks, which need one of "
-            "their own; use `network_mode: host` or `none` with it",
+            f"runtime '{container.runtime}' cannot be used on Skep networks, which require Skep's "
+            "runtime; use `network_mode: host` or `none`",
             field="spec.task.run.container.runtime",
         )
-    own = [f"{hostname_of(of)}:{at.address}" for at in of.assignment.task.attachments[:1]]
+    self_hosts = [
+        f"{hostname_of(of)}:{attachment.address}"
+        for attachment in of.assignment.task.attachments[:1]
+    ]
     return {
         "NetworkMode": "none",
         "Runtime": RUNTIME,
         "Dns": [TASK_DNS, *container.dns],
         "DnsOptions": list(container.dns_options or DNS_OPTIONS),
-        **_given(ExtraHosts=own + hosts),
+        **_given(ExtraHosts=self_hosts + hosts),
     }
 
 
 def _extra_host(text: str) -> str:
-    # The compose specification has "name=address" as well, which the API doesn't know.
-    name, mark, address = text.partition("=")
-    return f"{name}:{address}" if mark and ":" not in name else text
+    # The Compose specification also allows "name=address", which the API does not accept.
+    name, separator, address = text.partition("=")
+    return f"{name}:{address}" if separator and ":" not in name else text
 
 
 def _devices(container: ContainerSpec) -> dict[str, Any]:
     devices = [
         {
-            "PathOnHost": each.source,
-            "PathInContainer": each.target or each.source,
-            "CgroupPermissions": each.permissions,
+            "PathOnHost": device.source,
+            "PathInContainer": device.target or device.source,
+            "CgroupPermissions": device.permissions,
         }
-        for each in container.devices
-        if each.source.startswith("/")
+        for device in container.devices
+        if device.source.startswith("/")
     ]
     requests: list[dict[str, Any]] = [
         {
-            "Driver": each.driver,
-            "Count": -1 if each.count is None and not each.device_ids else each.count or 0,
-            "DeviceIDs": list(each.device_ids),
-            "Capabilities": [list(each.capabilities)],
-            "Options": dict(each.options),
+            "Driver": device.driver,
+            "Count": -1 if device.count is None and not device.device_ids else device.count or 0,
+            "DeviceIDs": list(device.device_ids),
+            "Capabilities": [list(device.capabilities)],
+            "Options": dict(device.options),
         }
-        for each in container.device_requests
+        for device in container.device_requests
     ]
-    names = [each.source for each in container.devices if not each.source.startswith("/")]
+    names = [device.source for device in container.devices if not device.source.startswith("/")]
     if names:
         requests.append({"Driver": "cdi", "DeviceIDs": names})
     limits: dict[str, list[dict[str, Any]]] = {}
@@ -254,11 +259,11 @@ def _devices(container: ContainerSpec) -> dict[str, Any]:
 def _log_config(container: ContainerSpec, log: LogPolicy) -> dict[str, Any]:
     options, driver = dict(container.log_options), container.log_driver or "json-file"
     if driver in ("json-file", "local"):
-        # Without them, the first one has no limit.
+        # Without these options, the json-file driver has no size limit.
         options = {"max-size": str(log.max_bytes), "max-file": str(log.max_files)} | options
     return {"Type": driver, "Config": options}
 
 
 def _given(**values: Any) -> dict[str, Any]:
-    """Leaves out None and empty values, but not zero."""
+    """Return the arguments that are not None or empty. Zero values are included."""
     return {name: value for name, value in values.items() if value not in (None, "", [])}

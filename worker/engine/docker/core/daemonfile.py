@@ -11,17 +11,19 @@ RUNTIME = "skep"
 
 
 def with_runtime(text: str, program: str) -> str | None:
-    """The text of a daemon.json with `program` as the runtime; None if it is there already. Raises
-    Rejected for an invalid file."""
+    """Return daemon.json with `program` registered as the runtime, or None if it already is.
+
+    Raises Rejected if the file is invalid.
+    """
     try:
         config = json.loads(text) if text.strip() else {}
     except ValueError as error:
-        raise Rejected(f"it is no JSON: {error}") from None
+        raise Rejected(f"invalid JSON: {error}") from None
     runtimes = config.get("runtimes", {}) if isinstance(config, dict) else None
     if not isinstance(runtimes, dict):
-        raise Rejected("it is not an object with an object of runtimes in it")
-    wanted: dict[str, Any] = {"path": program}
-    if runtimes.get(RUNTIME) == wanted:
+        raise Rejected('the top-level value and "runtimes" must be JSON objects')
+    entry: dict[str, Any] = {"path": program}
+    if runtimes.get(RUNTIME) == entry:
         return None
-    config["runtimes"] = {**runtimes, RUNTIME: wanted}
+    config["runtimes"] = {**runtimes, RUNTIME: entry}
     return json.dumps(config, indent=2, ensure_ascii=False) + "\n"

@@ -1,4 +1,4 @@
-"""The Docker engine in a node's description."""
+"""Node attributes that describe the Docker engine."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ CONTAINERD_ROOT = "/var/lib/containerd"
 
 
 class DockerNotes(Struct, frozen=True, kw_only=True):
-    """The engine's name, while it is available, and its notes."""
+    """The engine's node attributes, and its name if it is available."""
 
     engines: tuple[str, ...] = ()
     notes: Pairs = ()
 
 
 def notes_of(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pairs:
-    """The notes of an engine, from GET /info and GET /version."""
+    """Return an engine's node attributes, given its GET /info and GET /version responses."""
     release = f"{version.get('Version', '?')}, API {version.get('ApiVersion', '?')}"
     cgroup = f"v{info.get('CgroupVersion', '1')}, {info.get('CgroupDriver', '?')}"
     notes = {NOTE: release, f"{NOTE}.cgroup": cgroup, f"{NOTE}.storage": str(info.get("Driver"))}
-    more = _podman(info) if is_podman(version) else _docker(info)
+    details = _podman(info) if is_podman(version) else _docker(info)
     if is_podman(version):
         notes[NOTE] = f"Podman {release}"
     labels = (str(label).partition("=") for label in info.get("Labels") or ())
     return pairs(
         notes
-        | {f"{NOTE}.{name}": text for name, text in more.items()}
+        | {f"{NOTE}.{name}": text for name, text in details.items()}
         | {f"{ENGINE_LABELS}{name}": value for name, _, value in labels}
     )
 
@@ -42,13 +42,13 @@ def notes_of(info: Mapping[str, Any], version: Mapping[str, Any]) -> Pairs:
 def _docker(info: Mapping[str, Any]) -> dict[str, str]:
     runtimes = info.get("Runtimes") or {}
     path = (runtimes.get(RUNTIME) or {}).get("path", "")
-    missing = "missing: run `skep node setup-docker`; until then no container is on Skep's networks"
-    stays = "containers keep running while dockerd is down (live-restore)"
-    ends = "containers end with dockerd: it has no live-restore"
+    missing = "missing: run `skep node setup-docker` to let containers join Skep networks"
+    with_live_restore = "containers keep running while dockerd is down (live-restore)"
+    without_live_restore = "containers stop when dockerd stops (live-restore is disabled)"
     return {
         "id": str(info.get("ID")),
         "data": _identify(info, "Name", "DockerRootDir"),
-        "restart": stays if info.get("LiveRestoreEnabled") else ends,
+        "restart": with_live_restore if info.get("LiveRestoreEnabled") else without_live_restore,
         "runtime": f"{RUNTIME}: {path}" if RUNTIME in runtimes else missing,
     }
 
@@ -58,18 +58,21 @@ def _podman(info: Mapping[str, Any]) -> dict[str, str]:
         # Podman has no persistent engine ID.
         "id": _identify(info, "Name", "DockerRootDir"),
         "restart": "containers keep running while Podman's service is down",
-        "runtime": f"{info.get('DefaultRuntime', '?')}: Podman needs none of Skep's",
+        "runtime": f"{info.get('DefaultRuntime', '?')}: Podman does not need Skep's runtime",
     }
 
 
 def _identify(info: Mapping[str, Any], *fields: str) -> str:
-    """Identify the engine's volumes. With Docker 20.10, engines on one host have the same ID even
-    with separate data roots (findings/docker-engine-id-shared.sh)."""
+    """Return an identifier for the engine's volume store.
+
+    With Docker 20.10, engines on one host have the same ID even with separate data roots
+    (findings/docker-engine-id-shared.sh).
+    """
     return ":".join(str(info[field]) for field in fields if info.get(field))
 
 
 def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
-    """The directories in which an engine (GET /info) stores data, its data root first."""
+    """Return an engine's data directories from its GET /info response, data root first."""
     root = info.get("DockerRootDir")
     if not root:
         return ()
@@ -78,17 +81,20 @@ def data_paths(info: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def why_unfit(info: Mapping[str, Any]) -> str:
-    """Why an engine (GET /info) can't run tasks, or ""."""
+    """Return why an engine cannot run tasks, given its GET /info response, or "" if it can."""
     if info.get("Rootless"):
         return (
-            "it is a user's Podman, which can't enter Skep's networks: use that of root, at "
+            "rootless Podman cannot join Skep networks: use rootful Podman at "
             "unix:///run/podman/podman.sock"
         )
     return ""
 
 
 def away(why: str, before: Pairs = ()) -> Pairs:
-    """The notes of an engine that doesn't answer. Its labels stay as they were `before`, so that
-    its running containers still match their placement."""
+    """Return the node attributes for an unavailable engine.
+
+    Engine labels are copied from `previous`, so that running containers still satisfy their
+    placement constraints.
+    """
     labels = {name: value for name, value in before if name.startswith(ENGINE_LABELS)}
-    return pairs({NOTE: f"no containers are started here: {why}"} | labels)
+    return pairs({NOTE: f"cannot start containers on this node: {why}"} | labels)

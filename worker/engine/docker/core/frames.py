@@ -1,7 +1,7 @@
-"""Splits an engine's log stream into the messages of its log driver.
+"""Splits an engine's log stream into log driver messages.
 
-Without a terminal, each message has a frame: the stream's number, three zeros, the length in four
-bytes, the message. With a terminal there are no frames, and no newlines between the parts of a line
+Without a terminal, each message is framed: the stream number, three zero bytes, a four-byte length,
+and the payload. With a terminal there is no framing, and no newline between the parts of a line
 that the driver has split.
 """
 
@@ -16,7 +16,7 @@ Message = tuple[LogStream, bytes]
 
 _HEADER = 8
 _STREAMS = {1: LogStream.STDOUT, 2: LogStream.STDERR}
-# Drivers' messages have 16 KiB, some a mebibyte. Beyond this it is no log stream.
+# Messages are 16 KiB, or 1 MiB with some drivers. A larger frame means that the stream is invalid.
 FRAME_LIMIT_BYTES = 16 * 1024 * 1024
 # The length at which drivers split lines.
 CUT_BYTES = 16 * 1024
@@ -25,58 +25,58 @@ _STAMP_BYTES = 36
 
 
 class Frames:
-    """A stream with frames."""
+    """A decoder for multiplexed log streams."""
 
     def __init__(self) -> None:
         self._waiting = b""
 
     def take(self, data: bytes) -> list[Message]:
-        """The messages that these bytes complete. Raises Fatal for another kind of stream."""
-        whole = self._waiting + data
-        found: list[Message] = []
-        place = 0
-        while len(whole) - place >= _HEADER:
-            length = int.from_bytes(whole[place + 4 : place + _HEADER])
-            if whole[place + 1 : place + 4] != b"\0\0\0" or length > FRAME_LIMIT_BYTES:
-                raise Fatal("the engine sends something else than the frames of a log")
-            begin = place + _HEADER
-            if len(whole) < begin + length:
+        """Add data and return the messages it completes. Raises Fatal if the framing is invalid."""
+        buffer = self._waiting + data
+        messages: list[Message] = []
+        offset = 0
+        while len(buffer) - offset >= _HEADER:
+            length = int.from_bytes(buffer[offset + 4 : offset + _HEADER])
+            if buffer[offset + 1 : offset + 4] != b"\0\0\0" or length > FRAME_LIMIT_BYTES:
+                raise Fatal("received an invalid log frame from the engine")
+            start = offset + _HEADER
+            if len(buffer) < start + length:
                 break
-            stream = _STREAMS.get(whole[place])
-            # Other streams are for the engine's own messages.
+            stream = _STREAMS.get(buffer[offset])
+            # Other stream numbers carry messages from the engine itself.
             if stream is not None:
-                found.append((stream, whole[begin : begin + length]))
-            place = begin + length
-        self._waiting = whole[place:]
-        return found
+                messages.append((stream, buffer[start : start + length]))
+            offset = start + length
+        self._waiting = buffer[offset:]
+        return messages
 
     def rest(self) -> list[Message]:
-        """The last messages of an ended stream: incomplete frames are dropped."""
+        """Return no messages: an incomplete frame at the end of the stream is dropped."""
         return []
 
 
 class TerminalFrames:
-    """A stream without frames: all of it is the terminal's, which is stdout."""
+    """A decoder for the unframed logs of a container with a terminal. All output is stdout."""
 
     def __init__(self) -> None:
         self._waiting = b""
         self._was_cut = False
 
     def take(self, data: bytes) -> list[Message]:
-        """The messages that these bytes complete."""
-        whole = self._waiting + data
-        found: list[Message] = []
-        place = 0
-        while (end := self._end(whole, place)) is not None:
-            found.append(self._message(whole[place:end]))
-            place = end
-        self._waiting = whole[place:]
-        return found
+        """Add data and return the messages it completes."""
+        buffer = self._waiting + data
+        messages: list[Message] = []
+        offset = 0
+        while (end := self._end(buffer, offset)) is not None:
+            messages.append(self._message(buffer[offset:end]))
+            offset = end
+        self._waiting = buffer[offset:]
+        return messages
 
     def rest(self) -> list[Message]:
-        """The last message of an ended stream."""
-        waiting, self._waiting = self._waiting, b""
-        return [self._message(waiting)] if waiting else []
+        """Return the incomplete last message, if any, at the end of the stream."""
+        pending, self._waiting = self._waiting, b""
+        return [self._message(pending)] if pending else []
 
     def _message(self, text: bytes) -> Message:
         if not self._was_cut:
@@ -84,17 +84,17 @@ class TerminalFrames:
         return LogStream.STDOUT, text
 
     def _end(self, whole: bytes, place: int) -> int | None:
-        """The end of the message that begins at `place`; None if more bytes are needed."""
+        """Return the end of the message that starts at `offset`, or None if more data is needed."""
         stamp = _STAMP.match(whole, place, place + _STAMP_BYTES)
-        begin = stamp.end() if stamp else place
-        cut = begin + CUT_BYTES
-        newline = whole.find(b"\n", begin, cut + 1)
+        start = stamp.end() if stamp else place
+        cut = start + CUT_BYTES
+        newline = whole.find(b"\n", start, cut + 1)
         if self._was_cut:
             # Some drivers omit the newline after the last part of a split line.
-            following = _STAMP.search(whole, begin, cut if newline < 0 else newline)
-            if following:
+            next_stamp = _STAMP.search(whole, start, cut if newline < 0 else newline)
+            if next_stamp:
                 self._was_cut = False
-                return following.start()
+                return next_stamp.start()
         if newline < 0 and len(whole) < cut + _STAMP_BYTES:
             return None
         self._was_cut = newline < 0 and bool(_STAMP.match(whole, cut, cut + _STAMP_BYTES))
@@ -102,7 +102,7 @@ class TerminalFrames:
             return newline + 1
         if self._was_cut:
             return cut
-        # The driver splits lines elsewhere, or not at all.
+        # The driver splits lines at a different length, or not at all.
         newline = whole.find(b"\n", cut)
         if newline >= 0:
             return newline + 1

@@ -10,14 +10,14 @@ from collections.abc import Iterable
 from skep.domain.messages.logs import LogLine, LogStream
 from skep.worker.engine.core.lines import Splitter
 
-# A task's file. When it is full, its older half is dropped.
+# Maximum size of a task's hook log. When it is full, the older half is dropped.
 FILE_LIMIT_BYTES = 1024 * 1024
-# The first and the last output of one hook. The rest is discarded without splitting it into lines,
-# so a hook that prints forever costs little CPU.
+# How much of the start and end of one hook's output is stored. The rest is discarded without being
+# split into lines, so a hook that prints forever costs little CPU.
 HEAD_BYTES, TAIL_BYTES = 256 * 1024, 8 * 1024
-# The size of a stored line besides its text.
+# The size of a stored line, excluding its text.
 LINE_OVERHEAD_BYTES = 21
-OMISSION = b"skep: the hook's output is too long; only its beginning and its end are kept"
+OMISSION = b"skep: hook output truncated; showing only the beginning and the end"
 
 
 class BoundedOutput:
@@ -48,7 +48,7 @@ class BoundedOutput:
         return texts
 
     def finish(self) -> list[bytes]:
-        """Return the remaining lines, once the output has ended."""
+        """Return the remaining lines after the output has closed."""
         texts = [line.text for line in self._splitter.rest()]
         if self._is_truncated:
             texts.append(OMISSION)
@@ -58,8 +58,7 @@ class BoundedOutput:
 
 
 def encode_lines(lines: Iterable[tuple[int, bytes]], after_ns: int) -> bytes:
-    """Encode (time in nanoseconds, text) pairs, advancing times so that they strictly increase
-    from `after_ns`."""
+    """Encode (time_ns, text) pairs, adjusting times to strictly increase from `after_ns`."""
     encoded = []
     for time_ns, text in lines:
         after_ns = max(time_ns, after_ns + 1)
@@ -68,7 +67,7 @@ def encode_lines(lines: Iterable[tuple[int, bytes]], after_ns: int) -> bytes:
 
 
 def decode_lines(content: bytes, after_ns: int) -> list[LogLine]:
-    """Return a file's lines that are newer than `after_ns`, oldest first, except damaged ones."""
+    """Return a file's lines newer than `after_ns`, oldest first, skipping corrupt lines."""
     lines = []
     for row in reversed(content.split(b"\n")[:-1]):
         if (time_ns := _parse_time(row)) is None:
@@ -81,13 +80,15 @@ def decode_lines(content: bytes, after_ns: int) -> list[LogLine]:
 
 
 def find_last_time(content: bytes) -> int:
-    """Return the time of a file's newest line in nanoseconds; 0 if it has none."""
+    """Return the timestamp of a file's last line in nanoseconds, or 0 if it has no lines."""
     return next(filter(None, map(_parse_time, reversed(content.split(b"\n")[:-1]))), 0)
 
 
 def extend(content: bytes, lines: Iterable[tuple[int, bytes]]) -> bytes:
-    """Return a file's content with these (time, text) pairs added, within FILE_LIMIT_BYTES. An
-    incomplete last line, which a full disk may leave, is dropped."""
+    """Return a file's contents with (time_ns, text) pairs appended, within `FILE_LIMIT_BYTES`.
+
+    An incomplete last line, which a full disk may leave behind, is dropped.
+    """
     content = content[: content.rfind(b"\n") + 1]
     content += encode_lines(lines, find_last_time(content))
     if len(content) > FILE_LIMIT_BYTES:

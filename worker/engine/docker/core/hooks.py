@@ -1,4 +1,4 @@
-"""Converts the hooks that run before a task's program to containers of their own."""
+"""Converts pre-start hooks into separate containers."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 def step_body(
     of: Creation, step: Hook, image: ImageFacts, record: ContainerRecord, name: str
 ) -> dict[str, Any]:
-    """The body of POST /containers/create for a step. It has all that the task's own container,
-    which `record` describes, has: networks, limits, mounts, and volumes without a name."""
+    """Build the body of POST /containers/create for a pre-start step.
+
+    The step shares the networks, limits, mounts and anonymous volumes of the task's main container,
+    which `record` describes.
+    """
     run = step_run(of.run, step)
-    # It would get other volumes without a name.
-    mounts = tuple(at for at in run.mounts if at.source or at.kind is not MountKind.VOLUME)
+    # Omit anonymous volumes, or the step would get new ones instead of the main container's.
+    mounts = tuple(mount for mount in run.mounts if mount.source or mount.kind is not MountKind.VOLUME)
     run = replace(run, mounts=mounts)
     body = create_body(replaced(of, run=run, image=image), replace(record, name=name))
     body["HostConfig"]["VolumesFrom"] = [record.container_id]

@@ -1,4 +1,4 @@
-"""The properties of images, and the health checks that containers inherit from them."""
+"""Image properties, and the health checks that containers inherit from images."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from skep.domain.spec.imagename import ImageName, parse_image
 from skep.domain.spec.service import HealthCheck
 from skep.errors import Rejected
 
-# The further architectures that a machine runs, by Go's and Docker's names.
+# Additional architectures that each host can run, using Go and Docker names.
 _RUNS_TOO = {"amd64": {"386"}, "arm64": {"arm"}}
-# The kernel's and QEMU's names for them.
+# Maps kernel and QEMU architecture names to Go names.
 _ALIASES = {
     "x86_64": "amd64",
     "aarch64": "arm64",
@@ -29,15 +29,14 @@ _TIMINGS = ("interval_ns", "timeout_ns", "start_period_ns", "start_interval_ns",
 
 
 class ImageFacts(Struct, frozen=True, kw_only=True):
-    """An image of this node.
-
-    `id` identifies its content, and `reference` is a name of this image. `digest` is its
-    registry's, or "" if it isn't from that registry. `exposed` are ports such as "80/tcp",
-    `volumes` are paths."""
+    """An image on this node."""
 
     id: str
+    """Content-addressed image ID."""
     reference: str
+    """One of the image's names."""
     digest: str = ""
+    """Registry digest, or "" if the image did not come from the registry in `reference`."""
     os: str = ""
     architecture: str = ""
     size_bytes: int = 0
@@ -48,7 +47,9 @@ class ImageFacts(Struct, frozen=True, kw_only=True):
     working_dir: str = ""
     stop_signal: str = ""
     exposed: tuple[str, ...] = ()
+    """Exposed ports, such as "80/tcp"."""
     volumes: tuple[str, ...] = ()
+    """Paths declared with `VOLUME`."""
     labels: Pairs = ()
     health: HealthCheck | None = None
 
@@ -84,13 +85,15 @@ class _Inspected(msgspec.Struct, frozen=True, rename="pascal"):
     architecture: str = ""
     size: int = 0
     config: _Config | None = None
-    # Podman's place for it.
+    # Podman reports the health check here instead of in the config.
     healthcheck: _Health | None = None
 
 
 def facts_of(inspected: bytes, wanted: ImageName) -> ImageFacts:
-    """Parse the answer to GET /images/{name}/json, by Docker's API or by Podman's own. Raises
-    msgspec.DecodeError."""
+    """Parse a Docker or libpod response to GET /images/{name}/json.
+
+    Raises msgspec.DecodeError if the response is invalid.
+    """
     image = msgspec.json.decode(inspected, type=_Inspected)
     config = image.config or _Config()
     digest = _digest(image.repo_digests or (), wanted, image.digest)
@@ -115,23 +118,26 @@ def facts_of(inspected: bytes, wanted: ImageName) -> ImageFacts:
 
 
 def _digest(digests: Collection[str], wanted: ImageName, own: str) -> str:
-    """The image's digest in the wanted repository. For an image for several architectures, Podman
-    lists its `own` digest as well, which isn't the registry's."""
-    found = []
+    """Return the image's digest in the requested repository.
+
+    For a multi-platform image, Podman also lists `platform_digest`, which is not the digest that
+    the registry serves for the tag.
+    """
+    candidates = []
     for text in digests:
         try:
             name = parse_image(text)
         except Rejected:
             continue  # "<none>@<none>"
         if name.name == wanted.name:
-            found.append(name.digest)
-    if wanted.digest in found:
+            candidates.append(name.digest)
+    if wanted.digest in candidates:
         return wanted.digest
-    return next((each for each in found if each != own), next(iter(found), ""))
+    return next((digest for digest in candidates if digest != own), next(iter(candidates), ""))
 
 
 def _health(said: _Health | None) -> HealthCheck | None:
-    """An image's health check, with Docker's defaults for missing and zero values."""
+    """Convert an image's health check, using Docker's defaults for missing and zero values."""
     if said is None or not said.test or said.test[0] == "":
         return None
     if said.test[0] == "NONE":
@@ -147,8 +153,10 @@ def _health(said: _Health | None) -> HealthCheck | None:
 
 
 def runs_on(image_architecture: str, node_architecture: str, handlers: Collection[str]) -> bool:
-    """Whether a node can run an image of this architecture. `handlers` are the node's interpreters
-    for others, such as "qemu-aarch64"."""
+    """Return whether a node can run an image of the given architecture.
+
+    `handlers` lists the node's binfmt_misc handlers, such as "qemu-aarch64".
+    """
     image, node = _common(image_architecture), _common(node_architecture)
     if not image or not node or image == node or image in _RUNS_TOO.get(node, ()):
         return True
@@ -160,13 +168,16 @@ def _common(architecture: str) -> str:
 
 
 def merged_health(spec: HealthCheck | None, image: HealthCheck | None) -> HealthCheck | None:
-    """The health check of a container: its spec's, else its image's; None for none. A spec without
-    a test changes the image's timings to its own, as far as these aren't the defaults."""
-    found = image
+    """Return a container's effective health check, or None if it has none.
+
+    The spec takes precedence over the image. A spec without a test overrides only those image
+    timings that it sets to non-default values.
+    """
+    check = image
     if spec is not None and spec.test:
-        found = spec
+        check = spec
     elif spec is not None and image is not None:
-        said = {name: getattr(spec, name) for name in _TIMINGS}
-        changes = {n: value for n, value in said.items() if value != getattr(_DEFAULTS, n)}
-        found = replace(image, **changes)
-    return None if found is None or found.test[:1] in ((), ("NONE",)) else found
+        timings = {name: getattr(spec, name) for name in _TIMINGS}
+        changes = {n: value for n, value in timings.items() if value != getattr(_DEFAULTS, n)}
+        check = replace(image, **changes)
+    return None if check is None or check.test[:1] in ((), ("NONE",)) else check

@@ -1,8 +1,9 @@
-"""Joins messages of a container's log to lines, and keeps a reader's position.
+"""Assembles container log messages into lines and tracks a reader's position.
 
-Engines have no offsets, so a position is the time of a message and its number among those of the
-same time. Messages of the two streams may be out of order by a fraction of a second. So a log is
-resumed a little before the position, and read until the last known message."""
+Engines do not expose offsets, so a position is a message's timestamp plus its index among messages
+with that timestamp. Messages from stdout and stderr can be out of order by a fraction of a second.
+A log is therefore resumed slightly before the position, and skipped up to the last known message.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +17,22 @@ from skep.worker.engine.core.lines import PIECE_BYTES
 from skep.worker.engine.docker.core.frames import CUT_BYTES, Message
 from skep.worker.engine.docker.core.state import parse_time_ns
 
-# Engines copy both streams concurrently, and date a message before it is queued.
+# Engines copy both streams concurrently and timestamp a message before queuing it.
 DISORDER_NS = SECOND_NS
-# The limit of messages to search for the last known one, which may have been rotated away.
+# Maximum number of messages to search for the last known one, which may have been rotated away.
 HELD_LIMIT = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The position after the `count`-th message of this time; 0 is before all of them."""
+    """The position after message number `count` with this timestamp, or before all if 0."""
 
     time_ns: int = 0
     count: int = 0
 
     @property
     def since_ns(self) -> int:
-        """The time from which to read in order to find it."""
+        """The time to resume reading from in order to find this position."""
         return max(0, self.time_ns - DISORDER_NS) if self.count else self.time_ns
 
 
@@ -51,17 +52,19 @@ class _Ready:
 
 @dataclass
 class LogLines:
-    """Lines after a mark. `mark` is after the last line that `pop` has returned, `last` after the
-    last message. If `ends_are_marked`, any message without a newline continues in the next one.
+    """Assembles the log lines that follow a position.
 
-    Call `read_anew` before each stream that begins at `mark.since_ns`, `take` for its messages, and
-    `finish` at its end.
+    For each stream, call `restart` before reading from `mark.since_ns`, `feed` for each message,
+    and `finish` at the end.
     """
 
     mark: Mark
+    """Position after the last line returned by `pop`."""
     ends_are_marked: bool = False
+    """Whether a message without a newline always continues in the next message."""
     ready: deque[_Ready] = field(default_factory=deque)
     last: Mark = field(default_factory=Mark)
+    """Position after the last message."""
     _parts: dict[LogStream, list[_Part]] = field(default_factory=dict)
     _number: int = 0
     _popped: int = 0
@@ -69,17 +72,19 @@ class LogLines:
     _held: list[Message] = field(default_factory=list)
 
     def read_anew(self) -> None:
-        """Drop all lines that `pop` hasn't returned, since they will come again."""
+        """Drop all lines that `pop` has not returned, since the next stream repeats them."""
         self.ready.clear()
         for stream, parts in self._parts.items():
-            # Parts before the mark will not.
+            # Keep partial lines from before the mark, which are not repeated.
             self._parts[stream] = [part for part in parts if part.number < self._popped]
         self.last = Mark(self.mark.time_ns, 0)
         self._sought = self.mark if self.mark.count else None
         self._held.clear()
 
     def began_after(self, before: Mark) -> None:
-        """Set the position before the first message, which may be amid others of the same time."""
+        """Set the position before the first message, which may share a timestamp with earlier
+        ones.
+        """
         for ready in self.ready:
             ready.mark = _later(ready.mark, before)
         for part in itertools.chain.from_iterable(self._parts.values()):
@@ -88,7 +93,7 @@ class LogLines:
         self.mark = before
 
     def take(self, message: Message) -> None:
-        """Add a message, which begins with its time."""
+        """Add a message, which starts with its timestamp."""
         if self._sought is None:
             self._add(message)
             return
@@ -96,7 +101,7 @@ class LogLines:
         if time_ns == self._sought.time_ns:
             self.last = Mark(time_ns, self.last.count + 1)
             if self.last.count == self._sought.count:
-                # All messages before it were read before.
+                # Everything up to this message has already been read.
                 self._sought = None
                 self._held.clear()
         elif time_ns > self._sought.time_ns:
@@ -106,7 +111,7 @@ class LogLines:
                 self._give_up()
 
     def finish(self, *, is_final: bool) -> None:
-        """End a stream. If it `is_final`, complete unfinished lines."""
+        """Handle the end of a stream. If `is_final` is set, also emit incomplete lines."""
         if self._sought is not None:
             self._give_up()
         if is_final:
@@ -115,16 +120,16 @@ class LogLines:
                     self._complete(stream, parts)
 
     def pop(self) -> LogLine:
-        """The next line."""
+        """Return the next line and advance the position."""
         ready = self.ready.popleft()
         self.mark, self._popped = ready.mark, ready.number
         return ready.line
 
     def _give_up(self) -> None:
-        """Treat all younger messages as new, since the last known one is gone."""
+        """Treat all later messages as new, because the last known message no longer exists."""
         self._sought = None
-        held, self._held = self._held, []
-        for message in held:
+        buffered, self._held = self._held, []
+        for message in buffered:
             self._add(message)
 
     def _add(self, message: Message) -> None:
@@ -137,31 +142,31 @@ class LogLines:
         self._number += 1
         parts = self._parts.setdefault(stream, [])
         # Drivers split long lines, and some omit the newline after the last part.
-        is_cut = self.ends_are_marked or len(text) >= CUT_BYTES
-        is_whole = text.endswith(b"\n") or not is_cut
+        is_split = self.ends_are_marked or len(text) >= CUT_BYTES
+        is_complete = text.endswith(b"\n") or not is_split
         parts.append(_Part(self._number, self.last, text.removesuffix(b"\n")))
         size = sum(len(part.text) for part in parts)
-        if is_whole or size + CUT_BYTES > PIECE_BYTES:
+        if is_complete or size + CUT_BYTES > PIECE_BYTES:
             self._complete(stream, parts)
 
     def _complete(self, stream: LogStream, parts: list[_Part]) -> None:
         text = b"".join(part.text for part in parts)
         first, last = parts[0], parts[-1]
-        for begin in range(0, max(1, len(text)), PIECE_BYTES):
-            piece = text[begin : begin + PIECE_BYTES]
-            line = LogLine(time_ns=first.mark.time_ns, stream=stream, text=piece)
+        for start in range(0, max(1, len(text)), PIECE_BYTES):
+            chunk = text[start : start + PIECE_BYTES]
+            line = LogLine(time_ns=first.mark.time_ns, stream=stream, text=chunk)
             self.ready.append(_Ready(last.number, last.mark, line))
         parts.clear()
 
 
 def _later(mark: Mark, before: Mark) -> Mark:
-    """A mark whose count begins after `before`."""
+    """Return `mark` with its count offset by `start`, if both have the same timestamp."""
     is_same = mark.time_ns == before.time_ns
     return Mark(mark.time_ns, mark.count + before.count) if is_same else mark
 
 
 def _read(data: bytes, unless_ns: int) -> tuple[int, bytes]:
-    """A message's time and text. Without a time, it has that of the message before."""
+    """Return a message's timestamp and text, using `default_ns` if it has no timestamp."""
     stamp, space, text = data.partition(b" ")
     time_ns = parse_time_ns(stamp.decode("ascii", "replace")) if space else None
     return (unless_ns, data) if time_ns is None else (time_ns, text)

@@ -1,4 +1,4 @@
-"""The mounts of a container: volumes, folders of the node, memory, and its files."""
+"""Container mounts: volumes, bind mounts, tmpfs mounts, configs and secrets."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ from skep.domain.storage import normalize_path
 from skep.errors import Rejected
 from skep.worker.storage.core.driver import MountSource
 
-# That of `VOLUME_NAME`.
+# The maximum length allowed by `VOLUME_NAME`.
 _NAME_LIMIT = 255
 _DIGEST_LENGTH = 12
 _NUMBER_LIMIT = 2**32 - 1
 
 
 class FileMount(Struct, frozen=True, kw_only=True):
-    """A file of the node that a container sees at `target`."""
+    """A file on the node that is mounted into a container at `target`."""
 
     source: str
     target: str
 
 
 def mounts_of(mounts: tuple[Mount, ...], files: tuple[FileMount, ...]) -> dict[str, Any]:
-    """The part of the API's HostConfig that is about mounts."""
+    """Return the mount-related fields of the API's HostConfig."""
     binds = [_bind(mount) for mount in mounts if _is_bind(mount)]
-    memory = {mount.target: _memory(mount) for mount in mounts if _has_options(mount)}
-    others = [_mount(mount) for mount in mounts if not _is_bind(mount) and not _has_options(mount)]
-    others += [
+    tmpfs = {mount.target: _memory(mount) for mount in mounts if _has_options(mount)}
+    api_mounts = [
+        _mount(mount) for mount in mounts if not _is_bind(mount) and not _has_options(mount)
+    ]
+    api_mounts += [
         {"Type": "bind", "Source": file.source, "Target": file.target, "ReadOnly": True}
         for file in files
     ]
-    return {"Binds": binds, "Mounts": others} | ({"Tmpfs": memory} if memory else {})
+    return {"Binds": binds, "Mounts": api_mounts} | ({"Tmpfs": tmpfs} if tmpfs else {})
 
 
 def has_mount_in_volume(mounts: Sequence[Mount], other_targets: Sequence[str]) -> bool:
-    """Whether one of the mounts or `other_targets` is below the target of a named volume."""
+    """Return whether a mount or one of `other_targets` is nested inside a named volume."""
     targets = [normalize_path(path) for path in (*(m.target for m in mounts), *other_targets)]
     volumes = (mount for mount in mounts if mount.kind is MountKind.VOLUME and mount.source)
     prefixes = tuple(f"{normalize_path(volume.target)}/" for volume in volumes)
@@ -50,7 +52,7 @@ def has_mount_in_volume(mounts: Sequence[Mount], other_targets: Sequence[str]) -
 
 
 def _has_options(mount: Mount) -> bool:
-    # The newer form of memory knows no options before API 1.46.
+    # The Mounts field does not support tmpfs options before API 1.46.
     return mount.kind is MountKind.TMPFS and bool(mount.driver_options)
 
 
@@ -62,7 +64,7 @@ def _memory(mount: Mount) -> str:
 
 
 def _is_bind(mount: Mount) -> bool:
-    # The newer form can't have the engine make a folder that isn't there; not before API 1.43.
+    # The Mounts field cannot create a missing source directory before API 1.43.
     return mount.kind is MountKind.BIND and mount.creates_host_path
 
 
@@ -75,18 +77,18 @@ def _bind(mount: Mount) -> str:
 def _mount(mount: Mount) -> dict[str, Any]:
     source = mount.source
     if mount.kind is MountKind.VOLUME and source and not VOLUME_NAME.fullmatch(source):
-        # Templates have made it; a path would be a folder of the node to some engines.
-        raise Rejected(f"{source[:80]!r} can't be a volume's name")
+        # The name came from a template. Some engines would treat a path as a bind mount.
+        raise Rejected(f"invalid volume name {source[:80]!r}")
     (body,) = MOUNTS.to_docker((mount,))
     return dict(body)
 
 
 def engines_volume(mount: Mount, source: MountSource) -> Mount:
-    """A volume of Skep's storage as one of the engine's own driver. So the engine mounts it when
-    the container starts: if the source is gone by then, it doesn't start.
+    """Convert a volume in Skep's storage to a volume of the engine's local driver.
 
-    The engine takes an existing volume of the same name as it is, whatever the options say. The
-    name therefore depends on them.
+    The engine mounts it when the container starts, so the start fails if the source is gone by
+    then. The engine reuses an existing volume with the same name regardless of its options, so the
+    name includes a hash of the options.
     """
     digest = _digest(source)
     options = {"type": source.type, "o": source.options, "device": source.device}
@@ -103,7 +105,7 @@ def _digest(source: MountSource) -> str:
 
 
 def as_mount(volume: Mapping[str, Any]) -> Mount:
-    """Return a mount with the name, driver and options of a volume that the engine describes."""
+    """Return a mount with the name, driver and options from a volume inspect response."""
     return Mount(
         kind=MountKind.VOLUME,
         source=volume["Name"],
@@ -114,17 +116,20 @@ def as_mount(volume: Mapping[str, Any]) -> Mount:
 
 
 def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
-    """Describe what only admins may use in an `existing` volume of the engine; "" if there is
-    nothing, or if it is exactly what the `declared` mount asks for."""
+    """Describe the admin-only feature that an `existing` engine volume uses.
+
+    Return "" if there is none, or if the volume exactly matches the `declared` mount.
+    """
     if declared is not None and declared.driver_options == existing.driver_options:
         driver = declared.driver or LOCAL
         # Docker adds the default tag to a plugin's name.
         if existing.driver == driver or (driver != LOCAL and existing.driver == f"{driver}:latest"):
             return ""
     if existing.driver != LOCAL:
-        # This includes a plugin that has the name of one of Skep's drivers.
+        # This includes a plugin with the same name as one of Skep's drivers.
         return f"the volume driver {existing.driver!r}"
-    # Podman repeats some of "o" as separate options. Without these two, nothing is mounted.
+    # Podman repeats parts of "o" as separate options. Nothing is mounted without "type" or
+    # "device".
     options = {name.lower(): value for name, value in existing.driver_options}
     if not options.keys() & {"type", "device"}:
         return ""
@@ -133,25 +138,27 @@ def find_node_access(existing: Mount, declared: Mount | None = None) -> str:
 
 
 def is_of_storage(existing: Mount) -> bool:
-    """Whether a volume of the engine is one that `engines_volume` has named."""
+    """Return whether an engine volume was named by `to_engine_volume`."""
     options = dict(existing.driver_options)
     source = MountSource(*(options.get(name, "") for name in ("device", "type", "o")))
     return existing.driver == LOCAL and existing.source.endswith(f".{_digest(source)}")
 
 
 def owner_of(use: FileReference) -> tuple[int, int]:
-    """The user and the group of a config's or a secret's file. Raises Rejected for names,
-    which only the image could resolve."""
+    """Return the UID and GID of a config or secret file.
+
+    Raises Rejected for user and group names, which could only be resolved inside the image.
+    """
     numbers = []
     for text in (use.uid, use.gid):
         if not text.isdecimal() or int(text) > _NUMBER_LIMIT:
-            raise Rejected(f"{use.name}: '{text}' is no number of a user or a group")
+            raise Rejected(f"{use.name}: invalid UID or GID '{text}': must be a number")
         numbers.append(int(text))
     return numbers[0], numbers[1]
 
 
 class TaskFile(Struct, frozen=True, kw_only=True):
-    """A file that a container gets at `target`."""
+    """A config or secret to mount into a container at `target`."""
 
     reference: FileReference
     target: str
@@ -161,36 +168,41 @@ class TaskFile(Struct, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """The file's name in templates."""
+        """The name by which templates refer to the file."""
         return self.reference.target or self.reference.name
 
 
 def expanded(files: Sequence[TaskFile], values: TemplateValues, env: Pairs) -> list[TaskFile]:
-    """The files with their templates expanded. Templates may name variables of the task's
-    environment, and the unexpanded content of other files. A config that contains a secret becomes
-    one. Raises Rejected, also if the files together expand to too much."""
+    """Return the files with their templates expanded.
+
+    Templates can refer to the task's environment variables and to the unexpanded contents of other
+    files. A config that includes a secret is treated as a secret.
+
+    Raises:
+        Rejected: A template is invalid, or the combined output is too large.
+    """
     budget, variables = TemplateBudget(FILES_LIMIT), dict(env)
 
-    def one(file: TaskFile) -> TaskFile:
+    def expand_one(file: TaskFile) -> TaskFile:
         if not file.is_template:
             return file
-        asked: list[str] = []
+        functions_used: list[str] = []
 
         def look_up(function: str, name: str) -> str:
             if function == "env":
                 return variables.get(name, "")
-            asked.append(function)
+            functions_used.append(function)
             is_secret = function == "secret"
-            for other in files:
-                if (other.name, other.is_secret) == (name, is_secret):
-                    return other.data.decode("utf-8", "surrogateescape")
+            for candidate in files:
+                if (candidate.name, candidate.is_secret) == (name, is_secret):
+                    return candidate.data.decode("utf-8", "surrogateescape")
             raise Rejected(f"{file.name}: the service has no {function} {name!r}")
 
         text = expand_file(file.data.decode(), values, look_up, file.name, budget)
         return replace(
             file,
             data=text.encode("utf-8", "surrogateescape"),
-            is_secret=file.is_secret or "secret" in asked,
+            is_secret=file.is_secret or "secret" in functions_used,
         )
 
-    return [one(file) for file in files]
+    return [expand_one(file) for file in files]

@@ -1,4 +1,4 @@
-"""Paths of the engine's API, in which no name can lead to another object or add parameters."""
+"""Docker API paths, built so that a name cannot address another object or inject parameters."""
 
 from __future__ import annotations
 
@@ -7,20 +7,22 @@ from dataclasses import dataclass
 
 from skep.domain.spec.imagename import registry_of
 
-# Covers fixed words, ids, and the names of containers and volumes. None needs quoting.
+# Matches fixed path segments, IDs, and container and volume names. None of them needs escaping.
 _SEGMENT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]*")
 
 
 @dataclass(frozen=True)
 class ImageReference:
-    """An image's name or id in a path. Unlike other segments, it may contain slashes."""
+    """An image name or ID in a path. Unlike other segments, it may contain slashes."""
 
     text: str
 
 
 class ApiPath:
-    """A path as separate segments: `ApiPath("containers", name, "json")`. It is relative to the
-    negotiated API version, unless `is_versioned` is false."""
+    """An API path made of separate segments, such as `ApiPath("containers", name, "json")`.
+
+    It is prefixed with the negotiated API version unless `is_versioned` is false.
+    """
 
     def __init__(self, *segments: str | ImageReference, is_versioned: bool = True) -> None:
         self._segments = segments

@@ -1,7 +1,7 @@
-"""Translates requests for Podman, where it differs from Docker's API. Tested with Podman 5.8.6.
+"""Translates requests where Podman differs from Docker's API. Tested with Podman 5.8.6.
 
-Podman can put a container into a network namespace and control groups by their paths, so it doesn't
-need Skep's runtime. It silently ignores many other settings, or interprets them differently.
+Podman can place a container in a network namespace and cgroup by path, so it does not need Skep's
+runtime. It silently ignores many other settings, or interprets them differently.
 """
 
 from __future__ import annotations
@@ -17,41 +17,45 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 
 Body = dict[str, Any]
 
-# The answer at Docker's path lacks the image's health check.
+# The Docker-compatible endpoint omits the image's health check.
 IMAGES = ApiPath("v4.0.0", "libpod", "images", is_versioned=False)
-# Docker's path ignores `tlsVerify`.
+# The Docker-compatible endpoint ignores `tlsVerify`.
 PULL = IMAGES / "pull"
-# The server in the names of images that were built on the node, or loaded without a server.
+# Registry host in the names of images that were built locally or loaded without a registry.
 BUILT_UNDER = "localhost"
-# More than any machine has, for "unlimited": -1 means "not given" to Podman.
+# Stands in for "unlimited", because Podman treats -1 as unset.
 _UNLIMITED_BYTES = 2**62
 _TMPFS_MODE = 0o1777
 _SUBPATH_SINCE = 6
 _REASONS = {
-    unsupported.VOLUME_OPTIONS: "`driver_opts` of a volume without a name",
+    unsupported.VOLUME_OPTIONS: "`driver_opts` on an anonymous volume",
     unsupported.DOMAINNAME: "`domainname`",
     unsupported.MAC_ADDRESS: "`mac_address`",
-    unsupported.RUNTIME: "`runtime`: it has one for all containers, in its containers.conf",
-    unsupported.GPUS: "`gpus`: name them as CDI devices, as in `devices: [nvidia.com/gpu=all]`",
-    unsupported.SECCOMP: "a profile in `security_opt`: it reads only files of the node",
-    unsupported.SUBPATH: "`subpath` of a volume",
+    unsupported.RUNTIME: "`runtime`: set it for all containers in containers.conf",
+    unsupported.GPUS: "`gpus`: use CDI devices instead, such as `devices: [nvidia.com/gpu=all]`",
+    unsupported.SECCOMP: "an inline profile in `security_opt`: profiles must be files on the node",
+    unsupported.SUBPATH: "`subpath` on a volume",
 }
 
 
 def unsupported_by(version: Mapping[str, Any]) -> dict[str, str]:
-    """The settings that it would silently ignore, with messages for users."""
+    """Return the settings that Podman would silently ignore, each mapped to an error message."""
     major = str(version.get("Version", "")).partition(".")[0]
-    known = {unsupported.SUBPATH} if major.isdecimal() and int(major) >= _SUBPATH_SINCE else set()
+    supported = (
+        {unsupported.SUBPATH} if major.isdecimal() and int(major) >= _SUBPATH_SINCE else set()
+    )
     return {
-        field: f"this node's engine is Podman, whose API can't do {what}"
-        for field, what in _REASONS.items()
-        if field not in known
+        field: f"this node uses Podman, which does not support {setting}"
+        for field, setting in _REASONS.items()
+        if field not in supported
     }
 
 
 def translated(body: Body, record: ContainerRecord) -> Body:
-    """The body that creates the same container with Podman. Raises Rejected for a mount whose
-    paths it can't be given."""
+    """Translate a Docker container create request for Podman.
+
+    Raises Rejected if a mount path contains characters that Podman cannot handle.
+    """
     host = dict(body["HostConfig"])
     _check_paths(host)
     if host.get("Runtime") == RUNTIME:
@@ -59,7 +63,7 @@ def translated(body: Body, record: ContainerRecord) -> Body:
         host["NetworkMode"] = f"ns:{record.namespace}"
         if record.cgroup_parent:
             host["CgroupParent"] = record.cgroup_parent
-    # Its default is a limit.
+    # Podman applies a PID limit by default.
     host.setdefault("PidsLimit", 0)
     if host.get("MemorySwap") == -1:
         host["MemorySwap"] = _UNLIMITED_BYTES
@@ -70,9 +74,12 @@ def translated(body: Body, record: ContainerRecord) -> Body:
 
 
 def volumes_of(body: Body) -> list[Body]:
-    """The volumes to create before the container, since Podman would create them without drivers,
-    options and labels. Existing ones stay as they are."""
-    found = []
+    """Return the volumes to create before the container.
+
+    Podman would otherwise create them without their drivers, options and labels. Existing volumes
+    are not modified.
+    """
+    volumes = []
     for mount in body["HostConfig"]["Mounts"]:
         options = mount.get("VolumeOptions", {})
         driver = options.get("DriverConfig", {})
@@ -80,24 +87,26 @@ def volumes_of(body: Body) -> list[Body]:
             volume = {"Name": mount["Source"], "Labels": options.get("Labels", {})}
             if driver:
                 volume |= {"Driver": driver["Name"], "DriverOpts": driver["Options"]}
-            found.append(volume)
-    return found
+            volumes.append(volume)
+    return volumes
 
 
 def _check_paths(host: Body) -> None:
-    """Mounts reach Podman as text with separators, so their paths must not contain any."""
+    """Reject mount paths containing the separators that Podman uses to serialize mounts."""
     paths = [(target, ':,"') for target in host.get("Tmpfs", ())]
     for mount in host["Mounts"]:
         separators = ':,"' if _is_no_copy(mount) else ',"'
         subpaths = (mount.get(key, {}).get("Subpath") for key in ("VolumeOptions", "ImageOptions"))
         paths += [
-            (at, separators) for at in (mount.get("Source"), mount["Target"], *subpaths) if at
+            (mount_path, separators)
+            for mount_path in (mount.get("Source"), mount["Target"], *subpaths)
+            if mount_path
         ]
     for path, separators in paths:
         if not path.isprintable() or any(character in path for character in separators):
             raise Rejected(
-                f"this node's engine is Podman, which can't mount {path[:80]!r}; use a path "
-                f"without control characters and any of {' '.join(separators)}"
+                f"this node uses Podman, which cannot mount {path[:80]!r}: the path must not "
+                f"contain control characters or any of {' '.join(separators)}"
             )
 
 
@@ -106,7 +115,7 @@ def _is_no_copy(mount: Body) -> bool:
 
 
 def _bind(mount: Body) -> str:
-    """A volume in the older syntax, which has the `nocopy` option."""
+    """Format a volume in the Binds syntax, which supports the `nocopy` option."""
     options = ["ro"] if mount.get("ReadOnly") else []
     return f"{mount['Source']}:{mount['Target']}:{','.join([*options, 'nocopy'])}"
 
@@ -114,5 +123,5 @@ def _bind(mount: Body) -> str:
 def _mount(mount: Body) -> Body:
     if "TmpfsOptions" not in mount:
         return mount
-    # Without a mode, only root could enter the folder.
+    # Without an explicit mode, only root can access the directory.
     return {**mount, "TmpfsOptions": {"Mode": _TMPFS_MODE, **mount["TmpfsOptions"]}}

@@ -1,8 +1,9 @@
-"""The options of ps that `docker top` may have.
+"""Validates the ps options passed to `docker top`.
 
-The engine runs ps as root on the node, and picks the container's rows by the column PID. So that
-column must have the processes' ids in all rows: it comes but once, and after single words. Nor may
-any column show environments, which may hold secrets."""
+The engine runs ps as root on the node and selects the container's rows by the PID column. That
+column must therefore hold the real PID in every row: it may appear only once, and only after
+single-word columns. No column may show environment variables, which can contain secrets.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +21,10 @@ _ALLOWED = re.compile(
 
 
 def why_refused(options: str) -> str:
-    """Why `docker top` can't have these options of ps; "" if it can."""
+    """Return an error message if the ps options are not allowed, or "" if they are."""
     if _ALLOWED.fullmatch(options):
         return ""
     return (
-        f"ps_args: {options[:80]!r} can't be used; write options such as 'aux' or '-ef', or "
-        "columns that begin with the process id, such as '-o pid,user,args'"
+        f"ps_args: {options[:80]!r} is not allowed; use options such as 'aux' or '-ef', or a "
+        "column list that starts with the PID, such as '-o pid,user,args'"
     )

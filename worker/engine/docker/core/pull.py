@@ -21,27 +21,26 @@ from skep.errors import Rejected, Retryable
 from skep.worker.engine.core import causes
 
 _MEGABYTE = 1_000_000
-# An engine's message is cut to the length of a table's line.
+# Engine messages are truncated to fit in a table row.
 WHY_LIMIT = 300
-# An engine's message can quote a registry's whole response.
+# An engine message can quote a registry's entire response.
 MESSAGE_LIMIT = 16 * 1024
 
 
 class DiskFull(Retryable):
-    """This node has no space for an image."""
+    """The node does not have enough disk space for an image."""
 
 
 class Choice(enum.Enum):
-    """The ways to get an image."""
+    """The outcome of applying a pull policy."""
 
-    USE = "use what is here"
-    PULL = "ask its registry"
-    REFUSE = "not here, and not to be pulled"
+    USE = "use the local image"
+    PULL = "pull from the registry"
+    REFUSE = "not present, and pulling is not allowed"
 
 
 def choose(policy: PullPolicy, *, is_here: bool, is_pinned: bool) -> Choice:
-    """Decides how to get an image that this node has or lacks. If a digest pins its content, the
-    registry needn't be asked for a newer one."""
+    """Decide whether to pull an image. A local image pinned by digest is never pulled again."""
     if is_here and (is_pinned or policy is not PullPolicy.ALWAYS):
         return Choice.USE
     return Choice.REFUSE if policy is PullPolicy.NEVER else Choice.PULL
@@ -56,7 +55,7 @@ class _Detail(msgspec.Struct, frozen=True):
 
 
 class PullLine(msgspec.Struct, frozen=True):
-    """One line of an engine's progress: of one layer (`id`), or of all."""
+    """One line of the engine's pull progress, for a single layer (`id`) or the whole image."""
 
     status: str = ""
     id: str = ""
@@ -65,7 +64,7 @@ class PullLine(msgspec.Struct, frozen=True):
 
 
 def read_line(line: bytes) -> PullLine:
-    """Read one line. Raises msgspec.DecodeError."""
+    """Parse one progress line. Raises msgspec.DecodeError if it is invalid."""
     return msgspec.json.decode(line, type=PullLine)
 
 
@@ -79,33 +78,37 @@ class _Layer:
 
 @dataclass
 class Progress:
-    """The progress of one pull. Sizes are compressed; a layer's is known once its download
-    begins."""
+    """The progress of one pull.
+
+    Sizes are compressed sizes. A layer's size is known once its download starts.
+    """
 
     image: str
     _layers: dict[str, _Layer] = field(default_factory=dict)
 
     def follow(self, line: PullLine, pace: Pace, now: float) -> None:
-        """Apply one line, and check the pull against its limits. Engines download only a few layers
-        at a time for all pulls together, so one that trickles would block the others.
+        """Apply one progress line and enforce the pull's limits.
+
+        Engines download only a few layers at a time across all pulls, so one very slow pull would
+        block the rest.
 
         Raises:
             LimitExceeded: The image has too many layers.
-            TooSlow: Its downloads do not keep their pace.
+            TooSlow: The download rate is below the minimum.
         """
         layer = self._layers.get(line.id, _Layer())
-        before = layer.current
-        was_idle = all(other.is_waiting or other.is_loaded for other in self._layers.values())
+        previous_bytes = layer.current
+        was_idle = all(tracked.is_waiting or tracked.is_loaded for tracked in self._layers.values())
         self.take(line)
         # Podman counts the configuration as a layer.
         check_count("the number of layers", len(self._layers) - 1, DESCRIPTORS_LIMIT)
         if was_idle:
             pace.restart(now)
         elif line.status == "Downloading":
-            pace.add(max(self._layers.get(line.id, layer).current - before, 0), now)
+            pace.add(max(self._layers.get(line.id, layer).current - previous_bytes, 0), now)
 
     def take(self, line: PullLine) -> None:
-        """Apply one line."""
+        """Apply one progress line."""
         if not line.id:
             return
         detail = line.progress_detail or _Detail()
@@ -125,7 +128,7 @@ class Progress:
 
     @property
     def text(self) -> str:
-        """The progress for users: "pulling nginx:1.25: 34 % of 120 MB"."""
+        """A progress message for users, such as "pulling nginx:1.25: 34 % of 120 MB"."""
         layers = self._layers.values()
         total = sum(layer.total for layer in layers)
         done = sum(layer.current for layer in layers)
@@ -146,7 +149,8 @@ def _megabytes(size: int) -> str:
 
 # ------------------------------------------------------------------------------------ failures
 
-# Errors of engines and registries, in lower case. There are no codes, so the first match counts.
+# Engine and registry error messages, in lowercase. There are no error codes, so the first match
+# wins.
 _NO_SPACE = ("no space left on device", "disk quota exceeded")
 _WRONG_PLATFORM = (
     "no matching manifest for",
@@ -190,47 +194,50 @@ _UNREACHED = (
 
 
 def failure(said: str, image: ImageName, login: RegistryLogin | None) -> Rejected | Retryable:
-    """The error of a failed pull or lookup, by the engine's message. One that a retry on this node
-    can't solve is Rejected, so that another node is tried."""
+    """Convert the engine's message for a failed pull or lookup into an error.
+
+    Errors that a retry on this node cannot fix become Rejected, so that another node is tried.
+    """
     said = said[:MESSAGE_LIMIT]
-    # The image's name may contain any of these words.
-    low = said.lower().replace(image.repository, "")
+    # Strip the image name, which could contain any of the phrases.
+    lowered = said.lower().replace(image.repository, "")
     if image.tag:
-        low = low.replace(f":{image.tag.lower()}", "").replace(f"/{image.tag.lower()}", "")
+        lowered = lowered.replace(f":{image.tag.lower()}", "").replace(f"/{image.tag.lower()}", "")
     server = image.server
     what = f'image "{image.familiar}"'
     if OVER_LIMIT in said:
         return LimitExceeded(f"{what}: {_short(said.rpartition('manifest unknown: ')[2])}")
-    if _has(low, _NO_SPACE):
+    if _has(lowered, _NO_SPACE):
         return DiskFull(f"{what}: no space left on this node's disk: {_short(said)}")
-    if _has(low, _WRONG_PLATFORM):
+    if _has(lowered, _WRONG_PLATFORM):
         return Rejected(f"{what} {causes.NOT_BUILT_FOR_NODE}'s architecture: {_short(said)}")
-    if _has(low, _BUSY):
+    if _has(lowered, _BUSY):
         return Retryable(f"{what}: too many requests to registry {server}: {_short(said)}")
-    if _has(low, _DENIED):
+    if _has(lowered, _DENIED):
         return _denied(what, server, login, said)
-    if _has(low, _NO_TLS):
-        return Retryable(f"{what}: registry {server} can't be trusted: {_short(said)}")
-    if _has(low, _MISSING):
+    if _has(lowered, _NO_TLS):
+        return Retryable(f"{what}: registry {server} is not trusted: {_short(said)}")
+    if _has(lowered, _MISSING):
         return Rejected(f"{what}: registry {server} {causes.NO_SUCH_IMAGE}")
-    if _has(low, _UNREACHED):
-        return Retryable(f"{what}: registry {server} can't be reached: {_short(said)}")
+    if _has(lowered, _UNREACHED):
+        return Retryable(f"{what}: cannot reach registry {server}: {_short(said)}")
     return Retryable(f"{what}: {_short(said)}")
 
 
 def _denied(what: str, server: str, login: RegistryLogin | None, said: str) -> Rejected | Retryable:
     if login is not None:
         return Rejected(
-            f"{what}: registry {server} refuses the login of {login.username!r}, or its "
+            f"{what}: registry {server} rejected the credentials of {login.username!r} or denied "
             f"access to this image; see `skep registry login {server}`: {_short(said)}"
         )
-    # After an agent's start, the login may still have to arrive from the leader.
-    absent = "there is no such image, or it " if server == DOCKER_HUB else "it "
-    return Retryable(f"{what}: {absent}needs a login: skep registry login {server}")
+    # Retryable, because a restarted agent may not have received its credentials from the leader
+    # yet.
+    problem = "image does not exist or " if server == DOCKER_HUB else "image "
+    return Retryable(f"{what}: {problem}requires authentication: skep registry login {server}")
 
 
 def _has(low: str, words: tuple[str, ...]) -> bool:
-    return any(word in low for word in words)
+    return any(phrase in low for phrase in words)
 
 
 def _short(said: str) -> str:

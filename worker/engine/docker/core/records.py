@@ -1,7 +1,7 @@
-"""The engine's record of each container, in a file and in a label of the container.
+"""The record of each container, stored both in a file and in a container label.
 
-The file is needed while dockerd doesn't answer and after the container is removed, the label if the
-file was lost. If neither can be read, the container's other labels say whose it is.
+The file is used while dockerd is unavailable and after the container is removed. The label is used
+if the file is lost. If neither is readable, the container's other labels identify its task.
 """
 
 from __future__ import annotations
@@ -22,63 +22,68 @@ RECORD_FILE = "container.json"
 
 NODE_LABEL = "io.skep.node"
 CLUSTER_LABEL = "io.skep.cluster"
-# Swarm's name, for which tools look.
+# Uses Swarm's label name, which third-party tools look for.
 TASK_LABEL = "com.docker.swarm.task.id"
 RECORD_LABEL = "io.skep.record"
-# Ends the names of containers that only show whether a task's own could start.
+# Name suffix of preflight containers, which only test whether a task's container can start.
 TRIAL_SUFFIX = ".trial"
 
 
 class HookRecord(Struct, frozen=True, kw_only=True):
-    """A hook that runs in a container, or has run. `why` it has failed is "" if it hasn't, and None
-    while it runs."""
+    """A hook that is running or has run in a container."""
 
     name: str
     exec_id: str
     why: str | None = None
+    """Failure reason: "" if the hook succeeded, and None while it is running."""
 
 
 class ContainerRecord(Struct, frozen=True, kw_only=True):
-    """One task's container. `stop_signal` and `stop_grace_ns` apply unless managers have sent
-    another policy since. `image_stop_signal` is for policies without a signal, and "" in records of
-    older releases. `namespace` is the file of its network namespace, or "" for a network of
-    Docker's. `cgroup_parent` is the folder of its control groups, or "" for the engine's own.
-    `steps` is how many containers run before it, one after the other. `values` are those of its
-    hooks' templates."""
+    """Persistent state of one task's container."""
 
     format: int
     task_id: TaskId
     name: str
     container_id: str = ""
     stop_signal: str = "SIGTERM"
+    """Stop signal, unless managers have since sent a different stop policy."""
     image_stop_signal: str = ""
+    """Used for stop policies without a signal. Empty in records from older releases."""
     stop_grace_ns: int = 0
+    """Stop grace period, unless managers have since sent a different stop policy."""
     health: HealthCheck | None = None
     memory_bytes: int | None = None
     pids: int | None = None
     namespace: str = ""
+    """Path of the network namespace, or "" if the container uses a Docker network."""
     cgroup_parent: str = ""
+    """Parent cgroup, or "" for the engine's default."""
     started: Started | None = None
     exit: Exit | None = None
     hooks: tuple[HookRecord, ...] = ()
     steps: int = 0
+    """Number of pre-start containers, which run in sequence."""
     values: TemplateValues | None = None
+    """Template values for the task's hooks."""
     volumes: Pairs = ()
-    """Its anonymous volumes, as (target, name)."""
+    """Anonymous volumes, as (target, name) pairs."""
     retains_volumes: bool = False
-    """Whether they were known to be retained when the container was created."""
+    """Whether the anonymous volumes were known to be retained when the container was created."""
     is_reclaimed: bool = False
-    """Whether its containers were removed to free disk space."""
+    """Whether the task's containers were removed to free disk space."""
 
     @property
     def may_hold_data(self) -> bool:
-        """Whether its anonymous volumes must outlive the container unless the agent deletes them
-        explicitly. Managers may decide to retain them at any time after the start."""
+        """Whether the anonymous volumes must be preserved when the container is removed.
+
+        Managers may decide to retain them at any time after the start, so the agent must delete
+        them explicitly.
+        """
         return bool(self.volumes) and (self.retains_volumes or self.started is not None)
 
 
 def step_name(name: str, number: int) -> str:
-    """The name of a container that runs before the one called `name`."""
+    """Return the name of a pre-start container, given the main container's name."""
     return f"{name}.pre_start.{number}"
 
 
@@ -87,12 +92,12 @@ _decoder = msgspec.json.Decoder(ContainerRecord)
 
 
 def encode_record(record: ContainerRecord) -> str:
-    """A record as text."""
+    """Encode a record as JSON."""
     return msgspec.json.encode(record).decode()
 
 
 def is_helper(listed: Mapping[str, Any]) -> bool:
-    """Whether a container in a listing is a trial or a step, and not a task's own."""
+    """Return whether a listed container is a preflight or pre-start container."""
     name = _name(listed)
     return name.endswith(TRIAL_SUFFIX) or _STEP_SUFFIX.search(name) is not None
 
@@ -102,8 +107,7 @@ def _name(listed: Mapping[str, Any]) -> str:
 
 
 def record_of_listed(listed: Mapping[str, Any]) -> ContainerRecord | None:
-    """The record of a container in a listing; None if it isn't known whose it is, or if it isn't a
-    task's own."""
+    """Return the record of a listed container, or None if it is not a task's main container."""
     name = _name(listed)
     if is_helper(listed):
         return None
@@ -117,14 +121,14 @@ def record_of_listed(listed: Mapping[str, Any]) -> ContainerRecord | None:
 
 
 def start_in(record: ContainerRecord) -> Started | None:
-    """The start of a container, with its id, which the record has only once."""
+    """Return a record's start information, with the container ID filled in."""
     if record.started is None:
         return None
     return replace(record.started, container_id=bytes.fromhex(record.container_id))
 
 
 def decode_record(text: str | bytes) -> ContainerRecord | None:
-    """The record in a text; None for invalid text and for a record of a newer release."""
+    """Decode a record. Return None if it is invalid or was written by a newer release."""
     try:
         record = _decoder.decode(text)
     except msgspec.MsgspecError:

@@ -1,4 +1,4 @@
-"""Translates the API's state of a container into that of its task."""
+"""Translates container state from the Docker API into task state."""
 
 from __future__ import annotations
 
@@ -15,85 +15,90 @@ from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 from skep.worker.engine.docker.core.records import ContainerRecord
 from skep.worker.engine.protocol import Exit, Started
 
-# The states of a container that runs, or will run again without a request.
+# States of a container that is running or will resume on its own.
 LIVE = frozenset({"running", "paused", "restarting"})
-TAKEN_AWAY = "its container was removed, but not by Skep"
-WHILE_AWAY = "it ended while the Docker engine was down, as containers do without live-restore"
+TAKEN_AWAY = "the container was removed outside of Skep"
+WHILE_AWAY = (
+    "the container exited while the Docker engine was down, which is expected without live-restore"
+)
 
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
 
 
 def is_live(state: Mapping[str, Any]) -> bool:
-    """Whether a container with this state has processes."""
+    """Return whether a container in this state has processes."""
     return state.get("Status", "") in LIVE
 
 
 def started_of(state: Mapping[str, Any], health: HealthCheck | None) -> Started | None:
-    """The start of a container's process; None if it was never started."""
-    started_ns = parse_time_ns(state.get("StartedAt") or "")
-    if started_ns is None:
+    """Return a container's start information, or None if it was never started."""
+    started_at_ns = parse_time_ns(state.get("StartedAt") or "")
+    if started_at_ns is None:
         return None
-    return Started(pid=int(state.get("Pid") or 0), started_ns=started_ns, health=health)
+    return Started(pid=int(state.get("Pid") or 0), started_ns=started_at_ns, health=health)
 
 
 def exit_of(state: Mapping[str, Any], record: ContainerRecord, now_ns: int, why: str = "") -> Exit:
-    """The exit of a container that isn't live any more. `why` is a reason known from elsewhere."""
+    """Return the exit status of a stopped container. `known_reason` is used unless it was
+    OOM-killed.
+    """
     code = int(state.get("ExitCode") or 0)
     if code < 0:
-        # Podman's code for an end that it has missed, since its own process was killed as well.
+        # Podman reports a negative code if it missed the exit because conmon was also killed.
         code = EXIT_KILLED
-    ended_ns = parse_time_ns(state.get("FinishedAt") or "") or now_ns
+    finished_at_ns = parse_time_ns(state.get("FinishedAt") or "") or now_ns
     if state.get("OOMKilled"):
         reason = out_of_memory(code, record.memory_bytes)
     elif why:
         reason = why
     else:
         reason = _error(state) or describe_exit(code)
-    return Exit(exit_code=code, ended_ns=ended_ns, reason=reason)
+    return Exit(exit_code=code, ended_ns=finished_at_ns, reason=reason)
 
 
 def _error(state: Mapping[str, Any]) -> str:
-    """Why the start has failed, or ""."""
-    said = str(state.get("Error") or "")
-    # Podman's error for starting a running container stays there for ever.
-    return "" if said.endswith(": container is running") else said
+    """Return the error from a failed start, or ""."""
+    message = str(state.get("Error") or "")
+    # Podman never clears the error from an attempt to start an already running container.
+    return "" if message.endswith(": container is running") else message
 
 
 def out_of_memory(code: int, memory_bytes: int | None) -> str:
-    """The reason for a task with a process that was killed for its memory. `code` is the task's."""
+    """Return the exit reason for a task with an OOM-killed process, given the task's exit code."""
     limit = f": its limit is {memory_bytes} bytes" if memory_bytes is not None else ""
     if code == EXIT_KILLED:
         return f"{causes.OUT_OF_MEMORY}{limit} (OOM)"
-    return f"{causes.OUT_OF_MEMORY}{limit}; a process of it was killed (OOM)"
+    return f"{causes.OUT_OF_MEMORY}{limit}; one of its processes was killed (OOM)"
 
 
 def taken_away(now_ns: int) -> Exit:
-    """The exit of a task whose container was removed, which kills it."""
+    """Return the exit status of a task that was killed by the removal of its container."""
     return Exit(exit_code=EXIT_KILLED, ended_ns=now_ns, reason=TAKEN_AWAY)
 
 
 def by_others(signal: str) -> str:
-    """The reason for a task that ended after a signal that Skep hasn't sent. `signal` is its
-    number, or "" if unknown."""
+    """Return the exit reason for a task that received a signal not sent by Skep.
+
+    `signal` is the signal number, or "" if it is unknown.
+    """
     number = int(signal) if signal.isdecimal() else 0
     name = signal_name(number) if number else signal or "a signal"
     return (
-        f"the Docker engine sent it {name}: a user stopped it, or the engine ended without "
-        "live-restore"
+        f"the Docker engine sent {name}: a user stopped the container, or the engine shut down "
+        "without live-restore"
     )
 
 
 def parse_time_ns(text: str) -> int | None:
-    """A time by RFC 3339 in nanoseconds since the epoch; None for Go's zero and for invalid
-    text."""
-    found = _TIME.fullmatch(text)
-    if found is None:
+    """Parse an RFC 3339 time into Unix nanoseconds. Return None if invalid or Go's zero time."""
+    match = _TIME.fullmatch(text)
+    if match is None:
         return None
-    seconds, fraction, zone = found.groups()
+    seconds, fraction, zone = match.groups()
     try:
-        moment = datetime.fromisoformat(seconds + ("+00:00" if zone in "Zz" else zone))
+        timestamp = datetime.fromisoformat(seconds + ("+00:00" if zone in "Zz" else zone))
     except ValueError:
         return None
-    if moment.year == 1:
+    if timestamp.year == 1:
         return None
-    return int(moment.timestamp()) * SECOND_NS + int((fraction or "0").ljust(9, "0")[:9])
+    return int(timestamp.timestamp()) * SECOND_NS + int((fraction or "0").ljust(9, "0")[:9])

@@ -1,4 +1,4 @@
-"""A container's resource usage, parsed from the kernel's files."""
+"""Parses a container's resource usage from cgroup and procfs files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from skep.domain.messages.execution import TaskUsage
 
 MICROSECOND_NS = 1_000
-# Engines' names for a container's group: "/docker/<id>", "docker-<id>.scope", "libpod-<id>.scope".
+# Matches container cgroup names: "/docker/<id>", "docker-<id>.scope", "libpod-<id>.scope".
 _CONTAINER = re.compile(r"(?:^|[/-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
-# The files to read, by the version of the kernel's interface and its controller.
+# The cgroup v1 files to read, as (controller, file name).
 V1_FILES = (
     ("cpuacct", "cpuacct.usage"),
     ("cpu", "cpu.stat"),
@@ -22,7 +22,7 @@ V1_FILES = (
     ("pids", "pids.current"),
     ("blkio", "blkio.throttle.io_service_bytes_recursive"),
 )
-# With the controller of version 1 that takes each file's place in a mixed tree.
+# The cgroup v2 files to read, each with the v1 controller that supersedes it in hybrid mode.
 V2_FILES = (
     ("", "cpu.stat"),
     ("memory", "memory.current"),
@@ -35,53 +35,55 @@ V2_FILES = (
 
 @dataclass(frozen=True, slots=True)
 class Mounts:
-    """The mounts of control groups: for each controller of version 1 and for version 2, the visible
-    part of the tree and the folder where it is mounted."""
+    """The mounted cgroup hierarchies, each as (root within the hierarchy, mount point)."""
 
     one: Mapping[str, tuple[str, str]]
+    """The v1 mounts, by controller."""
     two: tuple[str, str] | None
+    """The v2 mount, if any."""
 
 
 def read_mounts(mountinfo: str) -> Mounts:
-    """Read /proc/self/mountinfo. Of several mounts at one place, the last one is visible."""
-    one: dict[str, tuple[str, str]] = {}
-    two = None
+    """Parse /proc/self/mountinfo. If several mounts share a mount point, the last one is used."""
+    v1: dict[str, tuple[str, str]] = {}
+    v2 = None
     for line in mountinfo.splitlines():
         before, _, after = line.partition(" - ")
         fields, (kind, *rest) = before.split(), after.split() or [""]
         if len(fields) < 5:
             continue
-        place = (fields[3], fields[4])
+        mount = (fields[3], fields[4])
         if kind == "cgroup2":
-            two = place if two is None or two[1] == place[1] else two
+            v2 = mount if v2 is None or v2[1] == mount[1] else v2
         elif kind == "cgroup" and len(rest) > 1:
             for controller in rest[1].split(","):
-                if one.get(controller, place)[1] == place[1]:
-                    one[controller] = place
-    return Mounts(one, two)
+                if v1.get(controller, mount)[1] == mount[1]:
+                    v1[controller] = mount
+    return Mounts(v1, v2)
 
 
 def _groups(cgroup: str) -> tuple[dict[str, str], str]:
-    """A process's control groups: by controller in version 1, and in version 2."""
-    one, two = {}, ""
+    """Return a process's v1 cgroups by controller, and its v2 cgroup."""
+    v1, v2 = {}, ""
     for line in cgroup.splitlines():
         _, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if not controllers:
-            two = path
+            v2 = path
         for controller in controllers.split(","):
-            one[controller] = path
-    return one, two
+            v1[controller] = path
+    return v1, v2
 
 
 def kills_file(cgroup: str, mounts: Mounts, task_id: str) -> str:
-    """The file with the number of a task's processes that the kernel has killed for memory; "" if
-    the task has no control group of its own. `cgroup` is the /proc/<pid>/cgroup of its first
-    process."""
-    one, two = _groups(cgroup)
+    """Return the file with a task's OOM kill count, or "" if the task has no dedicated cgroup.
+
+    `cgroup` is the content of /proc/<pid>/cgroup for the task's main process.
+    """
+    v1, v2 = _groups(cgroup)
     for mount, path, name in (
-        (mounts.one.get("memory"), one.get("memory", ""), "memory.oom_control"),
-        (mounts.two, two, "memory.events"),
+        (mounts.one.get("memory"), v1.get("memory", ""), "memory.oom_control"),
+        (mounts.two, v2, "memory.events"),
     ):
         if mount is not None and (_CONTAINER.search(path) or path.endswith(f"/{task_id}")):
             return f"{_folder(mount, path)}/{name}"
@@ -89,29 +91,37 @@ def kills_file(cgroup: str, mounts: Mounts, task_id: str) -> str:
 
 
 def kills_in(text: str) -> int:
-    """The number in that file."""
+    """Return the OOM kill count from memory.oom_control or memory.events."""
     return _value(text, "oom_kill") or 0
 
 
 def files_of(cgroup: str, mounts: Mounts) -> dict[str, str]:
-    """The paths of the files for a process's container, by their names; {} if it is in none.
-    `cgroup` is its /proc/<pid>/cgroup."""
-    one, two = _groups(cgroup)
-    found = {}
-    if mounts.two is not None and _CONTAINER.search(two):
-        folder = _folder(mounts.two, two)
-        found = {name: f"{folder}/{name}" for other, name in V2_FILES if other not in mounts.one}
+    """Return the paths of a container's usage files by name, or {} outside a container.
+
+    `cgroup` is the content of /proc/<pid>/cgroup for a process in the container.
+    """
+    v1, v2 = _groups(cgroup)
+    paths = {}
+    if mounts.two is not None and _CONTAINER.search(v2):
+        directory = _folder(mounts.two, v2)
+        paths = {
+            name: f"{directory}/{name}"
+            for v1_controller, name in V2_FILES
+            if v1_controller not in mounts.one
+        }
     for controller, name in V1_FILES:
-        path = one.get(controller, "")
+        path = v1.get(controller, "")
         if controller in mounts.one and _CONTAINER.search(path):
-            # In a mixed tree the controllers that are under version 1 count there alone.
-            found[name] = f"{_folder(mounts.one[controller], path)}/{name}"
-    return found
+            # In hybrid mode, a controller that is mounted as v1 only does accounting there.
+            paths[name] = f"{_folder(mounts.one[controller], path)}/{name}"
+    return paths
 
 
 def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) -> TaskUsage:
-    """The usage from the contents of files, by their names. `devices` is the /proc/<pid>/net/dev of
-    a container with a network namespace of its own."""
+    """Parse resource usage from file contents, keyed by file name.
+
+    `devices` is the content of /proc/<pid>/net/dev, or None with host networking.
+    """
     memory = _number(texts.get("memory.usage_in_bytes") or texts.get("memory.current"))
     stat = texts.get("memory.stat", "")
     inactive = _value(stat, "total_inactive_file") or _value(stat, "inactive_file") or 0
@@ -122,7 +132,7 @@ def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) 
     return TaskUsage(
         cpu_ns=_cpu_ns(texts),
         memory_bytes=memory,
-        # As Docker's own client reckons.
+        # Computed the same way as in the Docker CLI.
         working_set_bytes=memory - inactive if memory and memory > inactive else memory,
         memory_limit_bytes=None if memory is None else limit,
         pids=_number(texts.get("pids.current")),
@@ -135,10 +145,10 @@ def usage_of(texts: Mapping[str, str], machine_bytes: int, devices: str | None) 
 
 
 def _folder(mount: tuple[str, str], path: str) -> str:
-    """The folder of a group. A path outside of the namespace begins with "/.."."""
-    root, folder = mount
-    inside = posixpath.relpath(path, root) if path.startswith(root) else path.lstrip("/")
-    return posixpath.normpath(f"{folder}/{inside}")
+    """Return a cgroup's directory. Paths outside the cgroup namespace start with "/.."."""
+    root, directory = mount
+    relative_path = posixpath.relpath(path, root) if path.startswith(root) else path.lstrip("/")
+    return posixpath.normpath(f"{directory}/{relative_path}")
 
 
 def _cpu_ns(texts: Mapping[str, str]) -> int | None:
@@ -149,20 +159,20 @@ def _cpu_ns(texts: Mapping[str, str]) -> int | None:
 
 
 def _throttled_ns(stat: str) -> int | None:
-    """Version 1 counts nanoseconds, and version 2 microseconds."""
+    """Return the throttled time. cgroup v1 reports nanoseconds, and v2 microseconds."""
     throttled_us = _value(stat, "throttled_usec")
     return _value(stat, "throttled_time") if throttled_us is None else throttled_us * MICROSECOND_NS
 
 
 def _block_bytes(texts: Mapping[str, str]) -> tuple[int | None, int | None]:
-    if (one := texts.get("blkio.throttle.io_service_bytes_recursive")) is not None:
-        words = [line.split() for line in one.splitlines()]
-        rows = [(each[1], each[2]) for each in words if len(each) == 3]
+    if (v1 := texts.get("blkio.throttle.io_service_bytes_recursive")) is not None:
+        words = [line.split() for line in v1.splitlines()]
+        rows = [(fields[1], fields[2]) for fields in words if len(fields) == 3]
         return _total(rows, "Read"), _total(rows, "Write")
-    if (two := texts.get("io.stat")) is not None:
+    if (v2 := texts.get("io.stat")) is not None:
         rows = [
             (name, value)
-            for word in two.split()
+            for word in v2.split()
             for name, equals, value in (word.partition("="),)
             if equals
         ]
@@ -182,16 +192,16 @@ def _network_bytes(devices: str) -> tuple[int, int]:
 
 
 def _total(rows: Iterable[tuple[str, str]], name: str) -> int:
-    return sum(_number(value) or 0 for each, value in rows if each == name)
+    return sum(_number(value) or 0 for key, value in rows if key == name)
 
 
 def _value(text: str, name: str) -> int | None:
-    """The number after a name, in lines that each have one of both."""
+    """Return the value for a key in a file of "key value" lines."""
     _, _, rest = f"\n{text}".partition(f"\n{name} ")
     return _number(rest.partition("\n")[0])
 
 
 def _number(text: str | None) -> int | None:
-    """A number; None for "max" and anything else."""
+    """Parse an integer. Return None for "max" or any other non-numeric text."""
     text = (text or "").strip()
     return int(text) if text.isdecimal() else None

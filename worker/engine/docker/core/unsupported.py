@@ -30,13 +30,13 @@ _USED: Mapping[str, Callable[[RunSpec], bool]] = {
 
 
 def refuse_unsupported(run: RunSpec, unsupported: Mapping[str, str]) -> None:
-    """Raises Rejected for a setting in `unsupported`, which has a reason for each."""
-    for field, why in unsupported.items():
+    """Raise Rejected if the spec uses a setting in `unsupported`, which maps fields to messages."""
+    for field, reason in unsupported.items():
         if _USED[field](run):
-            raise Rejected(why, field=f"spec.task.run.{field}")
+            raise Rejected(reason, field=f"spec.task.run.{field}")
 
 
 def _is_anonymous_with_options(mount: Mount) -> bool:
-    """Whether a mount is an anonymous volume with a driver or options."""
+    """Return whether a mount is an anonymous volume with a driver or driver options."""
     is_anonymous = mount.kind is MountKind.VOLUME and not mount.source
     return is_anonymous and bool(mount.driver or mount.driver_options)

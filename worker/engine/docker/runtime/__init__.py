@@ -1,5 +1,5 @@
-"""An OCI runtime that puts a container into the network namespace that Skep has created for it.
+"""An OCI runtime that starts a container in the network namespace that Skep created for it.
 
-It wraps runc by two scripts that are installed on dockerd's machine: `skep-runtime`, which passes
-everything but `create` on to runc, and `create.py`.
+It wraps runc with two scripts that are installed on the dockerd host: `skep-runtime`, which
+forwards every command except `create` to runc, and `create.py`.
 """

@@ -1,12 +1,13 @@
-"""`create` of Skep's OCI runtime, with runc's arguments.
+"""The `create` command of Skep's OCI runtime. It takes the same arguments as runc.
 
-Before the agent starts a container, it creates a link from the container's id to the file of the
-task's network namespace. Without that link the container is refused, since it must never run in
-another network. A second link names the parent of its control groups, if virtual addresses need it.
-The hook by which Docker up to 27 passes the namespace to its own network code is removed.
+Before starting a container, the agent creates a symbolic link from the container's ID to the task's
+network namespace. A container without that link is rejected, because it must never run in another
+network. A second link names the parent cgroup, if virtual IPs require one. The hook that Docker 27
+and earlier use to pass the namespace to libnetwork is removed.
 
-This file is installed on dockerd's machine and runs without Skep. It imports little, since every
-start of a container waits for it."""
+This file is installed on the dockerd host and runs without Skep. It keeps imports to a minimum,
+because it delays every container start.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ CGROUP_SUFFIX = ".cgroup"
 DOCKER_HOOK = "libnetwork-setkey"
 NS_GET_NSTYPE = 0xB703
 CLONE_NEWNET = 0x40000000
-# The options of runc and of `runc create` that have a value, as far as they matter here.
+# The relevant options of runc and `runc create` that take a value.
 WITH_VALUE = (
     *("--root", "--bundle", "-b", "--log", "--console-socket", "--pid-file", "--preserve-fds"),
 )
@@ -35,12 +36,12 @@ class Refused(Exception):
 
 
 def main(arguments: list[str]) -> None:
-    """Change the bundle, then become runc."""
+    """Patch the bundle, then exec runc."""
     options, container_id = parse(arguments)
     try:
         if change(options.get("--bundle", "."), container_id):
-            # runc would interpret the control groups' path as one of systemd's.
-            arguments = [word for word in arguments if word != "--systemd-cgroup"]
+            # Otherwise runc would interpret the cgroup path in systemd's format.
+            arguments = [argument for argument in arguments if argument != "--systemd-cgroup"]
     except (OSError, ValueError, Refused) as error:
         text = "skep: " + " ".join(str(error).split())
         report(options.get("--log"), text)
@@ -51,19 +52,23 @@ def main(arguments: list[str]) -> None:
 
 
 def parse(arguments: list[str]) -> tuple[dict[str, str], str]:
-    """The options with a value, and the container's id, which is the last argument."""
-    found = {}
-    words = iter(arguments)
-    for word in words:
-        name, is_joined, value = word.partition("=")
+    """Return the options that take a value, and the container ID, which is the last argument."""
+    options = {}
+    remaining = iter(arguments)
+    for argument in remaining:
+        name, is_joined, value = argument.partition("=")
         if name in WITH_VALUE:
-            found["--bundle" if name == "-b" else name] = value if is_joined else next(words, "")
-    return found, arguments[-1] if arguments else ""
+            options["--bundle" if name == "-b" else name] = (
+                value if is_joined else next(remaining, "")
+            )
+    return options, arguments[-1] if arguments else ""
 
 
 def change(bundle: str, container_id: str) -> bool:
-    """Write the namespace and the parent of the control groups into the bundle's config.json.
-    Returns whether there is such a parent."""
+    """Write the network namespace and parent cgroup to the bundle's config.json.
+
+    Return whether a parent cgroup was set.
+    """
     path = os.path.join(bundle, "config.json")
     with open(path, encoding="utf-8") as file:
         config = json.load(file)
@@ -77,7 +82,7 @@ def change(bundle: str, container_id: str) -> bool:
 
 
 def parent_of(container_id: str) -> str:
-    """The parent of the container's control groups; "" for the engine's own."""
+    """Return the container's parent cgroup, or "" for the engine's default."""
     try:
         return os.readlink(os.path.join(LINKS, container_id + CGROUP_SUFFIX))
     except OSError:
@@ -85,19 +90,21 @@ def parent_of(container_id: str) -> str:
 
 
 def namespace_of(container_id: str) -> str:
-    """The file of the container's network namespace."""
-    link, short = os.path.join(LINKS, container_id), container_id[:12]
+    """Return the path of the container's network namespace."""
+    link, short_id = os.path.join(LINKS, container_id), container_id[:12]
     try:
         target = os.readlink(link)
     except OSError:
         raise Refused(
-            f"there is no network for container {short}: this runtime is for containers that "
-            "Skep's agent starts, and no others"
+            f"no network namespace found for container {short_id}: this runtime only supports "
+            "containers started by the Skep agent"
         ) from None
     try:
         fd = os.open(target, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
-        raise Refused(f"the network of container {short} is gone: {error}") from None
+        raise Refused(
+            f"cannot open the network namespace of container {short_id}: {error}"
+        ) from None
     try:
         kind = fcntl.ioctl(fd, NS_GET_NSTYPE)
     except OSError:
@@ -105,33 +112,37 @@ def namespace_of(container_id: str) -> str:
     finally:
         os.close(fd)
     if kind != CLONE_NEWNET:
-        raise Refused(f"the network of container {short} is gone: {target} is no namespace")
+        raise Refused(
+            f"cannot open the network namespace of container {short_id}: {target} is not a "
+            "network namespace"
+        )
     return target
 
 
 def put_into(config: dict[str, Any], namespace: str, cgroup: str = "") -> None:
-    """Set the container's network namespace and, if given, its control groups, and remove Docker's
-    hook."""
+    """Set the network namespace and optional cgroup path, and remove Docker's libnetwork hook."""
     linux = config.setdefault("linux", {})
     if cgroup:
         linux["cgroupsPath"] = cgroup
-    others = [each for each in linux.get("namespaces", []) if each.get("type") != "network"]
-    linux["namespaces"] = [*others, {"type": "network", "path": namespace}]
+    namespaces = [entry for entry in linux.get("namespaces", []) if entry.get("type") != "network"]
+    linux["namespaces"] = [*namespaces, {"type": "network", "path": namespace}]
     hooks = config.get("hooks") or {}
     for name, entries in hooks.items():
-        hooks[name] = [each for each in entries or [] if DOCKER_HOOK not in each.get("args", [])]
+        hooks[name] = [entry for entry in entries or [] if DOCKER_HOOK not in entry.get("args", [])]
 
 
 def clear(root: str | None, container_id: str) -> None:
-    """Remove the remains of a former start of this container, during which the engine was killed.
-    runc would refuse to create it."""
+    """Remove runc state left over from a start during which the engine was killed.
+
+    Otherwise runc would fail to create the container.
+    """
     if root and os.path.exists(os.path.join(root, container_id)):
-        words = ["runc", "--root", root, "delete", "--force", container_id]
-        os.spawnvp(os.P_WAIT, "runc", words)
+        command = ["runc", "--root", root, "delete", "--force", container_id]
+        os.spawnvp(os.P_WAIT, "runc", command)
 
 
 def report(log: str | None, text: str) -> None:
-    """Write an error to runc's log, of which dockerd shows the last line."""
+    """Append an error to runc's log. dockerd displays the log's last line."""
     if log:
         line = json.dumps({"level": "error", "msg": text})
         with open(log, "a", encoding="utf-8") as file:

@@ -1,1 +1,1 @@
-"""Where the process engine touches the machine: processes, control groups, files."""
+"""Adapters of the process engine for processes, cgroups and files."""

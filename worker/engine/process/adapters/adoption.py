@@ -1,7 +1,8 @@
-"""Takes up the tasks of an earlier engine, whatever state their files are in.
+"""Adopts the tasks of a previous engine instance, whatever the state of their files.
 
-A task of which some file can't be read is found by its processes. With its record, it goes on;
-without one it can only be stopped, and is then replaced."""
+A task with unreadable files is located through its processes. If its record is intact, it keeps
+running. Otherwise it can only be stopped and replaced.
+"""
 
 from __future__ import annotations
 
@@ -35,41 +36,43 @@ from skep.worker.engine.process.core.records import (
 
 log = logging.getLogger(__name__)
 
-# A shim announces itself within milliseconds; a slower machine can't start tasks.
+# A shim reports the start within milliseconds. A machine slower than this cannot run tasks.
 ANNOUNCE_DEADLINE_S = 20.0
 ANNOUNCE_PERIOD_S = 0.02
-# After this, its task is looked for among all processes, which takes milliseconds.
+# After this long, scan all processes for the task, which takes milliseconds.
 SEARCH_AFTER_S = 1.0
-# A process whose end is known, and nothing else.
+# Placeholder for a process about which only the exit status is known.
 _ENDED = MainProcess(boot_id="", pid=0, shim_pid=0, start_ticks=0)
 
 InThread = Callable[..., Awaitable[Any]]
 Started = tuple[MainProcess, int]
-"""A task's own process, and the wall time of its start."""
+"""A task's main process and its start time (wall clock, in nanoseconds)."""
 
 
 def read_task(
     root: Path, task_id: TaskId, cgroups: Cgroups | None, tools: Tools
 ) -> tuple[TaskRecord, str] | None:
-    """A task's record, and why the task can't go on, or "". None for a task that has no readable
-    record and was never started."""
-    folder, why = root / task_id, "it is missing"
+    """Return a task's record and the reason it cannot keep running, or "" if it can.
+
+    Return None if the task has no readable record and was never started.
+    """
+    directory, reason = root / task_id, "file not found"
     try:
-        record = files.read_record(folder)
+        record = files.read_record(directory)
         if record is not None and record.task_id == task_id:
-            if not (folder / ENVIRONMENT_FILE).exists():
-                # An earlier release has prepared it. Without the file, health tests fail.
+            if not (directory / ENVIRONMENT_FILE).exists():
+                # Prepared by an earlier release. Health checks fail without this file.
                 with contextlib.suppress(OSError):
-                    files.write_surroundings(folder, record, tools)
+                    files.write_surroundings(directory, record, tools)
             return record, ""
         if record is not None:
-            raise files.Unreadable(f"it is of task {record.task_id}")
+            raise files.Unreadable(f"record belongs to task {record.task_id}")
     except files.Unreadable as error:
-        why = str(error)
-        quarantine.set_aside(root, folder / RECORD_FILE, why)
-    if not files.was_started(folder):
+        reason = str(error)
+        quarantine.set_aside(root, directory / RECORD_FILE, reason)
+    if not files.was_started(directory):
         return None
-    groups = () if cgroups is None else cgroups.paths(task_id)
+    cgroup_paths = () if cgroups is None else cgroups.paths(task_id)
     record = TaskRecord(
         format=RECORD_FORMAT,
         task_id=task_id,
@@ -80,54 +83,56 @@ def read_task(
         stop_grace_ns=RunSpec().stop_grace_ns,
         log=LogPolicy(),
         limits=Resources(),
-        values=TemplateValues(task_id=task_id, task_name=_name(folder, task_id)),
-        cgroups=tuple(group for group in groups if Path(group).is_dir()),
+        values=TemplateValues(task_id=task_id, task_name=_name(directory, task_id)),
+        cgroups=tuple(path for path in cgroup_paths if Path(path).is_dir()),
     )
-    return record, f"its record on this node can't be read: {why}"
+    return record, f"cannot read the task's record on this node: {reason}"
 
 
 def _name(folder: Path, task_id: TaskId) -> str:
-    """A task's full name, which is the last argument of its shim."""
-    found = files.read_main(folder)
-    main = found[0] if found is not None else _search(folder)
-    words = proc.arguments(main.shim_pid) if main is not None else ()
-    return words[-1] if words and words[-1].endswith(f".{task_id}") else f"..{task_id}"
+    """Return a task's full name, which is the last argument of its shim."""
+    started = files.read_main(folder)
+    main = started[0] if started is not None else _search(folder)
+    args = proc.arguments(main.shim_pid) if main is not None else ()
+    return args[-1] if args and args[-1].endswith(f".{task_id}") else f"..{task_id}"
 
 
 async def find_main(folder: Path, in_thread: InThread, clock: Clock) -> Started | None:
-    """A task's own process; None if it was never started. Raises Retryable if its shim doesn't
-    start it."""
-    began = clock.now()
-    found: Started | None = await in_thread(files.read_main, folder)
-    while found is None and await in_thread(shim.is_locked, folder):
-        # A former engine has just started a shim, which has yet to start the task.
-        waited_s = clock.now() - began
+    """Return a task's main process and start time, or None if it was never started.
+
+    Raises Retryable if its shim does not start it in time.
+    """
+    started_at = clock.now()
+    started: Started | None = await in_thread(files.read_main, folder)
+    while started is None and await in_thread(shim.is_locked, folder):
+        # A previous engine instance has just started a shim, which has not started the task yet.
+        waited_s = clock.now() - started_at
         if waited_s > ANNOUNCE_DEADLINE_S:
-            raise Retryable(f"task {folder.name}: its shim doesn't start it")
+            raise Retryable(f"task {folder.name}: timed out waiting for the shim to start the task")
         await clock.sleep(ANNOUNCE_PERIOD_S)
         find = _running if waited_s > SEARCH_AFTER_S else files.read_main
-        found = await in_thread(find, folder)
-    return found or await in_thread(files.read_main, folder) or await in_thread(_remains, folder)
+        started = await in_thread(find, folder)
+    return started or await in_thread(files.read_main, folder) or await in_thread(_remains, folder)
 
 
 def _running(folder: Path) -> Started | None:
-    """A task's own process, from its file or else among all processes."""
-    if (found := files.read_main(folder)) is not None:
-        return found
+    """Return a task's main process from its `main` file, or else by scanning all processes."""
+    if (started := files.read_main(folder)) is not None:
+        return started
     main = _search(folder)
     return None if main is None else (main, proc.started_ns(main))
 
 
 def _remains(folder: Path) -> Started | None:
-    """The known facts about a task without a shim whose `main` file can't be read."""
+    """Return what is known about a task that has no shim and no readable `main` file."""
     if not files.was_started(folder):
         return None
-    if (found := _running(folder)) is not None:
-        return found
+    if (started := _running(folder)) is not None:
+        return started
     with contextlib.suppress(OSError):
-        ended = files.read_exit(folder)
-        if ended is not None and ended.exit_code != EXIT_NOT_SET_UP:
-            return _ENDED, ended.ended_ns or 0
+        exit_record = files.read_exit(folder)
+        if exit_record is not None and exit_record.exit_code != EXIT_NOT_SET_UP:
+            return _ENDED, exit_record.ended_ns or 0
     return None
 
 
@@ -137,8 +142,12 @@ def _search(folder: Path) -> MainProcess | None:
 
 
 def forget(folder: Path) -> None:
-    """Remove the folder of a task that was never started."""
-    log.warning("task=%s folder=%s why=no record: removed", folder.name, folder.parent)
+    """Remove the directory of a task that was never started."""
+    log.warning(
+        "task=%s folder=%s why=task has no record, removing its directory",
+        folder.name,
+        folder.parent,
+    )
     try:
         files.remove_task(folder)
     except OSError as error:
@@ -146,11 +155,13 @@ def forget(folder: Path) -> None:
 
 
 def give_up(root: Path, task_id: TaskId, why: object) -> None:
-    """Kill whatever still runs of a task that can't be taken up, and set its folder aside. The
-    engine removes its control groups."""
-    folder = root / task_id
+    """Kill the remaining processes of a task that cannot be adopted, and quarantine its files.
+
+    The engine removes its cgroups separately.
+    """
+    directory = root / task_id
     with contextlib.suppress(TimeoutError):
-        if (main := _search(folder)) is not None:
+        if (main := _search(directory)) is not None:
             proc.kill_sessions([main])
             proc.kill_silent_shim(main)
-    quarantine.set_aside(root, folder, why)
+    quarantine.set_aside(root, directory, why)

@@ -1,9 +1,9 @@
-"""Control groups, by which the process engine enforces tasks' limits where it may.
+"""Cgroups, which the process engine uses to enforce task limits when it has permission.
 
-Both versions of the kernel's interface are supported; a mixed tree counts as version 1, which has
-the controllers there. Only tasks with limits get groups: `<controller>/skep/<node>/<task>` in
-version 1, `skep/<node>/<task>` in version 2. Their parent folders exist as long as any task has
-groups."""
+Both cgroup v1 and v2 are supported. Hybrid mode is treated as v1, which has the controllers. Only
+tasks with limits get cgroups: `<controller>/skep/<node>/<task>` in v1 and `skep/<node>/<task>` in
+v2. The parent cgroups exist only while some task has cgroups.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 CONTROLLERS = ("memory", "cpu", "pids")
 TOP = "skep"
-# The kernel's default period; a quota below a hundredth of it is refused by the kernel.
+# The kernel's default period. The kernel rejects a quota below 1% of it.
 CPU_PERIOD_US = 100_000
 CPU_MIN_QUOTA_US = 1_000
 CORE_NANO = 1_000_000_000
@@ -32,45 +32,45 @@ MAKE_ATTEMPTS = 5
 
 @dataclass(frozen=True)
 class Cgroups:
-    """The groups of one node. `bases` are the folders that hold a folder per task: one for each
-    controller in version 1, one for all of them in version 2."""
+    """The task cgroups of one node."""
 
     version: int
     bases: dict[str, Path]
+    """Parent directory of the task cgroups, by controller. In v2, all controllers share one."""
 
     @property
     def note(self) -> str:
-        """The groups in use, for the node's description."""
+        """A description of the cgroups in use, for the node's attributes."""
         return f"cgroup v{self.version}: " + ", ".join(str(base) for base in self._folders())
 
     def _folders(self) -> list[Path]:
         return list(dict.fromkeys(self.bases.values()))
 
     def paths(self, task_id: TaskId) -> tuple[str, ...]:
-        """The folders of a task's groups."""
+        """Return the directories of a task's cgroups."""
         return tuple(str(base / task_id) for base in self._folders())
 
     def create(self, task_id: TaskId, limits: Resources) -> None:
-        """Create a task's groups with their limits. Raises OSError."""
+        """Create a task's cgroups and apply its limits. Raises OSError on failure."""
         for base in self._folders():
             _make_folder(base / task_id)
-            for folder in (base.parent, base) if self.version == 2 else ():
-                _delegate(folder)
+            for directory in (base.parent, base) if self.version == 2 else ():
+                _delegate(directory)
         if limits.memory_bytes is not None:
             self._limit_memory(self.bases["memory"] / task_id, limits.memory_bytes)
         if limits.cpu_nano is not None:
             quota = max(CPU_MIN_QUOTA_US, limits.cpu_nano * CPU_PERIOD_US // CORE_NANO)
-            folder = self.bases["cpu"] / task_id
+            directory = self.bases["cpu"] / task_id
             if self.version == 2:
-                _write(folder / "cpu.max", f"{quota} {CPU_PERIOD_US}")
+                _write(directory / "cpu.max", f"{quota} {CPU_PERIOD_US}")
             else:
-                _write(folder / "cpu.cfs_period_us", str(CPU_PERIOD_US))
-                _write(folder / "cpu.cfs_quota_us", str(quota))
+                _write(directory / "cpu.cfs_period_us", str(CPU_PERIOD_US))
+                _write(directory / "cpu.cfs_quota_us", str(quota))
         if limits.pids is not None:
             _write(self.bases["pids"] / task_id / "pids.max", str(limits.pids))
 
     def _limit_memory(self, folder: Path, limit_bytes: int) -> None:
-        # As with Docker, as much swap again; a kernel without swap accounting has no such file.
+        # Like Docker, allow as much swap as memory. The file is absent without swap accounting.
         if self.version == 2:
             _write(folder / "memory.max", str(limit_bytes))
             swap, swap_bytes = folder / "memory.swap.max", limit_bytes
@@ -81,7 +81,7 @@ class Cgroups:
             _write(swap, str(swap_bytes))
 
     def was_out_of_memory(self, task_id: TaskId) -> bool:
-        """Whether the kernel has killed a process of the task for its memory limit."""
+        """Return whether the kernel OOM-killed one of the task's processes."""
         name = "memory.events" if self.version == 2 else "memory.oom_control"
         try:
             text = (self.bases["memory"] / task_id / name).read_text()
@@ -91,53 +91,53 @@ class Cgroups:
         return int(counts.get("oom_kill", "0")) > 0
 
     def remove(self, task_id: TaskId) -> None:
-        """Kill what is left in a task's groups, and remove them."""
+        """Kill any processes left in a task's cgroups, and remove the cgroups."""
         kill_all(self.paths(task_id))
         for base in self._folders():
             _remove_folder(base / task_id)
-            for folder in (base, base.parent):
-                if not _subfolders(folder):
-                    _remove_folder(folder)
+            for directory in (base, base.parent):
+                if not _subfolders(directory):
+                    _remove_folder(directory)
 
     def clean(self, is_known: Callable[[TaskId], bool]) -> None:
-        """Remove the groups of unknown tasks. A task is known before it gets its groups."""
+        """Remove the cgroups of unknown tasks. A task is always known before it gets cgroups."""
         for name in {folder.name for base in self._folders() for folder in _subfolders(base)}:
-            # Other folders there are the netproxy's.
+            # Directories with other names belong to the netproxy.
             if name.isalnum() and not is_known(TaskId(name)):
                 try:
                     self.remove(TaskId(name))
                 except OSError as error:
-                    # A process that hangs in the kernel, perhaps for ever.
+                    # A process is stuck in the kernel, possibly forever.
                     log.warning("task=%s cgroups=left why=%s", name, error)
 
 
 def detect(name: str, mountinfo: Path = Path("/proc/self/mountinfo")) -> Cgroups | None:
-    """The control groups this process may make for the node `name`; None if there are none."""
-    one, two = _mounts(mountinfo.read_text())
-    if all(controller in one for controller in CONTROLLERS):
-        tops = {controller: one[controller] for controller in CONTROLLERS}
+    """Return the cgroups for the node `name`, or None if this process cannot create any."""
+    v1, v2 = _mounts(mountinfo.read_text())
+    if all(controller in v1 for controller in CONTROLLERS):
+        tops = {controller: v1[controller] for controller in CONTROLLERS}
         version = 1
-    elif two is not None:
-        tops = dict.fromkeys(CONTROLLERS, two)
+    elif v2 is not None:
+        tops = dict.fromkeys(CONTROLLERS, v2)
         version = 2
     else:
         return None
     if not all(os.access(top, os.W_OK) for top in tops.values()):
         return None
-    if two is not None and version == 2:
+    if v2 is not None and version == 2:
         try:
-            _open_top(two)
+            _open_top(v2)
         except OSError:
             return None
     return Cgroups(version, {c: top / TOP / name for c, top in tops.items()})
 
 
 def kill_all(folders: Iterable[str]) -> None:
-    """Kill every process in these groups, and wait for their end. Raises TimeoutError."""
-    for folder in map(Path, folders):
-        if (folder / "cgroup.kill").exists():
-            _write(folder / "cgroup.kill", "1")
-        kill_until_gone(partial(_open_all, folder), str(folder))
+    """Kill all processes in the cgroups and wait for them to exit. Raises TimeoutError."""
+    for directory in map(Path, folders):
+        if (directory / "cgroup.kill").exists():
+            _write(directory / "cgroup.kill", "1")
+        kill_until_gone(partial(_open_all, directory), str(directory))
 
 
 def _open_all(folder: Path) -> list[int]:
@@ -146,7 +146,7 @@ def _open_all(folder: Path) -> list[int]:
         fd = open_process(pid)
         if fd is None:
             continue
-        # Check again now that the pid can't be reused: it may have been meanwhile.
+        # Check again, because the PID may have been reused before the pidfd was opened.
         if pid in _pids(folder):
             pidfds.append(fd)
         else:
@@ -156,16 +156,16 @@ def _open_all(folder: Path) -> list[int]:
 
 def _pids(folder: Path) -> list[int]:
     try:
-        # 0 is a process of another pid namespace.
+        # Processes in other PID namespaces are listed as 0.
         return [pid for pid in map(int, (folder / "cgroup.procs").read_text().split()) if pid]
     except OSError:
         return []
 
 
 def _mounts(mountinfo: str) -> tuple[dict[str, Path], Path | None]:
-    """Where version 1's controllers and version 2's tree are mounted (see proc(5))."""
-    one: dict[str, Path] = {}
-    two = None
+    """Return the mount points of the v1 controllers and the v2 hierarchy (see proc(5))."""
+    v1: dict[str, Path] = {}
+    v2 = None
     for line in mountinfo.splitlines():
         before, _, after = line.partition(" - ")
         fields, kind = before.split(), after.split()
@@ -173,31 +173,32 @@ def _mounts(mountinfo: str) -> tuple[dict[str, Path], Path | None]:
             continue
         path = Path(fields[4])
         if kind[0] == "cgroup":
-            one.update((c, path) for c in kind[2].split(",") if c in CONTROLLERS)
+            v1.update((c, path) for c in kind[2].split(",") if c in CONTROLLERS)
         elif kind[0] == "cgroup2":
-            two = path
-    return one, two
+            v2 = path
+    return v1, v2
 
 
 def _open_top(top: Path) -> None:
-    """Allow groups with limits in version 2's tree. Raises OSError.
+    """Enable controllers at the top of the v2 hierarchy. Raises OSError on failure.
 
-    Except for the machine's root, a group that delegates controllers can't have processes. In a
-    container the top is a group like any other, so its processes move to a group of their own, as
-    in Docker-in-Docker."""
+    Only the host's root cgroup may both contain processes and delegate controllers. In a container
+    the top is an ordinary cgroup, so its processes are moved to a child cgroup, as Docker-in-Docker
+    does.
+    """
     if (top / "cgroup.type").exists() and not _is_delegated(top):
-        aside = top / "init"
-        aside.mkdir(exist_ok=True)
+        init_cgroup = top / "init"
+        init_cgroup.mkdir(exist_ok=True)
         for pid in _pids(top):
             try:
-                _write(aside / "cgroup.procs", str(pid))
+                _write(init_cgroup / "cgroup.procs", str(pid))
             except ProcessLookupError:
                 continue
     _delegate(top)
 
 
 def _delegate(folder: Path) -> None:
-    """Delegate the controllers to a folder's children."""
+    """Enable the controllers for a cgroup's children."""
     if not _is_delegated(folder):
         _write(folder / "cgroup.subtree_control", " ".join(f"+{c}" for c in CONTROLLERS))
 
@@ -207,7 +208,7 @@ def _is_delegated(folder: Path) -> bool:
 
 
 def _make_folder(folder: Path) -> None:
-    # Another node's last task may remove the common folder in between.
+    # Another node on this host may concurrently remove the shared parent along with its last task.
     for _ in range(MAKE_ATTEMPTS - 1):
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -238,5 +239,5 @@ def _remove_folder(folder: Path) -> None:
     try:
         folder.rmdir()
     except OSError:
-        # It is removed already, or still has a zombie: the engine's next start removes it.
+        # It is already gone or still has a zombie. The engine removes it on its next start.
         return

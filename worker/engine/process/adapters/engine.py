@@ -1,8 +1,8 @@
-"""The process engine: runs tasks as plain processes, without a daemon and without root.
+"""The process engine, which runs tasks as ordinary processes without a daemon or root.
 
-Every task runs under a shim (`process/core/launch.py`) that outlives this process, and has a folder
-(`process/core/records.py`) from which a restarted engine adopts it. A pidfd of the shim reports the
-task's end at once, even if the shim is no child of this process.
+Each task runs under a shim (`process/core/launch.py`) that outlives this process, and has a
+directory (`process/core/records.py`) from which a restarted engine adopts it. A pidfd for the shim
+reports the task's exit immediately, even if the shim is not a child of this process.
 """
 
 from __future__ import annotations
@@ -63,17 +63,19 @@ from skep.worker.engine.protocol import (
 
 log = logging.getLogger(__name__)
 
-# Two can spawn processes while others sync or read /proc; more would only compete.
+# Two threads can spawn processes while the rest fsync or read /proc. More would only contend.
 THREADS = 4
 CLOSE_DEADLINE_S = 5.0
 NO_DEFAULTS = TaskDefaults()
 
 
 class ProcessEngine:
-    """See `skep.worker.engine.protocol.Engine`.
+    """An `Engine` that runs tasks as processes.
 
-    `root` is this engine's own folder; `cgroup_name` names the node's control groups, and is unique
-    on this machine. `network` connects tasks to networks.
+    Args:
+        root: The engine's state directory.
+        cgroup_name: Name of the node's cgroups. Must be unique on this host.
+        network: Attaches tasks to networks.
     """
 
     def __init__(
@@ -96,7 +98,7 @@ class ProcessEngine:
         self._tasks: dict[TaskId, KnownTask] = {}
         self._loading: dict[TaskId, asyncio.Task[KnownTask | None]] = {}
         self._work = Work(env, "process-engine", THREADS)
-        # It may wait for names of file servers, which must not hold up the tasks that run.
+        # Preparation can block on resolving file server names, which must not stall running tasks.
         self._preparing = Work(env, "process-prepare", THREADS)
         self._hooks = hooks.Hooks(env, self._work, self._tools, self._boot_id)
         self._sweeper = Sweeper(env, self._work.in_thread)
@@ -110,32 +112,32 @@ class ProcessEngine:
 
     @property
     def notes(self) -> Pairs:
-        """The limits that this engine can enforce, for the node's description."""
+        """Node attributes that describe which limits this engine can enforce."""
         return host.notes(self._cgroups.note if self._cgroups is not None else "")
 
     async def prepare(
         self, assignment: Assignment, node: NodeFacts, report: Report = ignore_report
     ) -> None:
-        """See `Engine.prepare`. A started task stays as it is."""
+        """Validate a task and write its directory. Do nothing if it has already been started."""
         task_id = TaskId(assignment.task.id)
-        known = await self._find(task_id)
-        if known is not None and known.started is not None:
+        task = await self._find(task_id)
+        if task is not None and task.started is not None:
             return
-        folder, undo = self._folder(task_id), f"engine-undo-{task_id}"
-        await self._work.ended(undo)  # It would take away what this attempt makes.
+        directory, undo = self._folder(task_id), f"engine-undo-{task_id}"
+        await self._work.ended(undo)  # A pending cleanup would undo this attempt's work.
         try:
             attached = await self._network.attach(assignment)
             record = await self._preparing.in_thread(
-                self._prepare.write, folder, assignment, node, attached
+                self._prepare.write, directory, assignment, node, attached
             )
         except BaseException:
-            # An unknown task would never be detached. The next attempt attaches it again.
+            # An untracked task would never be detached. The next attempt reattaches it.
             self._work.keep(undo, self._network.detach(task_id))
             raise
-        self._tasks.setdefault(task_id, KnownTask(record, folder)).record = record
+        self._tasks.setdefault(task_id, KnownTask(record, directory)).record = record
 
     async def start(self, task_id: TaskId) -> Started:
-        """See `Engine.start`. An ended task is not started again; `wait` reports its exit."""
+        """Start a task's process. An exited task is not restarted; `wait` reports its exit."""
         task = await self._get(task_id)
         if task.started is None:
             await self._work.whole(f"engine-start-{task_id}", self._start(task))
@@ -146,11 +148,11 @@ class ProcessEngine:
         task = await self._get(task_id)
         await task.ended.wait()
         if task.exit is None:
-            raise Rejected(f"task {task_id} was removed before it was ever started")
+            raise Rejected(f"task {task_id} was removed before it started")
         return task.exit
 
     async def stop(self, task_id: TaskId, policy: StopPolicy | None = None) -> None:
-        """See `Engine.stop`. The signal goes to the task's own process, as with Docker."""
+        """Stop a task by signaling its main process, as Docker does. See `Engine.stop`."""
         task = await self._find(task_id)
         if task is None:
             return
@@ -170,7 +172,7 @@ class ProcessEngine:
         await asyncio.shield(task.stopping)
 
     async def remove(self, task_id: TaskId, *retained_volumes: str) -> None:
-        """See `Engine.remove`. Raises Rejected for a running task."""
+        """Remove a task's directory and cgroups. Raises Rejected if the task is running."""
         task = await self._find(task_id)
         if task is None:
             await self._work.in_thread(files.remove_task, self._folder(task_id))
@@ -178,7 +180,7 @@ class ProcessEngine:
         await self._work.whole(f"engine-remove-{task_id}", self._remove(task_id, task))
 
     async def probe(self, task_id: TaskId, health: HealthCheck) -> str | Healthy | None:
-        """See `Engine.probe`. The test has the task's environment, user, folder and limits."""
+        """Run a health check once, with the task's environment, user, directory and limits."""
         task = await self._get(task_id)
         if task.problem or not task.is_running:
             return task.problem or "the task is not running"
@@ -193,11 +195,11 @@ class ProcessEngine:
         except asyncio.CancelledError:
             spawning.add_done_callback(probe.abandon)
             raise
-        complaint = await probe.result(running, self._env.clock, health.timeout_ns / SECOND_NS)
-        return complaint or await openfiles.look(task, self._work, self._env.clock)
+        failure = await probe.result(running, self._env.clock, health.timeout_ns / SECOND_NS)
+        return failure or await openfiles.look(task, self._work, self._env.clock)
 
     async def run_hook(self, task_id: TaskId, run: HookRun) -> str:
-        """See `Engine.run_hook`. It has the task's user, limits and networks."""
+        """Run a hook with the task's user, limits and networks. See `Engine.run_hook`."""
         task = await self._get(task_id)
         if task.problem:
             return task.problem
@@ -209,36 +211,42 @@ class ProcessEngine:
         return await self._hooks.run(task, run)
 
     async def check_confined_program(self, task_id: TaskId) -> None:
-        """Raise Rejected if deployers may not run programs in a task. Other engines' tasks pass."""
+        """Raise Rejected if deployers may not run commands in a task. Ignore other engines'
+        tasks.
+        """
         if task_id.isalnum() and (task := await self._find(task_id)) is not None:
             self._prepare.check_confined_program(task.record)
 
     async def exec(self, task_id: TaskId, spec: ExecSpec) -> execution.ProcessExecution:
         task = await self._get(task_id)
         if task.problem or not task.is_running:
-            raise Rejected(f"task {task_id} is {task.problem or 'not running'}")
+            raise Rejected(
+                f"task {task_id}: {task.problem}"
+                if task.problem
+                else f"task {task_id} is not running"
+            )
         starting = execution.start(self._env, self._work, task, self._tools, spec)
         return await self._work.begin(f"engine-exec-{task_id}", starting)
 
     async def existing(self) -> Sequence[ExistingTask]:
-        found = []
+        adopted = []
         task_ids = await self._work.in_thread(files.list_tasks, self._root)
         tasks = await asyncio.gather(*map(self._find, task_ids), return_exceptions=True)
         for task_id, task in zip(task_ids, tasks, strict=True):
             if isinstance(task, Retryable):
-                # No single task may keep the agent from its others.
+                # One broken task must not prevent the agent from adopting the rest.
                 await self._work.in_thread(adoption.give_up, self._root, task_id, task)
             elif isinstance(task, BaseException):
                 raise task
             elif task is None:
                 await self._work.in_thread(adoption.forget, self._folder(task_id))
             else:
-                found.append(task.describe())
+                adopted.append(task.describe())
         if self._cgroups is not None:
             await self._work.in_thread(self._cgroups.clean, self._tasks.__contains__)
         live = (task_id for task_id, task in self._tasks.items() if task.exit is None)
         self._network.take_over(live)
-        return found
+        return adopted
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> LogReader:
         task = await self._get(task_id)
@@ -271,17 +279,17 @@ class ProcessEngine:
 
     def _folder(self, task_id: TaskId) -> Path:
         if not task_id.isalnum():
-            raise Rejected(f'"{task_id}" is no task id')
+            raise Rejected(f'invalid task ID "{task_id}"')
         return self._root / task_id
 
     async def _get(self, task_id: TaskId) -> KnownTask:
         task = await self._find(task_id)
         if task is None:
-            raise Rejected(f"task {task_id} was never prepared on this node")
+            raise Rejected(f"task {task_id} has not been prepared on this node")
         return task
 
     async def _find(self, task_id: TaskId) -> KnownTask | None:
-        """The task, which may have to be adopted from its folder."""
+        """Return a task, adopting it from its directory if necessary, or None if it is unknown."""
         if self._is_closed:
             raise Fatal("the process engine is closed")
         if task_id in self._tasks:
@@ -294,32 +302,32 @@ class ProcessEngine:
         return await asyncio.shield(loading)
 
     async def _adopt(self, task_id: TaskId) -> KnownTask | None:
-        folder = self._folder(task_id)
+        directory = self._folder(task_id)
         read = adoption.read_task
-        found = await self._work.in_thread(read, self._root, task_id, self._cgroups, self._tools)
-        if found is None:
+        loaded = await self._work.in_thread(read, self._root, task_id, self._cgroups, self._tools)
+        if loaded is None:
             return None
-        record, problem = found
-        task = KnownTask(record, folder, problem=problem)
+        record, problem = loaded
+        task = KnownTask(record, directory, problem=problem)
         await self._inspect(task)
         if problem and task.started is None:
             return None
         return self._tasks.setdefault(task_id, task)
 
     async def _inspect(self, task: KnownTask) -> None:
-        """Read from its folder whether a task was started, and watch or settle it."""
+        """Check whether a task was started, and if so, watch it or record its exit."""
         clock = self._env.clock
-        found = await adoption.find_main(task.folder, self._work.in_thread, clock)
-        if found is None:
+        started = await adoption.find_main(task.folder, self._work.in_thread, clock)
+        if started is None:
             return
-        task.main, started_ns = found
-        is_old = task.main.boot_id != self._boot_id
-        task.shim_fd = None if is_old else proc.open_shim(task.main)
+        task.main, started_at_ns = started
+        is_previous_boot = task.main.boot_id != self._boot_id
+        task.shim_fd = None if is_previous_boot else proc.open_shim(task.main)
         if task.shim_fd is None and self._logs.is_read(task.record.task_id):
-            # It ended too soon to be watched. Readers who follow its output since before its start
-            # must get all of it before they get its end.
+            # The task exited before it could be watched. Readers that were already following its
+            # logs must receive all output before the end of the stream.
             self._logs.watch(task.record.task_id, task.place)
-        task.started = Started(pid=task.main.pid, started_ns=started_ns)
+        task.started = Started(pid=task.main.pid, started_ns=started_at_ns)
         if task.shim_fd is None:
             await self._settle(task)
         else:
@@ -337,7 +345,7 @@ class ProcessEngine:
                     shim.launch, task.folder, task.record, self._boot_id, self._tools
                 )
             except OSError as error:
-                raise Retryable(f"task {task.record.task_id} can't be started: {error}") from error
+                raise Retryable(f"failed to start task {task.record.task_id}: {error}") from error
             if launched is not None:
                 task.shim_output = launched.output
                 await shim.announced(launched, self._env.clock, adoption.ANNOUNCE_DEADLINE_S)
@@ -346,8 +354,11 @@ class ProcessEngine:
                 if launched is not None:
                     task.close_output()
                     proc.reap(launched.pid)
-                words = files.last_line(task.folder / SHIM_LOG_FILE)
-                raise Retryable(f"task {task.record.task_id}: its shim ended early: {words}")
+                last_error = files.last_line(task.folder / SHIM_LOG_FILE)
+                raise Retryable(
+                    f"task {task.record.task_id}: the shim exited before starting the task: "
+                    f"{last_error}"
+                )
 
     async def _make_cgroups(self, task: KnownTask) -> None:
         task_id, limits = task.record.task_id, task.record.limits
@@ -355,41 +366,45 @@ class ProcessEngine:
             try:
                 await self._work.in_thread(self._cgroups.create, task_id, limits)
             except OSError as error:
-                raise Retryable(f"task {task_id} can't be started: {error}") from error
+                raise Retryable(f"failed to start task {task_id}: {error}") from error
 
     def _watch(self, task: KnownTask, shim_fd: int) -> None:
-        def end() -> None:
+        def on_exit() -> None:
             task.unwatch()
             self._work.keep(f"engine-end-{task.record.task_id}", self._settle(task))
 
-        asyncio.get_running_loop().add_reader(shim_fd, end)
+        asyncio.get_running_loop().add_reader(shim_fd, on_exit)
         self._logs.watch(task.record.task_id, task.place)
 
-    # ------------------------------------------------------------------------ ending tasks
+    # ---------------------------------------------------------------------- stopping tasks
 
     async def _settle(self, task: KnownTask) -> None:
-        """End what is left of a task whose shim has ended, and record its exit."""
+        """Kill the remaining processes of a task after its shim exits, and record its exit."""
         assert task.main is not None
         main, record = task.main, task.record
-        own_exit = task.close_output()
+        reported_code = task.close_output()
         if main.boot_id == self._boot_id:
             proc.reap_shim(main)
             await self._work.in_thread(hooks.end, task.folder)
             await self._sweep(task)
         is_oom = self._cgroups is not None and self._cgroups.was_out_of_memory(record.task_id)
         try:
-            found = await self._work.in_thread(
-                shim.settle, task.folder, main, self._boot_id, own_exit
+            raw_exit = await self._work.in_thread(
+                shim.settle, task.folder, main, self._boot_id, reported_code
             )
-            keep = functools.partial(shim.keep, task.folder, record, found, is_oom=is_oom)
-            kept = await self._work.in_thread(keep)
+            save = functools.partial(shim.keep, task.folder, record, raw_exit, is_oom=is_oom)
+            exit_record = await self._work.in_thread(save)
         except OSError as error:
-            kept = ExitRecord(exit_code=EXIT_KILLED, reason=f"how it ended is unknown: {error}")
+            exit_record = ExitRecord(
+                exit_code=EXIT_KILLED, reason=f"failed to determine the exit status: {error}"
+            )
         await self._logs.ended(record.task_id)
-        # Managers may give its address to another task once its end is reported.
+        # Detach first: managers may reassign the task's address once its exit is reported.
         await self._network.detach(record.task_id)
-        ended_ns = self._env.wall() if kept.ended_ns is None else kept.ended_ns
-        task.exit = Exit(exit_code=kept.exit_code, ended_ns=ended_ns, reason=kept.reason)
+        finished_at_ns = self._env.wall() if exit_record.ended_ns is None else exit_record.ended_ns
+        task.exit = Exit(
+            exit_code=exit_record.exit_code, ended_ns=finished_at_ns, reason=exit_record.reason
+        )
         task.ended.set()
 
     def _stop_actions(self, task: KnownTask) -> StopActions:
@@ -397,12 +412,12 @@ class ProcessEngine:
         assert main is not None
 
         async def send(name: str) -> None:
-            """Send a signal; "" is the one that the task was prepared with."""
+            """Send the named signal, or the task's configured stop signal if `name` is empty."""
             number = parse_signal(name, "stop_signal") if name else task.record.stop_signal
             proc.signal_main(main, number)
 
         async def kill() -> None:
-            """Kill the task's own process. The shim waits for it and records its exit."""
+            """Kill the task's main process. The shim waits for it and records its exit."""
             proc.signal_main(main, 9)
 
         async def force() -> None:
@@ -412,7 +427,7 @@ class ProcessEngine:
         return StopActions(send, kill, force)
 
     async def _sweep(self, task: KnownTask) -> None:
-        """Kill all processes in a task's session and control groups."""
+        """Kill all processes in a task's session and cgroups."""
         assert task.main is not None
         if task.record.cgroups:
             with contextlib.suppress(TimeoutError):
@@ -422,7 +437,7 @@ class ProcessEngine:
     async def _remove(self, task_id: TaskId, task: KnownTask) -> None:
         async with task.change:
             if task.is_running:
-                raise Rejected(f"task {task_id} is running: stop it first")
+                raise Rejected(f"cannot remove task {task_id} while it is running: stop it first")
             if self._cgroups is not None and task.record.cgroups:
                 await self._work.in_thread(self._cgroups.remove, task_id)
             await self._logs.forget(task_id)

@@ -1,4 +1,4 @@
-"""Runs a program inside a process task, with pipes or a terminal."""
+"""Runs a command in a process task, with pipes or a terminal."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from skep.worker.engine.process.core.environment import environment_script
 from skep.worker.engine.process.core.launch import Tools, joining
 
 READ_BYTES = 32768
-# Children of the program may keep its pipes open for ever; only the program itself counts. This is
-# how long nothing more may come from them.
+# Child processes may keep the pipes open forever. After the command exits, stop reading once there
+# has been no output for this many consecutive pauses.
 PAUSE_S, PAUSES = 0.25, 2
 SIGNAL_BASE = 128
 END_OF_INPUT = b"\x04"
@@ -32,10 +32,14 @@ END_OF_INPUT = b"\x04"
 async def start(
     env: Env, work: Work, task: KnownTask, tools: Tools, spec: ExecSpec
 ) -> ProcessExecution:
-    """Run it in the task's environment, in a session of its own. Raises Rejected. Cancelling it
-    may leave it running: see `Work.begin`."""
+    """Start a command in the task's environment, in a new session. Raises Rejected on failure.
+
+    Canceling this call may leave the command running; see `BackgroundWork.start_execution`.
+    """
     if spec.user:
-        raise Rejected("in a task without a container, programs run as the task's own user")
+        raise Rejected(
+            "cannot set the user: commands in a process task always run as the task's user"
+        )
     streams = Streams()
     environment = os.memfd_create("environment")
     try:
@@ -45,7 +49,7 @@ async def start(
         os.close(environment)
         streams.close()
         if isinstance(error, OSError):
-            raise Rejected(f"{spec.argv[0]} can't be run: {error.strerror}") from None
+            raise Rejected(f"failed to exec {spec.argv[0]}: {error.strerror}") from None
         raise
     finally:
         streams.close_theirs()
@@ -57,9 +61,11 @@ def _started(
 ) -> Running:
     record = task.record
     environ = pairs({**dict(record.env), **dict(spec.env)})
-    folder = spec.working_dir or record.working_dir
-    os.write(environment, environment_script(environ, folder, tools.python, tools.env).encode())
-    # The program's first process opens it by this path: an inherited one would stay open in it.
+    working_dir = spec.working_dir or record.working_dir
+    os.write(
+        environment, environment_script(environ, working_dir, tools.python, tools.env).encode()
+    )
+    # The child opens the file by this path, because an inherited descriptor would stay open in it.
     path = f"/proc/{os.getpid()}/fd/{environment}"
     argv = joining(record, str(task.folder), tools, path, spec.argv)
     if spec.is_tty:
@@ -70,8 +76,10 @@ def _started(
 
 
 class ProcessExecution:
-    """See `skep.worker.engine.protocol.Execution`. `environment` is a file descriptor that is
-    closed at its end."""
+    """An `Execution` in a process task.
+
+    `environment` is a file descriptor that is closed when the command exits.
+    """
 
     def __init__(self, env: Env, running: Running, streams: Streams, environment: int) -> None:
         self._clock: Clock = env.clock
@@ -94,11 +102,11 @@ class ProcessExecution:
     async def send(self, data: bytes) -> None:
         if self._streams.stdin is not None:
             self._streams.stdin.write(data)
-            with contextlib.suppress(OSError):  # It reads no more.
+            with contextlib.suppress(OSError):  # The command has closed its input.
                 await self._streams.stdin.drain()
 
     async def end_input(self) -> None:
-        """See `Execution.end_input`. In a terminal, Ctrl-D ends the input."""
+        """Close the command's input. With a terminal, this sends Ctrl-D."""
         if self._streams.is_terminal:
             await self.send(END_OF_INPUT)
         elif self._streams.stdin is not None:
@@ -114,7 +122,7 @@ class ProcessExecution:
         return ExecOutput(exit_code=self._exit if self._exit >= 0 else SIGNAL_BASE - self._exit)
 
     async def _run(self, env: Env) -> None:
-        """Read all output, then mark the end."""
+        """Forward all output, then signal the end of the stream."""
         reading = [
             env.spawn(f"exec/{self._running.pid}/{stream.value}", self._read(stream, reader))
             for stream, reader in self._streams.outputs.items()
@@ -123,27 +131,30 @@ class ProcessExecution:
             await self._ended.wait()
             await self._finish(reading)
         finally:
-            for each in reading:
-                each.cancel()
+            for read_task in reading:
+                read_task.cancel()
             await asyncio.wait(reading)
         await self._arrived.put(None)
 
     async def _finish(self, reading: Collection[asyncio.Task[None]]) -> None:
-        """Wait until all output was received, or nothing has come for a while. Receivers may be
-        slow. A single pause can also mean that this process itself was held up."""
+        """Wait until all output has been consumed, or until the output has been idle for a while.
+
+        A slow consumer does not count as idle. One pause is not enough, because this process itself
+        may have been stalled.
+        """
         pauses = 0
         while pauses < PAUSES:
-            before = self._parts
+            previous_count = self._parts
             try:
                 await self._clock.within(PAUSE_S, asyncio.wait(reading))
             except TimeoutError:
-                is_silent = self._parts == before and not self._arrived.full()
+                is_silent = self._parts == previous_count and not self._arrived.full()
                 pauses = pauses + 1 if is_silent else 0
             else:
                 return
 
     async def _read(self, stream: LogStream, reader: asyncio.StreamReader) -> None:
-        # A terminal raises an error when its other side is closed.
+        # Reading a terminal raises an error once the other end is closed.
         with contextlib.suppress(OSError):
             while data := await reader.read(READ_BYTES):
                 self._parts += 1
@@ -151,8 +162,8 @@ class ProcessExecution:
 
     async def close(self) -> None:
         if not self._ended.is_set():
-            # It leads a session of its own, so its children are killed as well; on a terminal, it
-            # may have yet to begin that session.
+            # The command is a session leader, so killing the group also kills its children. With a
+            # terminal, it may not have created that session yet.
             for kill in (os.killpg, os.kill):
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     kill(self._running.pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The files in a task's folder."""
+"""Reads and writes the files in a task's directory."""
 
 from __future__ import annotations
 
@@ -36,35 +36,37 @@ from skep.worker.engine.process.core.records import (
     parse_main,
 )
 
-# `main` and `exit` have one or two lines, but a task may have replaced them.
+# `main` and `exit` have only one or two lines, but a task may have replaced them.
 TEXT_LIMIT_BYTES = 64 * 1024
-# A folder is renamed with this prefix before its removal, so that a crash leaves no partial task.
+# A directory is renamed with this prefix before removal, so that a crash leaves no partial task.
 REMOVED_MARK = ".removed-"
 
 _decode_record = decoder(TaskRecord)
 
 
 def read_text(path: Path) -> str:
-    """A small file's text; "" if there is none, or something else than a file."""
+    """Return a small file's text, or "" if it is missing or not a regular file."""
     try:
         with logs.opened(path) as fd:
             return os.read(fd, TEXT_LIMIT_BYTES).decode(errors="replace")
     except OSError as error:
-        # Other errors don't mean that there is no file.
+        # Other errors do not mean that the file is missing.
         if error.errno not in (errno.ENOENT, errno.ELOOP, errno.EINVAL):
             raise
         return ""
 
 
 def write_names(folder: Path, resolv_conf: str, hosts: str, etc: Path = Path("/etc")) -> None:
-    """Write a prepared task's resolv.conf and hosts, readable for all users. The node's search
-    domains apply to its tasks, too, as Docker does it for containers."""
+    """Write a task's world-readable resolv.conf and hosts files.
+
+    The task inherits the node's search domains, as Docker containers do.
+    """
     resolv_conf += search_line(read_text(etc / RESOLV_FILE))
     write_open(folder, {RESOLV_FILE: resolv_conf, HOSTS_FILE: hosts})
 
 
 def write_open(folder: Path, texts: Mapping[str, str]) -> None:
-    """Write files that all users may read who get an open one, or see it mounted."""
+    """Write world-readable files, which tasks access through a descriptor or a bind mount."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     for name, text in texts.items():
         (folder / name).write_text(text, errors="surrogateescape")
@@ -72,14 +74,17 @@ def write_open(folder: Path, texts: Mapping[str, str]) -> None:
 
 
 def write_task(folder: Path, record: TaskRecord) -> None:
-    """Write a task's folder. The record comes last, since a folder with a record is a prepared
-    task. Nothing is synced: it doesn't matter after a power failure until the task has run, and the
-    shim syncs the record together with the exit."""
+    """Create a task's directory and write its record.
+
+    The record is written last, because its presence marks the task as prepared. Nothing is fsynced:
+    the files only matter after a power failure if the task has run, and the shim syncs the record
+    along with the exit status.
+    """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     for name in (STDOUT_FILE, STDERR_FILE):
         (folder / name).touch()
         if record.user is not None:
-            # The task may open /dev/stdout again, as nginx does for its logs.
+            # The task may reopen /dev/stdout, as nginx does for its logs.
             os.chown(folder / name, record.user.uid, record.user.gid)
     temporary = folder / (RECORD_FILE + ".new")
     temporary.write_bytes(encode(record))
@@ -87,23 +92,23 @@ def write_task(folder: Path, record: TaskRecord) -> None:
 
 
 def write_script(folder: Path, record: TaskRecord, tools: Tools) -> None:
-    """Write what a shim runs. Done when the task starts, so that it fits this release."""
+    """Write the shim's script. This happens at start time, so that it matches this release."""
     (folder / SCRIPT_FILE).write_text(script(record, str(folder), tools))
     write_surroundings(folder, record, tools)
 
 
 def write_surroundings(folder: Path, record: TaskRecord, tools: Tools) -> None:
-    """Write what each program of a task needs: its environment and its mounts."""
+    """Write the environment and fstab files that every process of a task needs."""
     text = environment_script(record.env, record.working_dir, tools.python, tools.env)
     write_open(folder, {FSTAB_FILE: fstab(record, str(folder), tools), ENVIRONMENT_FILE: text})
 
 
 class Unreadable(Exception):
-    """A record is damaged, or of a newer release."""
+    """A task record is corrupt or was written by a newer release."""
 
 
 def read_record(folder: Path) -> TaskRecord | None:
-    """The record of a prepared task; None if there is none. Raises Unreadable."""
+    """Return a task's record, or None if it has none. Raises UnreadableRecord if it is invalid."""
     try:
         record = _decode_record((folder / RECORD_FILE).read_bytes())
     except FileNotFoundError:
@@ -112,18 +117,20 @@ def read_record(folder: Path) -> TaskRecord | None:
         quarantine.raise_passing(error)
         raise Unreadable(str(error)) from None
     if record.format > RECORD_FORMAT:
-        raise Unreadable(f"it has format {record.format}, this release reads {RECORD_FORMAT}")
+        raise Unreadable(
+            f"unsupported record format {record.format}: this release supports {RECORD_FORMAT}"
+        )
     return record
 
 
 def was_started(folder: Path) -> bool:
-    """Whether a task has been started, or at least its shim."""
+    """Return whether a task, or at least its shim, has been started."""
     names = (SHIM_LOG_FILE, MAIN_FILE, EXIT_FILE)
     return any(os.path.lexists(folder / name) for name in names)
 
 
 def read_main(folder: Path) -> tuple[MainProcess, int] | None:
-    """A task's own process and the wall time of its start; None without a complete file."""
+    """Return a task's main process and start time, or None if `main` is missing or incomplete."""
     path = folder / MAIN_FILE
     try:
         main = parse_main(read_text(path))
@@ -134,7 +141,7 @@ def read_main(folder: Path) -> tuple[MainProcess, int] | None:
 
 
 def read_exit(folder: Path) -> ExitRecord | None:
-    """A task's exit with its time; None if there is no complete record."""
+    """Return a task's exit status and time, or None if `exit` is missing or incomplete."""
     path = folder / EXIT_FILE
     record = parse_exit(read_text(path))
     if record is None or record.ended_ns is not None:
@@ -143,7 +150,7 @@ def read_exit(folder: Path) -> ExitRecord | None:
 
 
 def write_exit(folder: Path, record: ExitRecord) -> None:
-    """Write a task's exit atomically and durably."""
+    """Write a task's exit status atomically and durably."""
     temporary = folder / (EXIT_FILE + ".new")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -156,7 +163,7 @@ def write_exit(folder: Path, record: ExitRecord) -> None:
 
 
 def sync_path(path: Path) -> None:
-    """Make a file, or a folder's entries, durable."""
+    """Flush a file or directory to disk."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -165,19 +172,19 @@ def sync_path(path: Path) -> None:
 
 
 def list_tasks(root: Path) -> list[TaskId]:
-    """The tasks that have a folder. Removes the remains of removed tasks."""
+    """Return the IDs of all tasks that have a directory, and finish any interrupted removals."""
     tasks = []
     for entry in sorted(root.iterdir()):
         if entry.name.startswith(REMOVED_MARK):
             shutil.rmtree(entry, ignore_errors=True)
         elif entry.is_dir() and entry.name.isalnum():
-            # Others are not Skep's, such as lost+found.
+            # Skip directories that Skep did not create, such as lost+found.
             tasks.append(TaskId(entry.name))
     return tasks
 
 
 def remove_task(folder: Path) -> None:
-    """Remove a task's folder. After a crash, `list_tasks` removes the rest."""
+    """Remove a task's directory. After a crash, `list_tasks` finishes the removal."""
     marked = folder.with_name(REMOVED_MARK + folder.name)
     try:
         folder.rename(marked)
@@ -191,7 +198,7 @@ def remove_task(folder: Path) -> None:
 
 
 def last_line(path: Path, limit_bytes: int = 500) -> str:
-    """The last line of a file that isn't blank; "" if there is none."""
+    """Return the last non-blank line of a file, or "" if there is none."""
     try:
         with logs.opened(path) as fd:
             start = max(0, os.fstat(fd).st_size - limit_bytes)
@@ -202,8 +209,10 @@ def last_line(path: Path, limit_bytes: int = 500) -> str:
 
 
 def search_line(resolv_conf: str) -> str:
-    """The line of a node's resolv.conf that names its search domains; "" if there is none. Of
-    several, the C library uses the last one."""
+    """Return the search domain line of a resolv.conf, or "" if there is none.
+
+    If there are several, the last one is returned, because that is the one libc uses.
+    """
     lines = resolv_conf.splitlines()
-    found = [line for line in lines if line.split()[:1] in (["search"], ["domain"])]
-    return f"{found[-1]}\n" if found else ""
+    search_lines = [line for line in lines if line.split()[:1] in (["search"], ["domain"])]
+    return f"{search_lines[-1]}\n" if search_lines else ""

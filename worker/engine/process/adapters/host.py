@@ -1,4 +1,4 @@
-"""This machine's users, folders and programs, and the tools that shims need."""
+"""Looks up and validates the host's users, directories and executables, including shim tools."""
 
 from __future__ import annotations
 
@@ -25,61 +25,66 @@ from skep.worker.engine.process.adapters.programs import Program, start
 from skep.worker.engine.process.core.launch import DEFAULT_PATH, PROC, Tools
 from skep.worker.engine.process.core.records import HOSTS_FILE, RESOLV_FILE, UserIds
 
-# What a task's programs come from, and what runs before it becomes its user.
+# Directories that provide a task's executables, and whatever runs before it drops privileges.
 _OWN_FOLDERS = (
     *("/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/libx32", "/proc", "/run"),
     *("/sbin", "/sys", "/usr"),
-    # Skep's own on installed machines. A node could never become a manager with a folder there.
+    # Skep's state directories. A mount point here would prevent the node from becoming a manager.
     *("/var/lib/skep-agent", "/var/lib/skep-manager", "/var/lib/skep-netproxy"),
 )
-# Where any task may have root make empty folders. Elsewhere their names can mean something to the
-# node: systemd starts a machine with /system-update for updates only.
+# Directories in which root may create mount points for any task. Elsewhere, a name can affect the
+# node: for example, systemd boots into update mode if /system-update exists.
 _OPEN_FOLDERS = ("/mnt", "/srv")
 
 USER_FIELD = "spec.task.run.user"
 
 
 def find_tools(launcher: str, shared: str = "") -> Tools:
-    """The programs that shims use, which `launcher` starts. All are in Debian's essential
-    packages. See `Tools` for `shared`."""
+    """Locate the tools that shims use, all of which are in Debian's essential packages.
+
+    See `Tools` for the meaning of `launcher` and `shared`.
+    """
     names = ("setsid", "setpriv", "env", "sync", "nsenter", "unshare", "mount", "tee", "tail")
-    found: dict[str, Any] = {name: shutil.which(name, path=DEFAULT_PATH) or "" for name in names}
-    missing = sorted(name for name, path in found.items() if not path)
+    paths: dict[str, Any] = {name: shutil.which(name, path=DEFAULT_PATH) or "" for name in names}
+    missing = sorted(name for name, path in paths.items() if not path)
     if missing:
         raise Fatal(
-            f"the process engine needs {', '.join(missing)} (packages coreutils and util-linux)"
+            f"the process engine requires {', '.join(missing)} (packages coreutils and util-linux)"
         )
     # Python itself ignores SIGPIPE and SIGXFSZ, and its subprocess module undoes that.
     candidates = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGCHLD)
     ignored = [s for s in candidates if signal.getsignal(s) is signal.SIG_IGN]
     resets = tuple(s.name.removeprefix("SIG") for s in ignored)
-    # Tasks' users may have no access to this process's own.
+    # Prefer the system Python, because task users may not have access to the agent's.
     python = shutil.which("python3", path=DEFAULT_PATH) or sys.executable
-    tools = Tools(reset_signals=resets, python=python, launcher=launcher, shared=shared, **found)
+    tools = Tools(reset_signals=resets, python=python, launcher=launcher, shared=shared, **paths)
     socket_filter = (sys.executable, "-I", "-S", str(Path(__file__).with_name("nosockets.py")))
     return replace(tools, has_pids=may_mount() and _has_pids(tools), socket_filter=socket_filter)
 
 
 def _has_pids(tools: Tools) -> bool:
-    """Whether tasks can have a pid namespace and its /proc. In some containers they can't."""
+    """Return whether tasks can get a PID namespace with a new /proc. Some containers forbid it."""
     enter = (tools.unshare, "--pid", "--fork", "--mount", "--propagation", "private", "--")
     mount = (tools.mount, "-t", "proc", "-o", PROC, "task", "/proc")
-    with open(os.devnull, "r+b") as nothing:
-        files = (nothing.fileno(),) * 3
+    with open(os.devnull, "r+b") as devnull:
+        files = (devnull.fileno(),) * 3
         return start(tools.launcher, Program(argv=(*enter, *mount)), files).reap() == 0
 
 
 def resolve_user(user: str) -> UserIds | None:
-    """The user named by "name", "name:group", "uid" or "uid:gid"; None if it is the agent's own.
+    """Resolve "name", "name:group", "uid" or "uid:gid". Return None to run as the agent's user.
 
-    As with Docker, a user has all its groups unless one is named. Raises Rejected.
+    As with Docker, the user gets all of its supplementary groups unless a group is specified.
+
+    Raises:
+        Rejected: The user or group does not exist, or the agent cannot switch to it.
     """
     if not user:
         return None
     name, _, group = user.partition(":")
     entry = _find_user(name)
     if entry is None and not name.isdecimal():
-        raise Rejected(f'user "{name}" is unknown on this node', field=USER_FIELD)
+        raise Rejected(f'user "{name}" not found on this node', field=USER_FIELD)
     uid = entry.pw_uid if entry else int(name)
     gid = _find_group(group) if group else (entry.pw_gid if entry else 0)
     groups: tuple[int, ...] = ()
@@ -89,8 +94,8 @@ def resolve_user(user: str) -> UserIds | None:
         return UserIds(uid=uid, gid=gid, groups=groups)
     if uid != os.geteuid() or (group and gid != os.getegid()):
         raise Rejected(
-            f'user "{user}": this node\'s agent is not root and runs tasks as itself only '
-            f"(uid {os.geteuid()})",
+            f'cannot run as user "{user}": the agent on this node is not root and can only run '
+            f"tasks as uid {os.geteuid()}",
             field=USER_FIELD,
         )
     return None
@@ -109,42 +114,42 @@ def _find_group(name: str) -> int:
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:
-        raise Rejected(f'group "{name}" is unknown on this node', field=USER_FIELD) from None
+        raise Rejected(f'group "{name}" not found on this node', field=USER_FIELD) from None
 
 
 def home_of(user: UserIds | None) -> str:
-    """The home folder of a task's user; "/" if it has none, as with Docker."""
-    ours = os.geteuid() if user is None else user.uid
-    entry = _find_user(user.name if user is not None and user.name else str(ours))
+    """Return the home directory of a task's user. As with Docker, the default is "/"."""
+    uid = os.geteuid() if user is None else user.uid
+    entry = _find_user(user.name if user is not None and user.name else str(uid))
     return entry.pw_dir if entry else "/"
 
 
 def check_folder(folder: str, user: UserIds | None) -> None:
-    """Raise Rejected unless the user can enter the working folder."""
+    """Raise Rejected unless the user can enter the working directory."""
     with impersonate.as_user(user):
-        # Only those who may enter it find its own ".".
-        is_there = os.path.exists(f"{folder}/.")
-    if not is_there:
+        # Looking up "." requires search permission on the directory.
+        is_accessible = os.path.exists(f"{folder}/.")
+    if not is_accessible:
         raise Rejected(
-            f'working folder "{folder}" does not exist on this node{_for(user)}',
+            f'working directory "{folder}" not found on this node{_for(user)}',
             field="spec.task.run.working_dir",
         )
 
 
 def _for(user: UserIds | None) -> str:
-    """Ends a sentence about what is missing, and may only be closed to the user."""
-    return "" if user is None or user.uid == 0 else f", or is closed to user id {user.uid}"
+    """Return a suffix for "not found" errors that may really be permission errors."""
+    return "" if user is None or user.uid == 0 else f", or not accessible to uid {user.uid}"
 
 
 def check_program(program: str, path: str, working_dir: str, user: UserIds | None = None) -> None:
-    """Raise Rejected unless the user finds `program` as execvp(3) does, and it is executable."""
-    folders = [""] if "/" in program else path.split(":")
+    """Raise Rejected unless execvp(3) would find `program` for the user and it is executable."""
+    directories = [""] if "/" in program else path.split(":")
     with impersonate.as_user(user):
-        found = any(_is_program(Path(working_dir) / folder / program) for folder in folders)
-    if not found:
+        exists = any(_is_program(Path(working_dir) / folder / program) for folder in directories)
+    if not exists:
         where = "" if "/" in program else f" in PATH ({path})"
         raise Rejected(
-            f'"{program}" {causes.NOT_ON_NODE}{where}{_for(user)}',
+            f'executable "{program}" {causes.NOT_ON_NODE}{where}{_for(user)}',
             field="spec.task.run.command",
         )
 
@@ -158,67 +163,86 @@ def _is_program(path: Path) -> bool:
 
 
 def may_mount() -> bool:
-    """Whether tasks can be given mounts of their own."""
+    """Return whether tasks can be given private mounts."""
     return os.geteuid() == 0
 
 
 def make_mount_point(target: str, user: UserIds | None, places: Iterable[str]) -> str:
-    """Make the folder that a task's volume is mounted over, if it is missing, and return its path,
-    which has no "..". Others see it empty.
+    """Create the mount point for a task's volume if needed, and return its normalized path.
 
-    The mount is made as root, before the task becomes its user: no user may be able to lead it
-    elsewhere by a link, nor to put files in place of the node's own programs. Nor may one have root
-    make folders anywhere. `places` are folders of the agent, in which a new one could be taken for
-    another stack's volume. Raises Rejected.
+    Outside the task, the directory appears empty. The mount is performed as root before the task
+    drops privileges. Users must therefore not be able to redirect it with a symbolic link, shadow
+    the node's executables, or make root create directories in arbitrary places.
+
+    Args:
+        target: Path at which to mount the volume.
+        user: The task's user, or None for the agent's user.
+        agent_dirs: Directories of the agent, in which a new directory could be mistaken for another
+            stack's volume.
+
+    Raises:
+        Rejected: The path is unsafe or cannot be created.
     """
 
-    def refuse(why: str) -> Rejected:
+    def reject(why: str) -> Rejected:
         return Rejected(f"volume at {target}: {why}", field="spec.task.run.mounts")
 
     if not may_mount():
-        raise refuse("this node's agent is not root, so that only containers can have volumes")
-    # Two slashes at the beginning would stay, and make it another path than those that are kept.
+        raise reject("the agent on this node is not root, so only containers can mount volumes")
+    # normpath preserves two leading slashes, which would bypass the check for protected paths.
     path = Path(os.path.normpath(f"/{target.lstrip('/')}"))
-    kept = (*_OWN_FOLDERS, *filter(None, places))
-    if any(path.is_relative_to(own) or Path(own).is_relative_to(path) for own in kept):
-        raise refuse("the node itself needs this folder; choose one such as /srv/NAME")
-    is_open = False
-    may_make = user is None or user.uid == 0 or any(map(path.is_relative_to, _OPEN_FOLDERS))
-    for folder in (*reversed(path.parents), path):
+    protected = (*_OWN_FOLDERS, *filter(None, places))
+    if any(
+        path.is_relative_to(protected_dir) or Path(protected_dir).is_relative_to(path)
+        for protected_dir in protected
+    ):
+        raise reject("this directory is reserved for the node; choose another, such as /srv/NAME")
+    is_writable_by_others = False
+    can_create = user is None or user.uid == 0 or any(map(path.is_relative_to, _OPEN_FOLDERS))
+    for directory in (*reversed(path.parents), path):
         try:
-            if not _is_there(folder, user):
-                if not may_make:
-                    raise refuse(
-                        f"this node has no {folder}; make it there, or choose a folder such as "
-                        "/srv/NAME"
+            if not _is_there(directory, user):
+                if not can_create:
+                    raise reject(
+                        f"{directory} does not exist on this node; create it, or choose a "
+                        "directory such as /srv/NAME"
                     )
                 with contextlib.suppress(FileExistsError):
-                    folder.mkdir(0o755)
-            found = folder.lstat()
+                    directory.mkdir(0o755)
+            status = directory.lstat()
         except PermissionError:
-            raise refuse(
-                f"{folder.parent} is closed to the task's user; choose a folder such as /srv/NAME"
+            raise reject(
+                f"{directory.parent} is not accessible to the task's user; choose a directory such "
+                "as /srv/NAME"
             ) from None
         except OSError as error:
-            raise refuse(f"{folder}: {error.strerror}") from None
-        if not stat.S_ISDIR(found.st_mode):
-            raise refuse(f"{folder} is no folder")
-        if found.st_uid != 0 and (is_open or folder != path):
-            raise refuse(f"{folder} is not root's; choose another folder, such as /srv/NAME")
-        # In a sticky folder such as /tmp nobody can replace what is root's.
-        is_open = bool(found.st_mode & 0o022)
-        may_make |= bool(found.st_mode & 0o002)
-        if is_open and not found.st_mode & stat.S_ISVTX and folder != path:
-            raise refuse(f"others may write to {folder}; choose another folder, such as /srv/NAME")
+            raise reject(f"{directory}: {error.strerror}") from None
+        if not stat.S_ISDIR(status.st_mode):
+            raise reject(f"{directory} is not a directory")
+        if status.st_uid != 0 and (is_writable_by_others or directory != path):
+            raise reject(
+                f"{directory} is not owned by root; choose another directory, such as /srv/NAME"
+            )
+        # In a sticky directory such as /tmp, other users cannot replace entries owned by root.
+        is_writable_by_others = bool(status.st_mode & 0o022)
+        can_create |= bool(status.st_mode & 0o002)
+        if is_writable_by_others and not status.st_mode & stat.S_ISVTX and directory != path:
+            raise reject(
+                f"{directory} is writable by other users; choose another directory, such as "
+                "/srv/NAME"
+            )
     return str(path)
 
 
 def check_confined_target(
     target: str, user: UserIds | None, mountinfo: Path = Path("/proc/self/mountinfo")
 ) -> None:
-    """Raise Rejected unless a deployer may have a volume at `target`. Root mounts it by path for
-    each program of the task, and then runs setpriv(1). So root must read nothing there, and only
-    this node's root may be able to change where the path leads."""
+    """Raise Rejected unless a deployer may mount a volume at `target`.
+
+    Root mounts the volume by path for each process of the task, and then runs setpriv(1). Root must
+    therefore not read anything under the path, and only this node's root user may be able to change
+    what the path resolves to.
+    """
 
     def reject(why: str) -> Rejected:
         return Rejected(f"volume at {target}: {why}", field="spec.task.run.mounts")
@@ -236,11 +260,11 @@ def check_confined_target(
             with impersonate.as_user(user):
                 mode = directory.lstat().st_mode
             if stat.S_ISDIR(mode) and mode & 0o022:
-                raise reject(f"others may write to {directory}; choose another directory")
+                raise reject(f"{directory} is writable by other users; choose another directory")
 
 
 def _read_mount_types(mountinfo: Path) -> dict[str, str]:
-    """The file system's type for each mount point; see proc(5)."""
+    """Return the file system type of each mount point (see proc(5))."""
     types = {}
     for line in os.fsdecode(mountinfo.read_bytes()).split("\n")[:-1]:
         fields, _, rest = line.partition(" - ")
@@ -250,7 +274,7 @@ def _read_mount_types(mountinfo: Path) -> dict[str, str]:
 
 
 def _is_there(folder: Path, user: UserIds | None) -> bool:
-    """Whether the user finds this folder. Raises OSError if the one above is closed to the user."""
+    """Return whether a path exists. Raises OSError if the user cannot access its parent."""
     with impersonate.as_user(user):
         try:
             folder.lstat()
@@ -260,21 +284,28 @@ def _is_there(folder: Path, user: UserIds | None) -> bool:
 
 
 def check_nesting(targets: Sequence[str], needed: Sequence[str]) -> None:
-    """Raise Rejected for volumes that are mounted over other volumes' places, or over paths that
-    are `needed` to mount them: root would follow the links that a volume's files may be."""
+    """Raise Rejected if a volume would contain another volume's target or a `needed` path.
+
+    Root would otherwise follow symbolic links in the volume while mounting.
+    """
     paths = list(map(Path, targets))
     for path in (*paths, *map(Path, needed)):
-        if outer := next((one for one in paths if one in path.parents), None):
+        if outer := next(
+            (target_path for target_path in paths if target_path in path.parents), None
+        ):
             raise Rejected(
-                f"volume at {outer}: only containers can have one there, since {path} is inside",
+                f"volume at {outer}: only containers can mount a volume here, because it contains "
+                f"{path}",
                 field="spec.task.run.mounts",
             )
 
 
 def make_name_files(etc: Path = Path("/etc")) -> None:
-    """Create missing files that a task's own are to be mounted over. Bare machines have no
-    /etc/hosts, and /etc/resolv.conf may link to a stopped service's file. An empty file means the
-    same as a missing one. Raises OSError."""
+    """Create /etc/resolv.conf and /etc/hosts if missing, so that tasks can mount over them.
+
+    Minimal hosts have no /etc/hosts, and /etc/resolv.conf may link to the file of a stopped
+    service. An empty file is equivalent to a missing one. Raises OSError on failure.
+    """
     for name in (RESOLV_FILE, HOSTS_FILE):
         target = (etc / name).resolve()
         if not target.exists():
@@ -283,11 +314,13 @@ def make_name_files(etc: Path = Path("/etc")) -> None:
 
 
 def notes(limits: str) -> Pairs:
-    """The limits that the engine can enforce on this node, where `limits` describes its control
-    groups; and whether tasks can have a resolv.conf of their own."""
+    """Return node attributes that describe the engine's support for limits, DNS and users.
+
+    `limits` describes the cgroups in use, or is "" if there are none.
+    """
     users = "any" if os.geteuid() == 0 else f"uid {os.geteuid()} only"
-    own = "tasks have a resolv.conf of their own" if may_mount() else "SKEP_DNS in the environment"
-    by_default = "memory by RLIMIT_DATA, as best effort; cpu and pids are not enforced"
+    dns = "each task has a private resolv.conf" if may_mount() else "SKEP_DNS in the environment"
+    default_limits = "memory is limited by RLIMIT_DATA (best effort); cpu and pids are not enforced"
     return pairs(
-        {"process.limits": limits or by_default, "process.names": own, "process.users": users}
+        {"process.limits": limits or default_limits, "process.names": dns, "process.users": users}
     )

@@ -1,7 +1,8 @@
-"""Lets a thread look for files with the rights of a task's user.
+"""Lets a thread access files with the permissions of a task's user.
 
-Users choose paths, such as working folders and places of volumes, which the agent looks at as root.
-Its answers must not say what is in folders that are closed to them."""
+Users choose paths, such as working directories and mount targets, that the agent inspects as root.
+The agent's responses must not reveal the contents of directories that those users cannot access.
+"""
 
 from __future__ import annotations
 
@@ -14,32 +15,37 @@ from skep.errors import Rejected
 from skep.worker.engine.process.core.records import UserIds
 
 _libc = ctypes.CDLL(None)
-# The C library's own function changes the groups of all threads. Numbers of the kernel's
-# asm/unistd.h.
+# libc's setgroups() affects all threads, so use the raw system call. The numbers are from the
+# kernel's asm/unistd.h.
 _SETGROUPS = {"x86_64": 116, "aarch64": 159}.get(os.uname().machine)
-# No user has it, so the call changes nothing and returns the present id.
+# An invalid ID, so the call changes nothing and returns the current ID.
 _ASK = -1
 
 
 @contextlib.contextmanager
 def as_user(user: UserIds | None) -> Iterator[None]:
-    """Gives this thread a user's rights to files until the end; None stands for the agent's own.
-    Raises Rejected if this node can't have such a user. Nothing may wait for the loop inside."""
+    """Switch this thread's file system identity to `user` for the duration of the context.
+
+    None keeps the agent's identity. Do not await inside the context.
+
+    Raises:
+        Rejected: The user's IDs cannot be used on this node.
+    """
     if user is None or os.geteuid() != 0:
         yield
         return
-    own = os.getgroups()
+    original_groups = os.getgroups()
     try:
         _set_groups(user.groups)
         _libc.setfsgid(user.gid)
         _libc.setfsuid(user.uid)
         if (_libc.setfsuid(_ASK), _libc.setfsgid(_ASK)) != (_signed(user.uid), _signed(user.gid)):
-            raise Rejected(f"this node can't run processes with user id {user.uid}")
+            raise Rejected(f"cannot run processes as uid {user.uid} on this node")
         yield
     finally:
         _libc.setfsuid(os.geteuid())
         _libc.setfsgid(os.getegid())
-        _set_groups(own)
+        _set_groups(original_groups)
 
 
 def _set_groups(groups: Sequence[int]) -> None:
@@ -48,5 +54,5 @@ def _set_groups(groups: Sequence[int]) -> None:
 
 
 def _signed(number: int) -> int:
-    """An id as these calls return it."""
+    """Convert an ID to the signed integer that setfsuid(2) and setfsgid(2) return."""
     return ctypes.c_int(number).value

@@ -1,6 +1,6 @@
-"""Frees the disk space of processes' logs, which are all that a finished process leaves behind.
+"""Frees the disk space used by process logs, which are all that a finished process leaves.
 
-A reclaimed task keeps its record and its exit status, so that it is never started again.
+A reclaimed task keeps its record and exit status, so that it is never started again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class ProcessLeftovers:
-    """Implements `skep.worker.engine.protocol.TaskLeftovers`."""
+    """`TaskLeftovers` for process tasks."""
 
     data_paths: tuple[str, ...]
     tasks: Mapping[TaskId, KnownTask]
@@ -52,7 +52,7 @@ class ProcessLeftovers:
 
 
 def has_logs(directory: Path) -> bool:
-    """Whether a task's logs still exist."""
+    """Return whether a task's log files still exist."""
     return any((directory / stream).exists() for stream in STREAMS)
 
 

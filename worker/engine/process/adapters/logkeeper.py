@@ -1,12 +1,13 @@
-"""Rotates tasks' output, and records when it was written.
+"""Rotates task logs and records when they were written.
 
-One thread does everything with these files except rotations, so that readers of logs delay neither
-the loop nor the engine's other work. A rotation may copy gigabytes, so it has another thread, and
-whatever concerns the same task waits for it.
+A dedicated thread does all log I/O except rotation, so that log readers delay neither the event
+loop nor the engine's other work. A rotation can copy gigabytes, so it runs on a separate thread,
+and other operations on the same task wait for it.
 
-The files of all running tasks are checked together, ten times a second while any of them is new,
-grows or is followed, else twice a second. inotify would save that, but its watches are limited per
-user."""
+The files of all running tasks are polled together: ten times per second while any of them is new,
+growing or being followed, and twice per second otherwise. inotify would avoid polling, but its
+watches are limited per user.
+"""
 
 from __future__ import annotations
 
@@ -31,19 +32,21 @@ from skep.worker.engine.process.core.timeline import Note, Timeline, Tracker
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-# The precision of lines' times, and the delay of lines for followers.
+# Determines the precision of timestamps and the latency for followers.
 LOOK_PERIOD_S = 0.1
-# The same for the first lines after a pause of more than `ACTIVE_S`.
+# The polling interval after no activity for more than `ACTIVE_S`.
 IDLE_PERIOD_S = 0.5
 ACTIVE_S = 2.0
-# More would only compete for the disk.
+# More concurrent rotations would only contend for the disk.
 ROTATIONS = 2
 TIMES_SUFFIX = ".times"
 
 
 class StreamFiles:
-    """The files of one stream of a task, with notes of their times. One thread uses it at a time.
-    `listeners` are called with each note. It `is_due` to be rotated."""
+    """The log files and timeline of one stream of a task. Not thread-safe.
+
+    `listeners` are called with each new timeline entry.
+    """
 
     def __init__(self, live: Path, policy: LogPolicy) -> None:
         self.live = live
@@ -56,33 +59,33 @@ class StreamFiles:
         self.tracker: Tracker = timeline.tracker(self.load())
 
     def load(self) -> Timeline:
-        """The stream's timeline on disk. A missing one begins with the oldest byte kept."""
+        """Load the stream's timeline. If it is missing, start at the oldest retained byte."""
         data = b""
-        # The size is limited, since a task may have replaced the file.
+        # Limit the read, because a task may have replaced the file.
         with contextlib.suppress(OSError), logs.opened(self._times) as fd:
             data = os.pread(fd, 2 * timeline.TIMELINE_LIMIT_BYTES, 0)
-        line = timeline.decode(data)
-        is_whole = line is not None and len(data) % timeline.RECORD_BYTES == 0
-        # 0 has a torn file rewritten before the next note.
-        self._times_bytes = len(data) if is_whole else 0
-        if line is None:
+        loaded = timeline.decode(data)
+        is_intact = loaded is not None and len(data) % timeline.RECORD_BYTES == 0
+        # A size of 0 causes a torn file to be rewritten before the next entry is added.
+        self._times_bytes = len(data) if is_intact else 0
+        if loaded is None:
             older_bytes = sum(size for _, size in self.older())
-            line = Timeline(base=older_bytes, moved=older_bytes)
-        return line
+            loaded = Timeline(base=older_bytes, moved=older_bytes)
+        return loaded
 
     def older(self) -> list[tuple[Path, int]]:
-        """The older files with their sizes, newest first."""
-        found = []
+        """Return the rotated files and their sizes, newest first."""
+        files = []
         for number in range(1, self.policy.max_files):
             path = logs.older(self.live, number)
             status = logs.look(path)
             if status is None:
                 break
-            found.append((path, status.st_size))
-        return found
+            files.append((path, status.st_size))
+        return files
 
     def look(self) -> bool:
-        """Record the growth of the live file. Returns whether it has changed."""
+        """Record any growth of the live file, and return whether it changed."""
         status = logs.look(self.live)
         tracker = self.tracker
         if status is None or (
@@ -90,18 +93,18 @@ class StreamFiles:
         ):
             return False
         try:
-            notes = self._looked()
+            entries = self._looked()
         except OSError:
             return False
-        self._keep(notes)
+        self._keep(entries)
         self.is_due = logs.is_over_limit(status, self.policy)
-        return bool(notes)
+        return bool(entries)
 
     def rotate(self) -> None:
-        """Rotate the live file if it is due."""
+        """Rotate the live file if it is over its size limit."""
         if not self.is_due:
             return
-        # It may have grown since.
+        # The file may have grown since the last poll.
         self.look()
         self.is_due = False
         rotated = logs.rotate(self.live, self.policy)
@@ -109,8 +112,11 @@ class StreamFiles:
             self._keep(self.tracker.rotated(rotated.moved, rotated.removed))
 
     def remove_rotated(self) -> bool:
-        """Remove the older files, and return whether there were any. A live file over its limit,
-        which a full disk keeps from being rotated, loses its older part."""
+        """Remove the rotated files and return whether any data was removed.
+
+        If the live file is over its limit because a full disk prevents rotation, its older part is
+        dropped too.
+        """
         paths = list(self.live.parent.glob(f"{self.live.name}.[0-9]*"))
         for path in paths:
             path.unlink(missing_ok=True)
@@ -128,29 +134,31 @@ class StreamFiles:
         tracker = self.tracker
         with logs.opened(self.live) as fd:
             status = os.fstat(fd)
-            known = len(tracker.tail)
-            is_same = os.pread(fd, known, tracker.size - known) == tracker.tail
-            notes = tracker.looked(
+            tail_length = len(tracker.tail)
+            is_same = os.pread(fd, tail_length, tracker.size - tail_length) == tracker.tail
+            entries = tracker.looked(
                 status.st_size, status.st_mtime_ns, time.time_ns(), is_same=is_same
             )
-            kept = min(status.st_size, timeline.TAIL_BYTES)
-            tracker.tail = os.pread(fd, kept, status.st_size - kept)
-        return notes
+            new_tail_length = min(status.st_size, timeline.TAIL_BYTES)
+            tracker.tail = os.pread(fd, new_tail_length, status.st_size - new_tail_length)
+        return entries
 
     def _keep(self, notes: list[Note]) -> None:
         if not notes:
             return
-        # Readers may leave meanwhile.
+        # Iterate over a copy, because readers may unsubscribe concurrently.
         for listener in tuple(self.listeners):
-            for note in notes:
-                listener(note)
+            for entry in notes:
+                listener(entry)
         try:
             self._append(notes)
             self._is_failing = False
         except OSError as error:
-            # On a full disk, output matters more than its times.
+            # On a full disk, the logs matter more than their timestamps.
             if not self._is_failing:
-                log.warning("file=%s why=%s: lines will have coarse times", self._times, error)
+                log.warning(
+                    "file=%s why=%s: log timestamps will be less precise", self._times, error
+                )
             self._is_failing = True
             self._times_bytes = 0
 
@@ -162,15 +170,15 @@ class StreamFiles:
             self._times_bytes += os.write(fd, timeline.encode(notes))
 
     def _rewrite(self, notes: list[Note]) -> None:
-        """Replace the file by one with fewer marks, and none for dropped bytes."""
-        line = self.load()
-        for note in notes:
-            line.add(note)
-        line.forget_before(line.moved - sum(size for _, size in self.older()))
-        room = timeline.TIMELINE_LIMIT_BYTES * 3 // 4 // timeline.RECORD_BYTES
-        while len(line.walls) > room:
-            line.thin()
-        data = timeline.header() + timeline.encode(line.notes())
+        """Compact the timeline file by thinning marks and dropping those for deleted data."""
+        loaded = self.load()
+        for entry in notes:
+            loaded.add(entry)
+        loaded.forget_before(loaded.moved - sum(size for _, size in self.older()))
+        capacity = timeline.TIMELINE_LIMIT_BYTES * 3 // 4 // timeline.RECORD_BYTES
+        while len(loaded.walls) > capacity:
+            loaded.thin()
+        data = timeline.header() + timeline.encode(loaded.notes())
         temporary = self._times.with_name(self._times.name + ".new")
         with logs.opened(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
             written = os.write(fd, data)
@@ -180,33 +188,34 @@ class StreamFiles:
 
 @dataclass(eq=False)
 class TaskFiles:
-    """Both streams of a task. `followers` wait for more of them. They aren't `free` while they are
-    rotated."""
+    """The stdout and stderr logs of a task."""
 
     streams: tuple[StreamFiles, ...]
     is_removed: bool = False
     followers: set[asyncio.Event] = field(default_factory=set)
+    """One event for each reader, set when there may be more output."""
     free: asyncio.Event = field(default_factory=asyncio.Event)
+    """Cleared while the files are being rotated."""
 
     def __post_init__(self) -> None:
         self.free.set()
 
     def wake(self) -> None:
-        """Wake the followers; on the loop."""
+        """Wake all followers. Must be called on the event loop."""
         for event in self.followers:
             event.set()
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The folder of a task's output, and how much of it is kept."""
+    """The directory that holds a task's logs, and their retention policy."""
 
     folder: Path
     policy: LogPolicy
 
 
 class LogKeeper:
-    """See the module. Ended tasks are loaded when they are first read."""
+    """Polls, timestamps and rotates task logs. Exited tasks are loaded on first read."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -220,41 +229,44 @@ class LogKeeper:
         self._rotator = concurrent.futures.ThreadPoolExecutor(ROTATIONS, "process-rotate")
 
     def watch(self, task_id: TaskId, place: Place) -> None:
-        """Keep the output of a running task until it has ended."""
+        """Start polling the logs of a running task."""
         self._running[task_id] = place
         self._stay_active()
         if self._keeping is None:
             self._keeping = self._env.spawn("engine-logs", self._keep())
 
     def is_running(self, task_id: TaskId) -> bool:
-        """Whether a task may write more output."""
+        """Return whether a task may still write more output."""
         return task_id in self._running
 
     def is_read(self, task_id: TaskId) -> bool:
-        """Whether a task's output has been read."""
+        """Return whether a task's logs have been loaded."""
         return task_id in self._tasks
 
     async def ended(self, task_id: TaskId) -> None:
-        """Read the rest of an ended task's output."""
-        place = self._running.get(task_id)
-        if place is not None:
-            task = await self.task(task_id, place)
-            # Only now, so that followers get the rest before they get the end.
+        """Record the remaining output of an exited task, and stop polling it."""
+        log_dir = self._running.get(task_id)
+        if log_dir is not None:
+            task = await self.task(task_id, log_dir)
+            # Do this last, so that followers receive the remaining output before the end of the
+            # stream.
             self._running.pop(task_id, None)
             task.wake()
 
     async def forget(self, task_id: TaskId) -> None:
-        """Let go of a task's files, which are about to be removed."""
+        """Release a task's log files before they are removed."""
         self._running.pop(task_id, None)
         task = self._tasks.pop(task_id, None)
         if task is not None:
             task.is_removed = True
             task.wake()
-            # Wait until no thread uses them.
+            # Wait until no thread is using the files.
             await self.use(task, int)
 
     async def remove_rotated(self, task_id: TaskId) -> bool:
-        """Remove a running task's rotated files; return whether there were any. Raises OSError."""
+        """Remove a running task's rotated files and return whether there were any. Raises
+        OSError.
+        """
         task = self._tasks.get(task_id)
         if task is None or task_id not in self._running:
             return False
@@ -263,7 +275,7 @@ class LogKeeper:
         return bool(is_removed)
 
     async def task(self, task_id: TaskId, place: Place) -> TaskFiles:
-        """A task's output as of now."""
+        """Return a task's log files, polled for their current state."""
         self._stay_active()
         if task_id not in self._tasks:
             loaded = await self.run(_load, place)
@@ -273,22 +285,22 @@ class LogKeeper:
         return task
 
     async def use(self, task: TaskFiles, work: Callable[..., T], *args: Any) -> T:
-        """Do something with a task's files in the keeper's thread."""
+        """Run a function on the log thread, after any rotation of the task's files has finished."""
         while not task.free.is_set():
             await task.free.wait()
         return await self.run(work, *args)
 
     async def run(self, work: Callable[..., T], *args: Any) -> T:
-        """Do something in the keeper's thread."""
+        """Run a function on the log thread and return its result."""
         return await asyncio.get_running_loop().run_in_executor(self._executor, work, *args)
 
     def run_later(self, work: Callable[[], None]) -> None:
-        """Have something done in the keeper's thread, unless it is closed."""
+        """Schedule a function on the log thread. Do nothing if the rotator is closed."""
         with contextlib.suppress(RuntimeError):
             self._executor.submit(work)
 
     def close(self) -> None:
-        """Stop."""
+        """Stop polling and cancel pending rotations."""
         if self._keeping is not None:
             self._keeping.cancel()
         for rotation in self._rotations:
@@ -310,15 +322,15 @@ class LogKeeper:
                 with contextlib.suppress(TimeoutError):
                     idle_s = self._env.until_tick(IDLE_PERIOD_S)
                     await self._env.clock.within(idle_s, self._activity.wait())
-            for task_id, place in tuple(self._running.items()):
+            for task_id, log_dir in tuple(self._running.items()):
                 if task_id not in self._tasks:
-                    await self.task(task_id, place)
+                    await self.task(task_id, log_dir)
             running = [self._tasks[task_id] for task_id in self._running if task_id in self._tasks]
             if free := [task for task in running if task.free.is_set()]:
                 self._looked(free, await self.run(_look, free))
 
     def _looked(self, tasks: list[TaskFiles], changed: list[TaskFiles]) -> None:
-        """Report changed files to followers, and rotate those that are due."""
+        """Wake the followers of changed tasks, and start any rotations that are needed."""
         for task in changed:
             self._stay_active()
             task.wake()
@@ -331,7 +343,7 @@ class LogKeeper:
 
     async def _rotate(self, task: TaskFiles) -> None:
         try:
-            # The keeper's thread may still have something to do with these files.
+            # Wait for queued work on the log thread, which may be using these files.
             await self.run(int)
             await asyncio.get_running_loop().run_in_executor(self._rotator, _rotate, task)
         finally:
@@ -353,6 +365,6 @@ def _remove_rotated(task: TaskFiles) -> bool:
 
 
 def _look(tasks: list[TaskFiles]) -> list[TaskFiles]:
-    """Look at some tasks' files. Returns the tasks whose output has grown."""
-    # The list makes sure that both streams are looked at.
+    """Poll the tasks' log files and return the tasks that have new output."""
+    # Use a list so that any() does not short-circuit before polling both streams.
     return [task for task in tasks if any([stream.look() for stream in task.streams])]

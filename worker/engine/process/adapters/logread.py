@@ -1,7 +1,7 @@
-"""Reads a task's output: both streams, merged by the times of their lines, page by page.
+"""Reads a task's logs page by page, merging stdout and stderr by timestamp.
 
-A reader gets as far as the keeper has looked, so that every line has a time. Everything but `read`,
-`more` and `close` runs in the keeper's thread.
+A reader only sees data that the rotator has polled, so every line has a timestamp. Everything
+except `read`, `more` and `close` runs on the rotator's log thread.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ CHUNK_BYTES = 32 * 1024
 # Converting and sending a page must not block the loop for more than a millisecond.
 PAGE_BYTES = 32 * 1024
 PAGE_LINES = 200
-# A longer line counts as several when lines are counted backwards. A task can give its file any
-# length without writing anything, and the thread is for all tasks.
+# When counting lines backward, a longer line counts as several. A task can extend its file to any
+# size without writing data, and all tasks share the log thread.
 LINE_BYTES = 1024 * 1024
-# Lines to count backwards before the keeper's thread may do other work.
+# Number of lines to count backward before yielding the log thread to other work.
 STEP_LINES = 2000
 
 STREAMS = (LogStream.STDOUT, LogStream.STDERR)
@@ -36,7 +36,7 @@ STREAMS = (LogStream.STDOUT, LogStream.STDERR)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Bytes `begin` to `end` of a stream, which are in a file from offset `at` on."""
+    """Stream bytes `begin` to `end`, stored in a file starting at `file_offset`."""
 
     path: Path
     at: int
@@ -45,7 +45,7 @@ class Part:
 
 
 def parts(files: StreamFiles) -> list[Part]:
-    """The kept parts of a stream, as far as the keeper has looked, newest first."""
+    """Return the retained segments of a stream as of the last poll, newest first."""
     tracker = files.tracker
     head = 0
     try:
@@ -54,16 +54,16 @@ def parts(files: StreamFiles) -> list[Part]:
     except OSError:
         pass
     begin = min(tracker.base + head, tracker.end)
-    found = [Part(files.live, begin - tracker.base, begin, tracker.end)]
+    segments = [Part(files.live, begin - tracker.base, begin, tracker.end)]
     end = tracker.moved
     for path, size in files.older():
-        found.append(Part(path, 0, end - size, end))
+        segments.append(Part(path, 0, end - size, end))
         end -= size
-    return [part for part in found if part.begin < part.end]
+    return [segment for segment in segments if segment.begin < segment.end]
 
 
 def read_part(part: Part, begin: int, length: int) -> bytes:
-    """Bytes of a part from `begin` on; fewer if the task has truncated its file."""
+    """Read up to `length` bytes from stream offset `begin`, or fewer if the file was truncated."""
     try:
         with logs.opened(part.path) as fd:
             return os.pread(fd, min(length, part.end - begin), part.at + begin - part.begin)
@@ -72,26 +72,28 @@ def read_part(part: Part, begin: int, length: int) -> bytes:
 
 
 def lines_before(files: StreamFiles, offset: int) -> Iterator[tuple[int, int]]:
-    """(begin, end) of each line that begins before `offset`, newest first. The first one is cut
-    there."""
+    """Yield (begin, end) for each line that starts before `offset`, newest first.
+
+    The first line yielded is cut off at `offset`.
+    """
     end: int | None = None
     last = 0
-    for part in parts(files):
-        if part.begin >= offset:
+    for segment in parts(files):
+        if segment.begin >= offset:
             continue
-        part = replace(part, end=min(part.end, offset))
-        if end is None or part.end != last:
+        segment = replace(segment, end=min(segment.end, offset))
+        if end is None or segment.end != last:
             if end is not None and last < end:
-                # Bytes are missing in between, and a line begins after them.
+                # There is a gap, so a new line starts after it.
                 yield last, end
-            end = part.end
-        stop = part.end
-        while stop > part.begin:
-            start = max(part.begin, stop - CHUNK_BYTES)
-            data = read_part(part, start, stop - start)
-            place = len(data)
-            while (place := data.rfind(b"\n", 0, place)) >= 0:
-                begin = start + place + 1
+            end = segment.end
+        stop = segment.end
+        while stop > segment.begin:
+            start = max(segment.begin, stop - CHUNK_BYTES)
+            data = read_part(segment, start, stop - start)
+            newline = len(data)
+            while (newline := data.rfind(b"\n", 0, newline)) >= 0:
+                begin = start + newline + 1
                 if begin < end:
                     yield begin, end
                 end = begin
@@ -99,22 +101,24 @@ def lines_before(files: StreamFiles, offset: int) -> Iterator[tuple[int, int]]:
                 yield start, end
                 end = start
             stop = start
-        last = part.begin
+        last = segment.begin
     if end is not None and last < end:
         yield last, end
 
 
 def complete_end(files: StreamFiles, end: int) -> int:
-    """The end of the last complete line before `end`. A line that is longer than a piece is read as
-    far as it was written."""
+    """Return the end offset of the last complete line before `end`.
+
+    If the incomplete last line is longer than `PIECE_BYTES`, return `end` so that it is read.
+    """
     searched = 0
-    for part in parts(files):
-        stop = min(part.end, end)
-        while stop > part.begin:
-            start = max(part.begin, stop - CHUNK_BYTES)
-            place = read_part(part, start, stop - start).rfind(b"\n")
-            if place >= 0:
-                return start + place + 1
+    for segment in parts(files):
+        stop = min(segment.end, end)
+        while stop > segment.begin:
+            start = max(segment.begin, stop - CHUNK_BYTES)
+            newline = read_part(segment, start, stop - start).rfind(b"\n")
+            if newline >= 0:
+                return start + newline + 1
             searched += stop - start
             if searched > PIECE_BYTES:
                 return end
@@ -124,54 +128,56 @@ def complete_end(files: StreamFiles, end: int) -> int:
 
 @dataclass
 class StreamReader:
-    """One stream of a reader. `ready` are lines with their times, `place` is after the last one
-    that `pop` has returned. Nothing is read beyond `until`."""
+    """A reader's state for one stream."""
 
     name: LogStream
     files: StreamFiles
     timeline: Timeline
     splitter: Splitter = field(default_factory=lambda: Splitter(0))
     ready: deque[tuple[int, Line]] = field(default_factory=deque)
+    """Buffered lines with their timestamps."""
     place: int = 0
+    """Offset after the last line returned by `pop`."""
     since_ns: int = 0
     until: int | None = None
+    """Offset at which to stop reading, if any."""
     lost_bytes: int = 0
 
     def begin(self, offset: int) -> None:
-        """Read from this offset on."""
+        """Continue reading at the given offset."""
         self.splitter = Splitter(offset)
         self.place = offset
 
     def fill(self, *, is_final: bool) -> None:
-        """Read until a line is ready, if there is one."""
+        """Read until a line is buffered or no data is left."""
         while not self.ready:
-            part = self._next_part()
-            data = b"" if part is None else read_part(part, self.splitter.at, CHUNK_BYTES)
-            if part is None or not data:
+            segment = self._next_part()
+            data = b"" if segment is None else read_part(segment, self.splitter.at, CHUNK_BYTES)
+            if segment is None or not data:
                 if is_final:
                     self._dated(self.splitter.rest())
-                if part is not None:
-                    self.splitter.at = part.end
+                if segment is not None:
+                    self.splitter.at = segment.end
                     continue
                 return
             self._dated(self.splitter.take(self.splitter.at, data))
 
     def _next_part(self) -> Part | None:
-        """The part with the next byte. Bytes before the oldest part are lost."""
-        at = self.splitter.at
-        following = [part for part in parts(self.files) if part.end > at]
-        if not following:
+        """Return the segment with the next byte. Bytes before the oldest segment are lost."""
+        offset = self.splitter.at
+        remaining = [segment for segment in parts(self.files) if segment.end > offset]
+        if not remaining:
             return None
-        part = following[-1]
-        if self.until is not None and max(part.begin, at) >= self.until:
+        segment = remaining[-1]
+        if self.until is not None and max(segment.begin, offset) >= self.until:
             return None
-        if part.begin > at:
+        if segment.begin > offset:
             if self.place:
-                # Bytes that the task has truncated itself don't count as lost.
-                self.lost_bytes += max(0, min(part.begin, self.files.tracker.moved) - at)
+                # Bytes that the task truncated itself do not count as lost.
+                self.lost_bytes += max(0, min(segment.begin, self.files.tracker.moved) - offset)
             self._dated(self.splitter.rest())
-            self.splitter.at = part.begin
-        return part if self.until is None else replace(part, end=min(part.end, self.until))
+            self.splitter.at = segment.begin
+        return segment if self.until is None else replace(segment, end=min(segment.end, self.until))
 
     def _dated(self, found: list[Line]) -> None:
         for line in found:
@@ -182,15 +188,14 @@ class StreamReader:
                 self.place = line.end
 
     def pop(self) -> LogLine:
-        """The next ready line."""
+        """Return the next buffered line."""
         time_ns, line = self.ready.popleft()
         self.place = line.end
         return LogLine(time_ns=time_ns, stream=self.name, text=line.text)
 
 
 class TaskReader:
-    """See `skep.worker.engine.protocol.LogReader`. `has_ended` returns whether the task has
-    ended."""
+    """A `LogReader` for a process task. `has_ended` returns whether the task has exited."""
 
     def __init__(
         self, keeper: LogKeeper, task_id: TaskId, query: LogQuery, has_ended: Callable[[], bool]
@@ -206,7 +211,7 @@ class TaskReader:
 
     async def open(self, place: Place) -> None:
         """Find the first line to read."""
-        # Check this first: output that is found after the end is complete.
+        # Check this first: if the task has already exited, the logs read afterward are complete.
         has_ended = self._has_ended()
         self._task = await self._keeper.task(self._task_id, place)
         self._task.followers.add(self._changed)
@@ -226,9 +231,9 @@ class TaskReader:
 
     async def read(self) -> LogChunk:
         self._changed.clear()
-        # Check this first: what a running task writes from now on is for the next call.
-        is_over = self._task.is_removed or self._has_ended()
-        chunk = await self._keeper.use(self._task, self._page, is_over)
+        # Check this first: anything a running task writes from now on is left for the next call.
+        is_complete = self._task.is_removed or self._has_ended()
+        chunk = await self._keeper.use(self._task, self._page, is_complete)
         self._position = chunk.position
         return chunk
 
@@ -261,7 +266,7 @@ class TaskReader:
                 stream.begin(offsets[number])
 
     def _scan(self) -> Iterator[bool]:
-        """Go to the beginning of `tail` and `since_ns`, in steps."""
+        """Seek to the start given by `tail` and `since_ns`, yielding periodically."""
         query = self._query
         if read_position(query.position) is not None:
             return
@@ -273,36 +278,36 @@ class TaskReader:
             stream.since_ns = query.since_ns
             earliest = stream.timeline.begin_of(query.since_ns)
             if earliest > stream.place:
-                # The line with this byte may have ended later.
+                # The line that contains this byte may have been completed later.
                 begin, _ = next(lines_before(stream.files, earliest), (0, 0))
                 stream.begin(begin)
 
     def _scan_tail(self, count: int) -> Iterator[bool]:
         lines = []
         for stream in self._streams:
-            # The keeper may have looked again since `until` was set.
+            # The rotator may have polled again since `until` was set.
             end = stream.files.tracker.end if stream.until is None else stream.until
             lines.append(lines_before(stream.files, end))
             stream.begin(end)
-        heads = [next(each, None) for each in lines]
+        heads = [next(iterator, None) for iterator in lines]
         for number in range(count):
             if number % STEP_LINES == STEP_LINES - 1:
                 yield False
-            newest = max(
+            latest = max(
                 (
-                    (stream.timeline.time_of(head[1], stream.files.tracker.last_ns), place)
-                    for place, (stream, head) in enumerate(zip(self._streams, heads, strict=True))
+                    (stream.timeline.time_of(head[1], stream.files.tracker.last_ns), index)
+                    for index, (stream, head) in enumerate(zip(self._streams, heads, strict=True))
                     if head is not None
                 ),
                 default=None,
             )
-            if newest is None:
+            if latest is None:
                 return
-            place = newest[1]
-            head = heads[place]
+            index = latest[1]
+            head = heads[index]
             assert head is not None
-            self._streams[place].begin(head[0])
-            heads[place] = next(lines[place], None)
+            self._streams[index].begin(head[0])
+            heads[index] = next(lines[index], None)
 
     def _page(self, is_over: bool) -> LogChunk:
         is_final = is_over or not self._query.is_follow
@@ -312,7 +317,7 @@ class TaskReader:
         while size < PAGE_BYTES and len(lines) < PAGE_LINES:
             for stream in ready:
                 stream.fill(is_final=is_final)
-            # An exhausted stream stays so until the keeper has looked again.
+            # An exhausted stream stays exhausted until the rotator polls again.
             ready = [stream for stream in ready if stream.ready]
             if not ready:
                 break

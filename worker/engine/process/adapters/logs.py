@@ -1,16 +1,18 @@
-"""A task's output: plain files that the task appends to, and that the engine rotates.
+"""Task logs: plain files that the task appends to and the engine rotates.
 
-No process stands between a task and its files, so none can block the task or has to outlive the
-agent. When a file exceeds its limit, its older part is copied to `stdout.1` and removed from the
-file's beginning: by FALLOC_FL_COLLAPSE_RANGE (ext4, xfs), or by a hole (btrfs, tmpfs). Neither
-loses what the task appends meanwhile. Where both are missing (NFS) the file is truncated, which can
-lose output written between the last copy and the truncation. A crash may duplicate bytes, never
-lose any.
+There is no intermediate process that could block the task or would have to outlive the agent. When
+a file exceeds its limit, its older part is copied to `stdout.1` and removed from the start of the
+file, using FALLOC_FL_COLLAPSE_RANGE (ext4, xfs) or by punching a hole (btrfs, tmpfs). Neither
+method loses concurrent appends. If both are unsupported (NFS), the file is truncated, which can
+lose output written between the last copy and the truncation. A crash may duplicate bytes but never
+loses any.
 
-A task may truncate the live file itself, as `echo x > /dev/stderr` in a shell does.
+A task may truncate the live file itself, as `echo x > /dev/stderr` does in a shell.
 
-A task owns these files if it runs as the engine's own user. So nothing here follows symbolic links
-or opens anything but regular files: a task can't make the engine read or change another file."""
+A task owns these files if it runs as the engine's user. This module therefore never follows
+symbolic links and only opens regular files, so a task cannot make the engine read or modify another
+file.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,7 @@ log = logging.getLogger(__name__)
 
 STREAMS = (STDOUT_FILE, STDERR_FILE)
 
-# Only whole blocks can be removed, so a smaller limit would only make many small files.
+# Only whole blocks can be removed, so a smaller limit would just produce many small files.
 MIN_PIECE_BYTES = 64 * 1024
 
 FALLOC_FL_KEEP_SIZE = 0x01
@@ -41,18 +43,19 @@ FALLOC_FL_COLLAPSE_RANGE = 0x08
 
 @dataclass(frozen=True, slots=True)
 class Rotated:
-    """The bytes before `moved` of a live file are in older files, or dropped. `removed` bytes were
-    taken out of its beginning."""
+    """The result of rotating a live file."""
 
     moved: int
+    """File offset before which all data was moved to rotated files or dropped."""
     removed: int
+    """Number of bytes removed from the start of the file."""
 
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
 def _fallocate(fd: int, mode: int, length: int) -> bool:
-    """fallocate(2) from the file's beginning; False if the file system doesn't support it."""
+    """Call fallocate(2) at offset 0. Return False if the file system does not support `mode`."""
     call = getattr(_libc, "fallocate64", None) or _libc.fallocate
     if call(fd, mode, ctypes.c_int64(0), ctypes.c_int64(length)) == 0:
         return True
@@ -63,7 +66,7 @@ def _fallocate(fd: int, mode: int, length: int) -> bool:
 
 
 def look(path: Path) -> os.stat_result | None:
-    """A regular file's state; None where there is none."""
+    """Return a file's status, or None if it is missing or not a regular file."""
     try:
         status = os.stat(path, follow_symlinks=False)
     except OSError:
@@ -73,8 +76,8 @@ def look(path: Path) -> os.stat_result | None:
 
 @contextmanager
 def opened(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
-    """A regular file, opened. Raises OSError for anything else."""
-    # Without O_NONBLOCK, a pipe in the file's place would block until its other end is opened.
+    """Open a regular file and yield its descriptor. Raises OSError for any other file type."""
+    # Without O_NONBLOCK, opening a FIFO at this path would block until its other end is opened.
     flags |= os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
     fd = os.open(path, flags, 0o600)
     try:
@@ -86,19 +89,24 @@ def opened(path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
 
 
 def is_over_limit(status: os.stat_result, policy: LogPolicy) -> bool:
-    """Whether a live file has grown beyond the policy's limit for one file."""
+    """Return whether a live file exceeds the policy's per-file size limit."""
     limit = max(policy.max_bytes, MIN_PIECE_BYTES)
-    # Blocks count as well as size: a file with its older part punched out keeps its size.
+    # Also check allocated blocks, because punching a hole does not reduce a file's size.
     return min(status.st_size, status.st_blocks * 512) > limit
 
 
 def rotate(live: Path, policy: LogPolicy) -> Rotated | None:
-    """Move a stream's content, except for less than a block, to older files, and drop those beyond
-    `max_files`. A single file keeps its newer half. Returns None if nothing was done."""
+    """Rotate a live file, and delete rotated files beyond `max_files`.
+
+    Less than one block stays in the live file. If `max_files` is 1, the newer half stays instead.
+    Return None if nothing was rotated.
+    """
     try:
         return _rotate(live, policy)
     except OSError as error:
-        log.warning("task=%s stream=%s not rotated: %s", live.parent.name, live.name, error)
+        log.warning(
+            "task=%s stream=%s failed to rotate log: %s", live.parent.name, live.name, error
+        )
         return None
 
 
@@ -106,8 +114,8 @@ def _rotate(live: Path, policy: LogPolicy) -> Rotated | None:
     with opened(live, os.O_RDWR) as fd:
         head, size = first_byte(fd), os.fstat(fd).st_size
         block = os.fstatvfs(fd).f_bsize
-        kept = max(policy.max_bytes, MIN_PIECE_BYTES) // 2 if policy.max_files == 1 else 1
-        cut = (size - kept) // block * block
+        retained_bytes = max(policy.max_bytes, MIN_PIECE_BYTES) // 2 if policy.max_files == 1 else 1
+        cut = (size - retained_bytes) // block * block
         if cut <= head:
             return None
         for start, end in _pieces(head, cut, policy):
@@ -117,12 +125,12 @@ def _rotate(live: Path, policy: LogPolicy) -> Rotated | None:
 
 
 def older(live: Path, number: int) -> Path:
-    """An older file; number 1 is the newest of them."""
+    """Return the path of a rotated file. Number 1 is the most recent."""
     return live.with_name(f"{live.name}.{number}")
 
 
 def first_byte(fd: int) -> int:
-    """The first byte after the hole that rotation has left."""
+    """Return the offset of the first byte after the hole left by rotation."""
     try:
         return os.lseek(fd, 0, os.SEEK_DATA)
     except OSError as error:
@@ -132,15 +140,17 @@ def first_byte(fd: int) -> int:
 
 
 def _pieces(head: int, cut: int, policy: LogPolicy) -> list[tuple[int, int]]:
-    """The ranges to copy, oldest first, none larger than a file may be."""
+    """Return the byte ranges to copy, oldest first, each within the per-file size limit."""
     length = max(policy.max_bytes, MIN_PIECE_BYTES)
     ends = range(cut, head, -length)[: policy.max_files - 1]
     return [(max(head, end - length), end) for end in reversed(ends)]
 
 
 def _shift(live: Path, policy: LogPolicy) -> None:
-    """Make room for a newest older file. Looks only at files that are there: a policy may allow
-    billions."""
+    """Renumber the rotated files to free up number 1.
+
+    Only existing files are visited, because a policy may allow billions of them.
+    """
     count = 0
     while count < policy.max_files - 1 and older(live, count + 1).exists():
         count += 1
@@ -169,8 +179,8 @@ def _cut(fd: int, cut: int, live: Path, policy: LogPolicy) -> Rotated:
         return Rotated(cut, 0)
     if policy.max_files > 1:
         with opened(older(live, 1), os.O_WRONLY | os.O_APPEND) as end:
-            while part := os.pread(fd, 1 << 20, cut):
-                cut += os.write(end, part)
+            while chunk := os.pread(fd, 1 << 20, cut):
+                cut += os.write(end, chunk)
     else:
         cut = os.fstat(fd).st_size
     os.ftruncate(fd, 0)

@@ -1,7 +1,8 @@
-"""Finds files of its node that a task writes to without a volume, such as a database's.
+"""Detects files on the node that a task writes outside its volumes, such as database files.
 
-Two tasks could damage them, so managers must know of them before they update the service. Programs
-that open their files only at times aren't found."""
+Two concurrent tasks could corrupt such files, so managers need to know about them before updating
+the service. Files that are only open intermittently are not detected.
+"""
 
 from __future__ import annotations
 
@@ -19,38 +20,41 @@ from skep.worker.engine.process.adapters.task import KnownTask
 from skep.worker.engine.process.core.records import MainProcess, TaskRecord, UserIds
 from skep.worker.engine.protocol import Healthy
 
-# File systems of other machines may hang.
+# Network file systems may hang.
 DEADLINE_S = 5.0
 FILES_LIMIT = 1000
 PATH_LIMIT = 200
-# An idle one has no file open, but its data folder is its current one.
+# When idle, these have no open files, but their working directory is their data directory.
 DATABASES = ("postgres", "redis-server", "valkey-server")
 
 
 async def look(task: KnownTask, work: Work, clock: Clock) -> Healthy | None:
-    """Finds a file that a healthy task writes to. Looks once, and finds nothing afterwards."""
+    """Look for a file that a healthy task writes to. Later calls for the task return None."""
     if task.is_searched or task.main is None:
         return None
     task.is_searched = True
-    # It must never fail a healthy task. A TimeoutError is an OSError too.
+    # This must never fail a healthy task. TimeoutError is a subclass of OSError.
     with contextlib.suppress(OSError):
         searching = work.in_thread(written_file, task.record, task.main)
-        if found := await clock.within(DEADLINE_S, searching):
-            return Healthy(written_file=found)
+        if path := await clock.within(DEADLINE_S, searching):
+            return Healthy(written_file=path)
     return None
 
 
 def written_file(record: TaskRecord, main: MainProcess) -> str:
-    """A file or data folder that a task's processes write to; "" if there is none. Log files, which
-    several may append to, don't count, nor do volumes and paths with the task's id."""
-    others = ("/dev", "/proc", "/sys", *(mount.target for mount in record.mounts))
+    """Return a file or data directory that a task's processes write to, or "" if there is none.
+
+    Files opened for appending (such as logs), volumes, and paths containing the task ID are
+    ignored.
+    """
+    excluded = ("/dev", "/proc", "/sys", *(mount.target for mount in record.mounts))
 
     def is_shared(path: str) -> bool:
-        is_elsewhere = any(Path(path).is_relative_to(other) for other in others)
-        return path.startswith("/") and record.task_id not in path and not is_elsewhere
+        is_excluded = any(Path(path).is_relative_to(directory) for directory in excluded)
+        return path.startswith("/") and record.task_id not in path and not is_excluded
 
     for pid, fd in itertools.islice(_list_open(main), FILES_LIMIT):
-        # Processes may end and close files meanwhile.
+        # Processes may exit or close files during the scan.
         with contextlib.suppress(OSError, ValueError, IndexError):
             if path := _written(pid, fd, record.user, is_shared):
                 return os.fsencode(path).decode(errors="replace")[:PATH_LIMIT]
@@ -66,22 +70,24 @@ def _list_open(main: MainProcess) -> Iterator[tuple[int, str | None]]:
 
 
 def _family(main: MainProcess) -> set[int]:
-    """A task's processes. Those of PostgreSQL lead sessions of their own."""
+    """Return a task's PIDs, including children that start new sessions, as PostgreSQL's do."""
     stats = proc.all_stats()
-    found: set[int] = set()
-    more = {main.pid}
-    while more:
-        found |= more
-        more = {s.pid for s in stats if s.parent in found or s.session in found} - found
-    return found
+    pids: set[int] = set()
+    new_pids = {main.pid}
+    while new_pids:
+        pids |= new_pids
+        new_pids = {s.pid for s in stats if s.parent in pids or s.session in pids} - pids
+    return pids
 
 
 def _written(
     pid: int, fd: str | None, user: UserIds | None, is_shared: Callable[[str], bool]
 ) -> str:
     """Return the path of an open file or working directory if the process writes there, else "".
-    The task controls that path, so it is examined with the permissions of the task's `user`.
-    Raises OSError, also for a deleted file, ValueError and IndexError."""
+
+    The task controls that path, so it is examined with the permissions of the task's `user`. Raises
+    OSError (also for a deleted file), ValueError or IndexError.
+    """
     path = os.readlink(f"/proc/{pid}/cwd" if fd is None else f"/proc/{pid}/fd/{fd}")
     if not is_shared(path):
         return ""

@@ -1,6 +1,7 @@
-"""Pid namespaces: the processes of a task see and signal no others, and end with its first.
+"""PID namespaces, which isolate a task's processes from all other processes.
 
-That first process is the task's shim."""
+The task's shim is PID 1 of the namespace, so all of the task's processes are killed when it exits.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +16,20 @@ from skep.worker.engine.process.core.launch import Tools, has_own_pids
 
 @contextlib.contextmanager
 def of_task(task: KnownTask, tools: Tools) -> Iterator[tuple[int, ...]]:
-    """A task's namespace as an open file, or nothing if it has none of its own. Raises OSError."""
+    """Yield a tuple with the descriptor of a task's PID namespace, or () if it has none.
+
+    Raises OSError if the namespace cannot be opened.
+    """
     main = task.main
     if main is None or not has_own_pids(task.record, tools):
         yield ()
         return
     fd = os.open(f"/proc/{main.shim_pid}/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        # If the shim is there now, it was when its namespace was opened.
+        # If the shim is still alive, its PID had not been reused when the namespace was opened.
         shim = proc.open_shim(main)
         if shim is None:
-            raise ProcessLookupError("the task has just ended")
+            raise ProcessLookupError("the task has already exited")
         os.close(shim)
         yield (fd,)
     finally:

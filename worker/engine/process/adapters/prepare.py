@@ -1,4 +1,4 @@
-"""Prepares a task for the process engine: checks it on this machine, and writes its folder."""
+"""Prepares a process task by validating it against this host and writing its directory."""
 
 from __future__ import annotations
 
@@ -34,25 +34,26 @@ from skep.worker.storage.adapters.storage import Storage
 
 
 class TaskDefaults(NamedTuple):
-    """Settings of tasks that their services don't specify: the `user` that they run as unless one
-    is named, "" for the agent's own; the `storage` that has their volumes; and the `launcher` that
-    starts them, see `skep.worker.engine.process.core.launch.Tools`. `has_containers` says that the
-    node is configured with a container engine, even if that is unavailable."""
+    """Node-level settings for process tasks."""
 
     user: str = ""
+    """User for tasks that do not specify one, or "" for the agent's user."""
     storage: Storage | None = None
+    """Provides the tasks' volumes."""
     launcher: str = ""
+    """Socket of the launcher that starts tasks. See `launch.Tools`."""
     has_containers: bool = False
+    """Whether the node is configured with a container engine, even if it is unavailable."""
 
 
 def _is_unprivileged(user: UserIds | None) -> bool:
-    """Whether a task runs as neither root nor the agent's user, which only admins can allow."""
+    """Return whether a task runs as neither root nor the agent's user, which are admin-only."""
     return user is not None and user.uid != 0
 
 
 @dataclass(frozen=True)
 class Prepare:
-    """Writes folders from which shims run tasks."""
+    """Writes the task directories from which shims run tasks."""
 
     cgroups: Cgroups | None
     node_name: str
@@ -61,8 +62,14 @@ class Prepare:
     def write(
         self, folder: Path, assignment: Assignment, node: NodeFacts, attached: AttachResponse
     ) -> TaskRecord:
-        """Check an assignment and write its folder. Blocks: it may look up a user over the network.
-        Raises Rejected for a task that can't run here, and Retryable for errors of the disk."""
+        """Validate an assignment and write the task's directory.
+
+        This call blocks, and may look up a user over the network.
+
+        Raises:
+            Rejected: The task cannot run on this node.
+            Retryable: A disk error occurred.
+        """
         check_spec(assignment.spec)
         record = self._record(assignment, node, attached)
         if not record.mounts:
@@ -80,7 +87,7 @@ class Prepare:
                 files.write_open(folder, {PASSWD_FILE: passwd, GROUP_FILE: group})
             files.write_task(folder, record)
         except OSError as error:
-            raise Retryable(f"task {record.task_id} can't be prepared: {error}") from error
+            raise Retryable(f"failed to prepare task {record.task_id}: {error}") from error
         return record
 
     def _record(
@@ -123,20 +130,26 @@ class Prepare:
         )
 
     def check_confined_program(self, record: TaskRecord) -> None:
-        """Raise Rejected if a deployer's program in this task could pass descriptors to a
-        container. Filtering only that program would not do: it can control the task's others."""
+        """Raise Rejected if a deployer's command in this task could pass descriptors to a
+        container.
+
+        Filtering only that command is not enough, because it can control the task's other
+        processes.
+        """
         is_exposed = self.defaults.has_containers and not record.denies_unix_sockets
         if is_exposed and _is_unprivileged(record.user):
             raise Rejected(
-                f"task {record.task_id} may use Unix sockets on a node with containers, so only "
-                "admins may run programs in it; ask an admin, or deploy a change to its service "
+                f"task {record.task_id} can use Unix sockets on a node with containers, so only "
+                "admins may run commands in it; ask an admin, or deploy a change to its service "
                 "as a deployer"
             )
 
     def _mounted(self, mount: Mount, user: UserIds | None, stack: str) -> TaskMount:
-        """A volume of the task, and the folder of the node that it is mounted over."""
+        """Prepare a task's volume and its mount point on the node."""
         if self.defaults.storage is None:
-            raise Rejected("this node has no volumes for processes; use the engine 'docker'")
+            raise Rejected(
+                "this node does not support volumes for process tasks; use the 'docker' engine"
+            )
         target = host.make_mount_point(mount.target, user, self.defaults.storage.places)
         owner = None if user is None else (user.uid, user.gid)
         source = self.defaults.storage.source(mount, owner)
@@ -146,30 +159,35 @@ class Prepare:
         return TaskMount(target=target, device=source.device, type=source.type, options=options)
 
     def _hand_over(self, volume: str, folder: str, user: UserIds, stack: str) -> None:
-        """Give a volume to its stack's user if it belongs to one that all stacks had in common, or
-        to an earlier user of this stack, whom a restored database may have forgotten."""
-        common = host.resolve_user(self.defaults.user)
-        former = {NOBODY_UID} if common is None else {NOBODY_UID, common.uid}
-        is_own = stack != "" and volume.startswith(f"{stack}_")
+        """Change a volume's owner to its stack's user if it belongs to a former user.
+
+        A former user is either one that all stacks shared, or an earlier UID of this stack that may
+        have been lost when the database was restored.
+        """
+        shared_user = host.resolve_user(self.defaults.user)
+        former_uids = {NOBODY_UID} if shared_user is None else {NOBODY_UID, shared_user.uid}
+        is_stack_volume = stack != "" and volume.startswith(f"{stack}_")
 
         def is_former(uid: int) -> bool:
-            return uid in former or (is_own and uid in TASK_UIDS and uid != user.uid)
+            return uid in former_uids or (is_stack_volume and uid in TASK_UIDS and uid != user.uid)
 
         assert self.defaults.storage is not None
         try:
             with self.defaults.storage.open_directory(folder) as directory:
                 users.hand_over(directory, user, is_former)
         except OSError as error:
-            why = f"its files can't be given to user id {user.uid}: {error}"
-            raise Retryable(f"volume {volume}: {why}") from error
+            reason = f"failed to change the owner of its files to uid {user.uid}: {error}"
+            raise Retryable(f"volume {volume}: {reason}") from error
 
     def _environment(
         self, assignment: Assignment, user: UserIds | None, own: Pairs, attached: AttachResponse
     ) -> Pairs:
-        """A task's environment: PATH, HOME, Skep's own variables, and its spec's, which take
-        precedence. Nothing comes from the agent's environment."""
+        """Return a task's environment: PATH, HOME and SKEP_* variables, overridden by the spec.
+
+        Nothing is inherited from the agent's environment.
+        """
         task = assignment.task
-        basic = {
+        defaults = {
             "PATH": DEFAULT_PATH,
             "HOME": host.home_of(user),
             "SKEP_NODE_NAME": self.node_name,
@@ -179,5 +197,5 @@ class Prepare:
             "SKEP_TASK_SLOT": task.slot_name,
         }
         if attached.dns:
-            basic["SKEP_DNS"] = attached.dns
-        return pairs({**basic, **dict(own)})
+            defaults["SKEP_DNS"] = attached.dns
+        return pairs({**defaults, **dict(own)})

@@ -1,4 +1,4 @@
-"""Runs a health test once, as a process that is killed with its children after its timeout."""
+"""Runs a health check once, killing its process group on timeout."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from skep.worker.engine.process.adapters.task import KnownTask
 from skep.worker.engine.process.core.launch import Tools, joining
 from skep.worker.engine.process.core.records import ENVIRONMENT_FILE
 
-# The end of a test's output, which has the error, is shown to users.
+# The tail of the output usually contains the error and is shown to users.
 OUTPUT_LIMIT_BYTES = 400
 READ_BYTES = 65536
 
 
 @dataclass(frozen=True)
 class Probe:
-    """A running test. `output` is the read end of its stdout and stderr."""
+    """A running health check. `output` is the read end of its combined stdout and stderr."""
 
     running: Running
     output: int
 
 
 def spawn(task: KnownTask, tools: Tools, test: tuple[str, ...]) -> Probe:
-    """Start a test, as the leader of a session of its own. Raises OSError."""
+    """Start a health check in a new session. Raises OSError on failure."""
     environment = str(task.folder / ENVIRONMENT_FILE)
     argv = joining(task.record, str(task.folder), tools, environment, test)
     reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     os.set_blocking(writer, True)
     try:
-        with pids.of_task(task, tools) as namespace, open(os.devnull) as nothing:
-            ends = (nothing.fileno(), writer, writer)
-            running = start(tools.launcher, Program(argv=argv), (*ends, *namespace))
+        with pids.of_task(task, tools) as namespace, open(os.devnull) as devnull:
+            stdio = (devnull.fileno(), writer, writer)
+            running = start(tools.launcher, Program(argv=argv), (*stdio, *namespace))
     except OSError:
         os.close(reader)
         raise
@@ -47,42 +47,46 @@ def spawn(task: KnownTask, tools: Tools, test: tuple[str, ...]) -> Probe:
 
 
 async def result(probe: Probe, clock: Clock, timeout_s: float) -> str | None:
-    """None for a test that succeeds in time, else its output. Its process group is killed
-    afterwards, and when the call is cancelled."""
+    """Wait for a health check. Return None if it passes in time, and its output otherwise.
+
+    Its process group is always killed afterward, even if the call is canceled.
+    """
     loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
+    exited = asyncio.Event()
     output = bytearray()
     loop.add_reader(probe.output, _read, loop, probe.output, output)
-    loop.add_reader(probe.running.pidfd, ended.set)
+    loop.add_reader(probe.running.pidfd, exited.set)
     try:
-        await clock.within(timeout_s, ended.wait())
+        await clock.within(timeout_s, exited.wait())
     except TimeoutError:
         text = _text(output)
-        return f"no answer within {timeout_s:g} s" + (f": {text}" if text else "")
+        return f"timed out after {timeout_s:g} s" + (f": {text}" if text else "")
     finally:
         loop.remove_reader(probe.running.pidfd)
         loop.remove_reader(probe.output)
         _read(loop, probe.output, output)
         os.close(probe.output)
         _kill(probe)
-        if ended.is_set():
+        if exited.is_set():
             code = probe.running.reap()
         else:
             probe.running.reap_later(loop)
     if code == 0:
         return None
-    return _text(output) or ("it was killed by a signal" if code < 0 else f"exit code {code}")
+    return _text(output) or ("killed by a signal" if code < 0 else f"exit code {code}")
 
 
 def _read(loop: asyncio.AbstractEventLoop, fd: int, output: bytearray) -> None:
-    """Keep the newest output. One read at a time, so that endless output doesn't block the loop."""
+    """Read one chunk and keep the tail. A single read keeps endless output from blocking the
+    loop.
+    """
     try:
-        part = os.read(fd, READ_BYTES)
+        chunk = os.read(fd, READ_BYTES)
     except BlockingIOError:
         return
-    if not part:
+    if not chunk:
         loop.remove_reader(fd)
-    output.extend(part)
+    output.extend(chunk)
     del output[:-OUTPUT_LIMIT_BYTES]
 
 
@@ -91,7 +95,7 @@ def _text(output: bytearray) -> str:
 
 
 def abandon(spawning: asyncio.Task[Probe]) -> None:
-    """End a test whose caller was cancelled while it started."""
+    """Kill a health check whose caller was canceled while it was starting."""
     if spawning.cancelled() or spawning.exception() is not None:
         return
     probe = spawning.result()
@@ -101,6 +105,6 @@ def abandon(spawning: asyncio.Task[Probe]) -> None:
 
 
 def _kill(probe: Probe) -> None:
-    # Its pid, which is its group's as well, can't be reused before it is reaped.
+    # The PID, which is also the process group ID, cannot be reused until the process is reaped.
     with contextlib.suppress(PermissionError):
         os.killpg(probe.running.pid, signal.SIGKILL)

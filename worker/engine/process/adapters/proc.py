@@ -1,7 +1,8 @@
-"""Processes by identity, so that a signal never reaches a process that has reused a pid.
+"""Process handling that never signals an unrelated process after PID reuse.
 
-A pidfd is opened first and the process is checked afterwards. So the process that was checked is
-the one that gets the signal."""
+A pidfd is opened first and the process's identity is verified afterward, so the process that was
+verified is the one that receives the signal.
+"""
 
 from __future__ import annotations
 
@@ -23,19 +24,19 @@ log = logging.getLogger(__name__)
 
 
 PROC = Path("/proc")
-# How long each round of killing waits for the processes to end.
+# How long each kill round waits for the processes to exit.
 KILL_ROUND_S = 1.0
-# For processes that fork faster than they are killed.
+# Multiple rounds are needed for processes that fork faster than they are killed.
 KILL_ROUNDS = 20
 
 
 def read_boot_id() -> str:
-    """The kernel's random id of this boot."""
+    """Return the kernel's random ID for the current boot."""
     return (PROC / "sys/kernel/random/boot_id").read_text().strip()
 
 
 def read_stat(pid: int) -> Stat | None:
-    """A process's /proc/PID/stat; None if it has ended."""
+    """Return a process's parsed /proc/PID/stat, or None if it has exited."""
     try:
         fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
     except (FileNotFoundError, ProcessLookupError):
@@ -49,32 +50,37 @@ def read_stat(pid: int) -> Stat | None:
 
 
 def all_stats() -> list[Stat]:
-    """Every process of this pid namespace."""
+    """Return the stat of every process in this PID namespace."""
     pids = (int(name) for name in os.listdir("/proc") if name.isdecimal())
     return [stat for stat in map(read_stat, pids) if stat is not None]
 
 
 def find_main(script: str, outputs: Collection[str]) -> MainProcess | None:
-    """The process of a task whose own record of it can't be read; None if none runs. Its shim runs
-    this `script`. Without its shim, it is known by the files that it writes its output to."""
+    """Scan for a task's main process when its `main` file is unreadable. Return None if not found.
+
+    The process is identified as a child of the shim that runs `script`. If the shim is gone, it is
+    identified by writing to one of `outputs`.
+    """
     stats = sorted(all_stats(), key=lambda stat: stat.start_ticks)
     shims = {stat.pid for stat in stats if script.encode() in _words(stat.pid, "cmdline")}
     for stat in stats:
-        is_below = stat.parent in shims
-        is_alone = not shims and stat.pid == stat.session
-        if stat.is_alive and (is_below or (is_alone and _writes_to(stat.pid, outputs))):
+        is_shim_child = stat.parent in shims
+        is_orphan_leader = not shims and stat.pid == stat.session
+        if stat.is_alive and (
+            is_shim_child or (is_orphan_leader and _writes_to(stat.pid, outputs))
+        ):
             return MainProcess(
                 boot_id=read_boot_id(),
                 pid=stat.pid,
-                shim_pid=stat.parent if is_below else 0,
+                shim_pid=stat.parent if is_shim_child else 0,
                 start_ticks=stat.start_ticks,
             )
     return None
 
 
 def arguments(pid: int) -> tuple[str, ...]:
-    """A process's command line; empty if it has ended."""
-    return tuple(word.decode(errors="replace") for word in _words(pid, "cmdline")[:-1])
+    """Return a process's command line, or () if it has exited."""
+    return tuple(argument.decode(errors="replace") for argument in _words(pid, "cmdline")[:-1])
 
 
 def _writes_to(pid: int, outputs: Collection[str]) -> bool:
@@ -92,18 +98,18 @@ def _words(pid: int, name: str) -> list[bytes]:
 
 
 def started_ns(main: MainProcess) -> int:
-    """The wall time at which a process of this boot started."""
+    """Return the wall time at which a process of the current boot started."""
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - main.start_ticks / os.sysconf("SC_CLK_TCK")
     return time.time_ns() - int(age_s * 1e9)
 
 
 def open_main(main: MainProcess) -> int | None:
-    """A pidfd of a task's own process; None if it has ended."""
+    """Open a pidfd for a task's main process. Return None if it has exited."""
     return _open_if(main.pid, lambda stat: stat.start_ticks == main.start_ticks)
 
 
 def has_ended(main: MainProcess) -> bool:
-    """Whether a task's own process has ended."""
+    """Return whether a task's main process has exited."""
     fd = open_main(main)
     if fd is not None:
         os.close(fd)
@@ -111,8 +117,10 @@ def has_ended(main: MainProcess) -> bool:
 
 
 def open_shim(main: MainProcess) -> int | None:
-    """A pidfd of a task's shim; None if it has ended. A process that reused its pid started after
-    the task."""
+    """Open a pidfd for a task's shim. Return None if it has exited.
+
+    PID reuse is detected by start time: a real shim started no later than its task.
+    """
     return _open_if(main.shim_pid, lambda stat: stat.start_ticks <= main.start_ticks)
 
 
@@ -128,7 +136,7 @@ def _open_if(pid: int, is_it: Callable[[Stat], bool]) -> int | None:
 
 
 def send_signal(pidfd: int, number: int) -> bool:
-    """Signal a process; False if it has ended."""
+    """Send a signal to a process. Return False if it has exited."""
     try:
         signal.pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
@@ -137,7 +145,7 @@ def send_signal(pidfd: int, number: int) -> bool:
 
 
 def signal_main(main: MainProcess, number: int) -> bool:
-    """Signal a task's own process; False if it has ended."""
+    """Send a signal to a task's main process. Return False if it has exited."""
     fd = open_main(main)
     if fd is None:
         return False
@@ -148,7 +156,7 @@ def signal_main(main: MainProcess, number: int) -> bool:
 
 
 def kill_silent_shim(main: MainProcess) -> None:
-    """Kill a shim that doesn't record its task's end, since it was suspended or its disk hangs."""
+    """Kill a shim that has not recorded its task's exit because it is suspended or stuck on I/O."""
     fd = open_main(main)
     if fd is None:
         fd = open_shim(main)
@@ -159,22 +167,25 @@ def kill_silent_shim(main: MainProcess) -> None:
 
 
 def kill_sessions(mains: Iterable[MainProcess]) -> None:
-    """Kill every process in these tasks' sessions, and wait for their end. Raises TimeoutError."""
-    wanted = {main.pid: main for main in mains}
+    """Kill all processes in the tasks' sessions and wait for them to exit. Raises TimeoutError."""
+    sessions = {main.pid: main for main in mains}
 
     def open_members() -> list[int]:
-        # A member that has just ended may have started another one, so look again.
-        while left := _members(wanted):
-            if opened := [fd for stat in left if (fd := _open_member(stat)) is not None]:
-                return opened
+        # A member that just exited may have forked another, so scan again.
+        while remaining := _members(sessions):
+            if pidfds := [fd for stat in remaining if (fd := _open_member(stat)) is not None]:
+                return pidfds
         return []
 
-    kill_until_gone(open_members, f"sessions {sorted(wanted)}")
+    kill_until_gone(open_members, f"sessions {sorted(sessions)}")
 
 
 def kill_until_gone(open_all: Callable[[], list[int]], what: str) -> None:
-    """Kill the processes whose pidfds `open_all` returns, until it returns none. Raises
-    TimeoutError for processes that hang in the kernel or fork too fast."""
+    """Kill the processes returned as pidfds by `open_all`, repeating until it returns none.
+
+    Raises:
+        TimeoutError: Processes are stuck in the kernel or fork too fast.
+    """
     for _ in range(KILL_ROUNDS):
         pidfds = open_all()
         if not pidfds:
@@ -186,17 +197,17 @@ def kill_until_gone(open_all: Callable[[], list[int]], what: str) -> None:
         finally:
             for fd in pidfds:
                 os.close(fd)
-    raise TimeoutError(f"processes in {what} do not end")
+    raise TimeoutError(f"timed out waiting for processes in {what} to exit")
 
 
 def _members(wanted: dict[int, MainProcess]) -> list[Stat]:
     stats = all_stats()
-    # A session's pid stays taken while the session has members. If a younger process has the pid,
-    # the session is gone, and the process belongs to another one.
+    # A session ID cannot be reused as a PID while the session has members. If a newer process has
+    # that PID, the session is gone and the process is unrelated.
     for stat in stats:
         if stat.pid in wanted and stat.start_ticks != wanted[stat.pid].start_ticks:
             wanted = {pid: main for pid, main in wanted.items() if pid != stat.pid}
-    # A main process that doesn't lead its session yet is in its shim's.
+    # A main process that has not called setsid yet is still in its shim's session.
     return [s for s in stats if s.is_alive and (s.session in wanted or s.pid in wanted)]
 
 
@@ -205,35 +216,35 @@ def _open_member(of: Stat) -> int | None:
 
 
 def wait_for_all(pidfds: Iterable[int], within_s: float) -> None:
-    """Wait, in a thread, until all of these processes have ended or the time is over."""
+    """Block until all the processes have exited or the timeout expires."""
     poller = select.poll()
-    left = set(pidfds)
-    for fd in left:
+    remaining = set(pidfds)
+    for fd in remaining:
         poller.register(fd, select.POLLIN)
-    while left and (ready := poller.poll(within_s * 1000)):
+    while remaining and (ready := poller.poll(within_s * 1000)):
         for fd, _ in ready:
             poller.unregister(fd)
-            left.discard(fd)
+            remaining.discard(fd)
 
 
 def reap_shim(main: MainProcess) -> None:
-    """Reap a task's shim; see `reap`. Another child may have its pid by now."""
+    """Reap a task's shim, unless another child process has reused its PID."""
     stat = read_stat(main.shim_pid)
     if stat is not None and stat.start_ticks <= main.start_ticks:
         reap(main.shim_pid)
 
 
 def reap(pid: int) -> None:
-    """Reap a process if it has ended, and is a child of this one."""
+    """Reap a process if it has exited and is a child of this process."""
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
 
 
-# Kills the remaining processes of ended tasks, many tasks at a time.
+# Kills the remaining processes of exited tasks in batches.
 #
-# Reading /proc takes milliseconds, so tasks that end during one sweep share the next one.
+# Scanning /proc takes milliseconds, so tasks that exit during one sweep share the next.
 class Sweeper:
-    """`in_thread` runs a blocking function in a thread."""
+    """Kills leftover task processes in batches. `in_thread` runs a blocking function."""
 
     def __init__(self, env: Env, in_thread: Callable[..., Awaitable[None]]) -> None:
         self._env = env
@@ -242,7 +253,7 @@ class Sweeper:
         self._is_busy = False
 
     async def sweep(self, main: MainProcess) -> None:
-        """Kill every process in a task's session, and wait for their end."""
+        """Kill all processes in a task's session and wait for them to exit."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append((main, done))
         if not self._is_busy:

@@ -1,9 +1,10 @@
-"""Starts the programs of tasks, with nothing of the agent's own: no environment, folder, keys or
-restrictions.
+"""Starts task processes without the agent's environment, directory, keyring or restrictions.
 
-What systemd denies the agent, its children could never do again. So where the agent is restricted,
-another program, `skep.worker.launcher`, starts those of tasks. It gets a `Program` and its open
-files from a socket, and answers with the process and, at its end, with the exit code."""
+Child processes inherit the restrictions that systemd places on the agent, and cannot drop them.
+When the agent is restricted, tasks are therefore started by a separate process,
+`skep.worker.launcher`. It receives a `Program` and its file descriptors over a socket, responds
+with the new process, and later sends the exit code.
+"""
 
 from __future__ import annotations
 
@@ -23,15 +24,15 @@ from skep.api import codec
 from skep.domain.base import Struct, encode
 from skep.errors import Rejected
 
-# The C library doesn't have this call. Its numbers are in the kernel's asm/unistd.h.
+# libc has no wrapper for keyctl. The system call numbers are from the kernel's asm/unistd.h.
 _KEYCTL = {"x86_64": 250, "aarch64": 219}.get(os.uname().machine)
 _JOIN_SESSION_KEYRING = 1
 _CLONE_NEWPID = 0x20000000
 
-# It answers within milliseconds. After a crash, systemd starts it again within seconds.
+# The launcher responds within milliseconds. If it crashes, systemd restarts it within seconds.
 _ANSWER_S = 20.0
 _FILES = 4
-# More than the kernel accepts as a program's arguments.
+# Larger than the kernel's limit on the size of process arguments.
 _REQUEST_LIMIT_BYTES = 8 << 20
 _LENGTH, _STARTED, _EXIT = struct.Struct("!I"), struct.Struct("!II"), struct.Struct("!i")
 
@@ -39,36 +40,41 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Program(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A program and how it starts: as the leader of a session, and as the first process of a new
-    pid namespace. A negative umask is the usual one. A launcher of an earlier release must refuse
-    what it doesn't know, since a program could do harm without it."""
+    """A request to start a process.
+
+    Unknown fields are forbidden. A launcher from an earlier release must reject options that it
+    does not understand, because ignoring them could be unsafe.
+    """
 
     argv: tuple[str, ...]
     umask: int = -1
+    """The process's umask, or negative to inherit it."""
     leads_session: bool = True
+    """Whether to start a new session."""
     begins_pids: bool = False
+    """Whether to run as the first process of a new PID namespace."""
 
 
 class Running(NamedTuple):
-    """A started program. No other process gets its id before `reap`."""
+    """A started process. Its PID cannot be reused until `reap` is called."""
 
     pid: int
     pidfd: int
     launcher: socket.socket | None = None
 
     def reap(self) -> int:
-        """Wait for its end. Returns the exit code, or the negative number of a signal."""
+        """Wait for the process to exit. Return its exit code, or the negated signal number."""
         os.close(self.pidfd)
         if self.launcher is None:
             return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         with self.launcher:
             self.launcher.settimeout(None)
-            answer = self.launcher.recv(_EXIT.size)
-        # There is no answer if the process that was to give it was killed.
-        return _EXIT.unpack(answer)[0] if answer else -signal.SIGKILL
+            response = self.launcher.recv(_EXIT.size)
+        # There is no response if the launcher process that was waiting for it was killed.
+        return _EXIT.unpack(response)[0] if response else -signal.SIGKILL
 
     def reap_later(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Have the loop reap it at its end."""
+        """Reap the process from the event loop when it exits."""
 
         def reap() -> None:
             loop.remove_reader(self.pidfd)
@@ -77,15 +83,20 @@ class Running(NamedTuple):
         loop.add_reader(self.pidfd, reap)
 
     def release(self) -> None:
-        """Leave it to others to wait for its end."""
+        """Close the handles without waiting for the process to exit."""
         os.close(self.pidfd)
         if self.launcher is not None:
             self.launcher.close()
 
 
 def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
-    """Start a program, by the launcher at this socket if it isn't "". `files` are its stdin, stdout
-    and stderr, and perhaps a pid namespace for it. Blocks. Raises OSError."""
+    """Start a process. This call blocks, and raises OSError on failure.
+
+    Args:
+        launcher: Socket of the launcher, or "" to start the process directly.
+        program: The command and its options.
+        files: Descriptors for stdin, stdout, stderr and, optionally, a PID namespace to join.
+    """
     if not launcher:
         pid = begin(program, files)
         return Running(pid, os.pidfd_open(pid))
@@ -97,57 +108,63 @@ def start(launcher: str, program: Program, files: Sequence[int]) -> Running:
         socket.send_fds(connection, [_LENGTH.pack(len(message))], files)
         connection.sendall(message)
         flags = socket.MSG_CMSG_CLOEXEC
-        answer, pidfds, _, _ = socket.recv_fds(connection, _STARTED.size, 1, flags)
-        number, pid = _STARTED.unpack(answer)
+        response, pidfds, _, _ = socket.recv_fds(connection, _STARTED.size, 1, flags)
+        error_number, pid = _STARTED.unpack(response)
     except (OSError, struct.error) as error:
         connection.close()
-        raise OSError(errno.EIO, f"skep-launcher doesn't answer at {launcher}: {error}") from None
-    if number:
+        raise OSError(errno.EIO, f"no response from skep-launcher at {launcher}: {error}") from None
+    if error_number:
         connection.close()
-        raise OSError(number, os.strerror(number))
+        raise OSError(error_number, os.strerror(error_number))
     return Running(pid, pidfds[0], connection)
 
 
 def receive(connection: socket.socket) -> tuple[Program, list[int]]:
-    """A request of `start`. Raises EOFError, and Rejected for a malformed one."""
+    """Receive a request sent by `start`.
+
+    Raises:
+        EOFError: The connection was closed.
+        Rejected: The request is malformed.
+    """
     flags = socket.MSG_CMSG_CLOEXEC
     length, files, _, _ = socket.recv_fds(connection, _LENGTH.size, _FILES, flags)
     if not length:
         raise EOFError
     if len(length) < _LENGTH.size or (size := _LENGTH.unpack(length)[0]) > _REQUEST_LIMIT_BYTES:
-        raise Rejected("the request has an invalid length")
+        raise Rejected("invalid request length")
     with connection.makefile("rb") as stream:
         program = codec.decode(Program, stream.read(size))
     if len(files) < _FILES - 1:
         raise Rejected("stdin, stdout and stderr are required")
     if not program.argv or any("\0" in argument for argument in program.argv):
-        raise Rejected("argv: a program is required, and no argument may contain a NUL")
+        raise Rejected("argv: must not be empty or contain NUL bytes")
     if not -1 <= program.umask <= 0o7777:
         raise Rejected(f"umask: {program.umask} is out of range")
     return program, files
 
 
 def send_started(connection: socket.socket, pid: int, pidfd: int) -> None:
-    """Have `start` return this process."""
+    """Respond to `start` with the started process."""
     socket.send_fds(connection, [_STARTED.pack(0, pid)], [pidfd])
 
 
 def send_error(connection: socket.socket, number: int) -> None:
-    """Have `start` raise an OSError with this number."""
+    """Respond to `start` with an errno, which it raises as OSError."""
     connection.sendall(_STARTED.pack(number, 0))
 
 
 def send_exit(connection: socket.socket, code: int) -> None:
-    """Have `Running.reap` return this exit."""
+    """Send the exit code that `RunningProcess.reap` returns."""
     connection.sendall(_EXIT.pack(code))
 
 
 def begin(program: Program, files: Sequence[int]) -> int:
-    """Start a program as a child of this process, and return its id. See `start`.
+    """Start a child process and return its PID. The arguments are as for `start`.
 
-    systemd gives each service a session keyring, which all tasks would inherit, whatever their
-    users are. So this thread gets a new one, for the program. Where the kernel refuses that, as in
-    some containers, it refuses keys to tasks, too."""
+    systemd gives each service a session keyring, which all tasks would inherit regardless of their
+    user. This thread therefore joins a new keyring first. If the kernel denies that, as in some
+    containers, it also denies keyring access to tasks.
+    """
     stdin, stdout, stderr, *pids = files
     if _KEYCTL is not None:
         _libc.syscall(_KEYCTL, _JOIN_SESSION_KEYRING, None)
@@ -162,19 +179,22 @@ def begin(program: Program, files: Sequence[int]) -> int:
             start_new_session=program.leads_session,
             umask=program.umask,
         )
-    # Others watch and reap it, and not Popen.
+    # The process is reaped elsewhere, so keep Popen from waiting for it.
     process.returncode = 0
     return process.pid
 
 
 @contextlib.contextmanager
 def _pids(others: Sequence[int], *, begins: bool) -> Iterator[None]:
-    """Start processes in another pid namespace. The kernel gives it only to a thread's next
-    children, so the thread changes it for that moment."""
+    """Make processes started inside the context join or create another PID namespace.
+
+    The kernel applies the namespace only to the thread's future children, so it is switched
+    temporarily.
+    """
     if not others and not begins:
         yield
         return
-    own = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
+    original_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     try:
         if begins:
             _check(_libc.unshare(_CLONE_NEWPID))
@@ -182,8 +202,8 @@ def _pids(others: Sequence[int], *, begins: bool) -> Iterator[None]:
             _check(_libc.setns(others[0], _CLONE_NEWPID))
         yield
     finally:
-        _check(_libc.setns(own, _CLONE_NEWPID))
-        os.close(own)
+        _check(_libc.setns(original_fd, _CLONE_NEWPID))
+        os.close(original_fd)
 
 
 def _check(result: int) -> None:

@@ -1,4 +1,4 @@
-"""Starts shims, and determines the exit of a task whose shim has ended."""
+"""Starts shims, and determines a task's exit status after its shim exits."""
 
 from __future__ import annotations
 
@@ -37,15 +37,19 @@ UMASK = 0o022
 
 @dataclass(frozen=True)
 class Launched:
-    """A started shim. `output` is a pipe on which it sends a line when the task has started, and
-    another one with the exit code. Its reader closes it."""
+    """A started shim."""
 
     pid: int
     output: int
+    """Pipe on which the shim writes one line when the task starts, and another with the exit code.
+    The reader must close it.
+    """
 
 
 def take_lock(folder: Path, name: str = LOCK_FILE) -> int | None:
-    """The task's lock; None while a shim has it, or a process that is starting one."""
+    """Acquire a task's lock and return its descriptor, or None if a shim or its starter holds
+    it.
+    """
     fd = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -56,7 +60,7 @@ def take_lock(folder: Path, name: str = LOCK_FILE) -> int | None:
 
 
 def is_locked(folder: Path, name: str = LOCK_FILE) -> bool:
-    """Whether a shim of this task is running, as far as its lock says."""
+    """Return whether a task's lock is held, which indicates that its shim is running."""
     try:
         fd = take_lock(folder, name)
     except OSError as error:
@@ -69,10 +73,10 @@ def is_locked(folder: Path, name: str = LOCK_FILE) -> bool:
 
 
 def launch(folder: Path, record: TaskRecord, boot_id: str, tools: Tools) -> Launched | None:
-    """Start a task's shim; None if the task was started before. Raises OSError.
+    """Start a task's shim. Return None if the task was already started. Raises OSError.
 
-    The shim inherits the lock as an open file, so that one of them has it at any moment. While this
-    process has the lock, an incomplete `main` file means that no command was ever run.
+    The shim inherits the lock's file descriptor, so the lock is held continuously. While this
+    process holds the lock, an incomplete `main` file means that the command was never run.
     """
     lock = take_lock(folder)
     if lock is None:
@@ -80,7 +84,7 @@ def launch(folder: Path, record: TaskRecord, boot_id: str, tools: Tools) -> Laun
     try:
         if files.read_main(folder) is not None:
             return None
-        # Remove the exit of an earlier shim that ended before it ran the command.
+        # Remove any exit file from an earlier shim that exited before running the command.
         (folder / EXIT_FILE).unlink(missing_ok=True)
         files.write_script(folder, record, tools)
         reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -110,47 +114,50 @@ def _spawn(
         running = programs.start(tools.launcher, program, (*ends, log))
     finally:
         os.close(log)
-    # It is watched by its pid, as an adopted one is.
+    # The shim is watched by PID, the same way as an adopted shim.
     running.release()
     return running.pid
 
 
 async def announced(launched: Launched, clock: Clock, deadline_s: float) -> None:
-    """Wait until a shim has announced itself or has ended. The files in its folder say which."""
+    """Wait until a shim reports the start or exits. The task's files show which happened."""
     loop = asyncio.get_running_loop()
-    announced = asyncio.Event()
-    loop.add_reader(launched.output, announced.set)
+    readable = asyncio.Event()
+    loop.add_reader(launched.output, readable.set)
     try:
         with contextlib.suppress(TimeoutError):
-            await clock.within(deadline_s, announced.wait())
+            await clock.within(deadline_s, readable.wait())
     finally:
         loop.remove_reader(launched.output)
 
 
 def settle(folder: Path, main: MainProcess, boot_id: str, own_exit: int | None) -> ExitRecord:
-    """The exit of a task whose shim has ended.
+    """Return the exit status of a task after its shim has exited.
 
-    `own_exit` is the code that the shim has sent to this process. It counts for a shim that could
-    not write its file on a full disk."""
-    found = files.read_exit(folder)
-    if found is not None:
-        return found
+    `reported_code` is the exit code that the shim sent over its pipe. It is used if the shim could
+    not write its exit file because the disk was full.
+    """
+    exit_record = files.read_exit(folder)
+    if exit_record is not None:
+        return exit_record
     if main.boot_id != boot_id:
         return _exit_now(EXIT_KILLED, "the node was restarted while the task was running")
     if own_exit is not None:
         return _exit_now(own_exit, "")
-    why = f"its shim (pid {main.shim_pid}) was killed, so the rest of the task was killed too"
-    return _exit_now(EXIT_KILLED, why)
+    reason = f"the task was killed because its shim (pid {main.shim_pid}) was killed"
+    return _exit_now(EXIT_KILLED, reason)
 
 
 def keep(folder: Path, record: TaskRecord, found: ExitRecord, *, is_oom: bool) -> ExitRecord:
-    """Add the reason to an exit, and make it durable if the disk allows: no reported exit may be
-    lost by a power failure."""
-    words = ""
+    """Add a reason to an exit status and persist it, if the disk allows.
+
+    A reported exit must not be lost in a power failure.
+    """
+    last_error = ""
     if found.exit_code == EXIT_NOT_SET_UP:
-        words = files.last_line(folder / SHIM_LOG_FILE)
-    words = words or files.last_line(folder / STDERR_FILE)
-    reason = explain_exit(found, words, is_oom=is_oom, memory_bytes=record.limits.memory_bytes)
+        last_error = files.last_line(folder / SHIM_LOG_FILE)
+    last_error = last_error or files.last_line(folder / STDERR_FILE)
+    reason = explain_exit(found, last_error, is_oom=is_oom, memory_bytes=record.limits.memory_bytes)
     explained = ExitRecord(exit_code=found.exit_code, ended_ns=found.ended_ns, reason=reason)
     try:
         if reason == describe_exit(found.exit_code) and (folder / EXIT_FILE).exists():
@@ -158,7 +165,9 @@ def keep(folder: Path, record: TaskRecord, found: ExitRecord, *, is_oom: bool) -
         else:
             files.write_exit(folder, explained)
     except OSError as error:
-        log.warning("task=%s exit=%s not written: %s", folder.name, found.exit_code, error)
+        log.warning(
+            "task=%s exit=%s failed to write exit status: %s", folder.name, found.exit_code, error
+        )
     return explained
 
 

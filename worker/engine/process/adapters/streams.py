@@ -1,4 +1,4 @@
-"""The streams of a program that someone uses from elsewhere: pipes, or a terminal."""
+"""Standard streams for a remotely attached command: pipes or a terminal."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from skep.domain.messages.logs import LogStream
 
 
 class Streams:
-    """This process's ends. `theirs` are the program's stdin, stdout and stderr, to be closed when
-    it has started."""
+    """The parent's ends of a command's standard streams.
+
+    `child_fds` holds the command's stdin, stdout and stderr. Close them once it has started.
+    """
 
     def __init__(self) -> None:
         self.outputs: dict[LogStream, asyncio.StreamReader] = {}
@@ -25,50 +27,50 @@ class Streams:
         self._transports: list[asyncio.BaseTransport] = []
 
     async def open(self, spec: ExecSpec) -> None:
-        """Open what a program needs. Raises OSError."""
+        """Open the pipes or terminal for a command. Raises OSError on failure."""
         if spec.is_tty:
-            ours, theirs = os.openpty()
-            self.theirs = (theirs, theirs, theirs)
-            self._terminal = ours
+            parent_fd, child_fd = os.openpty()
+            self.theirs = (child_fd, child_fd, child_fd)
+            self._terminal = parent_fd
             if spec.size is not None:
                 self.resize(spec.size)
-            await self._read(LogStream.STDOUT, ours)
-            await self._write(os.dup(ours))
+            await self._read(LogStream.STDOUT, parent_fd)
+            await self._write(os.dup(parent_fd))
             return
-        (stdin, ours), out, err = os.pipe(), os.pipe(), os.pipe()
+        (stdin, parent_fd), out, err = os.pipe(), os.pipe(), os.pipe()
         self.theirs = (stdin, out[1], err[1])
         await self._read(LogStream.STDOUT, out[0])
         await self._read(LogStream.STDERR, err[0])
         if spec.has_input:
-            await self._write(ours)
+            await self._write(parent_fd)
         else:
-            os.close(ours)
+            os.close(parent_fd)
 
     @property
     def is_terminal(self) -> bool:
-        """Whether they are a terminal."""
+        """Whether the streams are connected to a terminal."""
         return self._terminal is not None
 
     def close_theirs(self) -> None:
-        """Close the program's ends."""
+        """Close the child's ends of the streams."""
         for fd in {*self.theirs} - {-1}:
             os.close(fd)
         self.theirs = (-1, -1, -1)
 
     def resize(self, size: TerminalSize) -> None:
-        """Tell the terminal its size."""
+        """Set the terminal's size."""
         limit = (1 << 16) - 1
-        rows, columns = (max(0, min(each, limit)) for each in (size.rows, size.columns))
+        rows, columns = (max(0, min(dimension, limit)) for dimension in (size.rows, size.columns))
         if self._terminal is not None:
             with contextlib.suppress(OSError):
                 packed = struct.pack("HHHH", rows, columns, 0, 0)
                 fcntl.ioctl(self._terminal, termios.TIOCSWINSZ, packed)
 
     def close(self) -> None:
-        """Close this process's ends."""
+        """Close the parent's ends of the streams."""
         self._terminal = None
         for transport in self._transports:
-            # Others would wait until the program has read what is left.
+            # close() would wait for the command to read the remaining input.
             if isinstance(transport, asyncio.WriteTransport) and not transport.is_closing():
                 transport.abort()
             else:

@@ -1,4 +1,4 @@
-"""One task in the process engine's memory."""
+"""In-memory state of the process engine's tasks."""
 
 from __future__ import annotations
 
@@ -17,10 +17,7 @@ from skep.worker.engine.protocol import ExistingTask, Exit, Started
 
 @dataclass(eq=False, slots=True)
 class KnownTask:
-    """`change` is held while the task is started, stopped or removed. `shim_fd` is a pidfd, and
-    `shim_output` the shim's pipe if this process has started it; see `shim.Launched`.
-    `stopping` runs the one `stop` that all callers wait for. `problem` is why it can't go on, if
-    its record can't be read. `is_searched`: see `openfiles.look`."""
+    """In-memory state of a process task."""
 
     record: TaskRecord
     folder: Path
@@ -29,12 +26,18 @@ class KnownTask:
     exit: Exit | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     change: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while the task is being started, stopped or removed."""
     shim_fd: int | None = None
+    """A pidfd for the shim."""
     shim_output: int | None = None
+    """The shim's pipe, if this process started the shim. See `shim.LaunchedShim`."""
     stop: TaskStop | None = None
     stopping: asyncio.Task[None] | None = None
+    """The background task that runs `stop`, which all callers wait for."""
     problem: str = ""
+    """Why the task cannot keep running, if its record is unreadable."""
     is_searched: bool = False
+    """Whether `openfiles.scan_once` has run for this task."""
 
     def unwatch(self) -> None:
         """Stop watching the shim."""
@@ -44,21 +47,21 @@ class KnownTask:
             self.shim_fd = None
 
     def close_output(self) -> int | None:
-        """Close the shim's pipe. Returns the exit code that the shim has sent, if any."""
+        """Close the shim's pipe and return the exit code that the shim sent, if any."""
         output, self.shim_output = self.shim_output, None
         if output is None:
             return None
         try:
-            words = os.read(output, PIPE_BUF).split()
+            fields = os.read(output, PIPE_BUF).split()
         except BlockingIOError:
-            # It was killed, and something else has the other end.
+            # The shim was killed, and another process holds the write end.
             return None
         finally:
             os.close(output)
-        return int(words[-1]) if words else None
+        return int(fields[-1]) if fields else None
 
     def describe(self) -> ExistingTask:
-        """The task's state, as its engine reports it."""
+        """Return the task's state as reported to the agent."""
         return ExistingTask(
             task_id=self.record.task_id,
             engine=PROCESS,
@@ -70,10 +73,10 @@ class KnownTask:
 
     @property
     def place(self) -> Place:
-        """Where its output is kept."""
+        """The location and retention policy of the task's logs."""
         return Place(self.folder, self.record.log)
 
     @property
     def is_running(self) -> bool:
-        """Whether it was started and is not known to have ended."""
+        """Whether the task was started and is not known to have exited."""
         return self.started is not None and self.exit is None

@@ -1,7 +1,9 @@
-"""The users of stacks, whose processes have a user id of their own on all nodes.
+"""Per-stack users: each stack's processes have a dedicated UID that is the same on all nodes.
 
-No machine knows these users. Each task sees them in its own /etc/passwd and /etc/group, by the name
-of the user whose place they take: programs such as PostgreSQL look up who they are."""
+These users do not exist on any host. Each task sees its user in a private /etc/passwd and
+/etc/group, under the name of the user that it replaces, because applications such as PostgreSQL
+look up their own user.
+"""
 
 from __future__ import annotations
 
@@ -18,49 +20,60 @@ from skep.worker.engine.process.core.records import UserIds
 
 
 def user_of(asked: str, default: str, uid: int) -> UserIds | None:
-    """The user of a task whose service asks for this one, "" for the `default`, and whose stack has
-    this user id, or 0. None if it is the agent's own. Raises Rejected.
+    """Return the user for a task, or None to run as the agent's user.
 
-    The stack's user takes the place of the default one and of uid 65534, which all stacks would
-    have in common."""
-    found = host.resolve_user(asked or default)
-    if found is None or not uid or (asked and asked not in COMMON_USERS) or not is_mapped(uid):
-        return found
-    return UserIds(uid=uid, gid=uid, name=pwd.getpwuid(found.uid).pw_name)
+    The stack's user replaces the default user and UID 65534, which all stacks would otherwise
+    share.
+
+    Args:
+        requested: The user specified by the service, or "" for the default.
+        default: The node's default user.
+        uid: The stack's UID, or 0 if it has none.
+
+    Raises:
+        Rejected: The user does not exist or cannot be used on this node.
+    """
+    user = host.resolve_user(asked or default)
+    if user is None or not uid or (asked and asked not in COMMON_USERS) or not is_mapped(uid):
+        return user
+    return UserIds(uid=uid, gid=uid, name=pwd.getpwuid(user.uid).pw_name)
 
 
 def is_mapped(uid: int, uid_map: Path = Path("/proc/self/uid_map")) -> bool:
-    """Whether processes can have this user id: in some containers there are few."""
+    """Return whether a UID is mapped in this user namespace. Some containers map only a few."""
     ranges = [tuple(map(int, line.split())) for line in uid_map.read_text().splitlines()]
     return any(first <= uid < first + count for first, _, count in ranges)
 
 
 def names_of(user: UserIds, etc: Path = Path("/etc")) -> tuple[str, str]:
-    """The node's passwd and group, in which the stack's user has the place of that name."""
+    """Return the node's passwd and group files with the stack's user substituted by name."""
     entry = pwd.getpwnam(user.name)
-    own = f"{user.name}:x:{user.uid}:{user.gid}:{entry.pw_gecos}:{entry.pw_dir}:{entry.pw_shell}"
+    passwd_line = (
+        f"{user.name}:x:{user.uid}:{user.gid}:{entry.pw_gecos}:{entry.pw_dir}:{entry.pw_shell}"
+    )
     group = f"{user.name}:x:{user.gid}:"
-    return _with_line(etc / "passwd", own), _with_line(etc / "group", group)
+    return _with_line(etc / "passwd", passwd_line), _with_line(etc / "group", group)
 
 
 def _with_line(path: Path, line: str) -> str:
-    """A file's text with this line instead of the one that begins with the same name."""
+    """Return a file's text with `line` replacing the entry that has the same name."""
     name = line.partition(":")[0]
     lines = path.read_text(errors="surrogateescape").splitlines()
-    kept = [each for each in lines if each.partition(":")[0] != name]
-    return "\n".join([*kept, line, ""])
+    other_lines = [entry for entry in lines if entry.partition(":")[0] != name]
+    return "\n".join([*other_lines, line, ""])
 
 
 def hand_over(folder: str, user: UserIds, is_former: Callable[[int], bool]) -> None:
-    """Give a volume's files to a stack's user, if the folder belongs to a former one. Other
-    users' files stay theirs. Raises OSError.
+    """Change the owner of a volume's files to a stack's user, if a former user owns the volume.
 
-    The folder itself comes last, so that an interrupted change is repeated. Tasks may put links in
-    place of files meanwhile, so each file is opened first, by no link, and then examined."""
+    Files of other users are not changed. The directory itself is changed last, so that an
+    interrupted run is repeated. Tasks may concurrently replace files with symbolic links, so each
+    file is opened without following links before it is examined. Raises OSError on failure.
+    """
     if not is_former(os.stat(folder).st_uid):
         return
     for entry in walk_beneath(folder):
-        # It may be gone by now.
+        # The file may have been deleted since it was listed.
         with contextlib.suppress(FileNotFoundError):
             _give(entry.name, user, is_former, entry.parent_fd)
     _give(folder, user, is_former, None)

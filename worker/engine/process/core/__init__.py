@@ -1,1 +1,1 @@
-"""The rules of the process engine: records, the shim's script, times of log lines."""
+"""Pure logic of the process engine: records, the shim script, and log timestamps."""

@@ -1,7 +1,8 @@
-"""Refuses specs that the process engine can't run.
+"""Validates specs for the process engine.
 
-`skep.domain.checks.service` refuses what no engine can run before the cluster accepts a spec. The
-adapters check this machine's users, folders and programs when a task is prepared."""
+`skep.domain.checks.service` rejects specs that no engine can run before the cluster accepts them.
+The adapters validate the host's users, directories and executables when a task is prepared.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ from skep.errors import Rejected
 
 
 def check_spec(spec: ServiceSpec) -> None:
-    """Raise Rejected, with the field, for a spec that the process engine can't run."""
+    """Raise Rejected, naming the invalid field, if the process engine cannot run the spec."""
     run = spec.task.run
     _check_command(run)
     _check_strings(run)
@@ -30,20 +31,20 @@ def _check_command(run: RunSpec) -> None:
     argv = run.command + run.args
     if not argv and run.image:
         raise Rejected(
-            f'engine "{PROCESS}" runs programs of the node itself: image "{run.image}" alone needs '
-            "a container engine; give `command`, or another `engine`",
+            f'engine "{PROCESS}" runs executables on the node and cannot run image "{run.image}"; '
+            "set `command`, or choose a container `engine`",
             field="spec.task.run.image",
         )
     if not argv or not argv[0]:
         raise Rejected(
-            f'engine "{PROCESS}" needs `command`: the program to run', field="spec.task.run.command"
+            f'engine "{PROCESS}" requires `command` to be set', field="spec.task.run.command"
         )
 
 
 def _check_strings(run: RunSpec) -> None:
     for name, _ in run.env:
         if not name or "=" in name:
-            _refuse("spec.task.run.env", f'"{name}" is no name of an environment variable')
+            _refuse("spec.task.run.env", f'invalid environment variable name "{name}"')
     strings = {
         "spec.task.run.command": run.command,
         "spec.task.run.args": run.args,
@@ -54,4 +55,4 @@ def _check_strings(run: RunSpec) -> None:
     }
     for field, texts in strings.items():
         if any("\0" in text for text in texts):
-            _refuse(field, "holds a zero byte, which no process can be given")
+            _refuse(field, "must not contain a NUL byte")

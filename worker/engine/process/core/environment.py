@@ -1,8 +1,8 @@
-"""The file `environment`, by which a process gets its environment once it is its task's user.
+"""The `environment` file, which sets a process's environment after it switches to the task's user.
 
-It is a shell script, read by the user's own shell: a shell starts in a millisecond, and all values
-are quoted. An environment with names that a shell refuses or changes ("a.b", UID ...) is set by
-Python, which takes ten times as long.
+The file is a shell script that is sourced as that user. A shell starts in a millisecond, and all
+values are quoted. If the environment has names that a shell rejects or modifies (such as "a.b" or
+UID), Python sets it instead, which takes ten times as long.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from skep.worker.engine.process.core.records import EXIT_NOT_SET_UP
 
 SHELL_PATH = "/bin/sh"
 SOURCE = "/proc/self/fd/3"
-"""The file as the user's shell sees it. Its folder is closed to the user."""
+"""The path by which the shell reads the file. The task's user cannot access its directory."""
 
 ENTER = (SHELL_PATH, "-c", f". {SOURCE}", "sh")
-"""Runs the words that follow with the environment of that file."""
+"""Command prefix that runs its arguments with the environment from `SOURCE`."""
 
 _SHELL_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-# Variables of dash and bash that are read-only, numbers, or set by the shell for each command.
+# Variables of dash and bash that are read-only, numeric, or reset by the shell for each command.
 _SHELL_OWN = frozenset(
     {
         *("BASHOPTS", "BASH_VERSINFO", "DIRSTACK", "EUID", "FUNCNAME", "GROUPS", "LINENO"),
@@ -29,7 +29,7 @@ _SHELL_OWN = frozenset(
     }
 )
 _ALL = "SKEP_ENVIRONMENT"
-# env(1) looks for the command in the new PATH, and says what is wrong with it.
+# env(1) searches the new PATH for the command and reports any error.
 _BY_PYTHON = f"""\
 import os, signal, sys
 environment = eval(os.environ["{_ALL}"])
@@ -40,13 +40,15 @@ os.execve(sys.argv[1], sys.argv[1:], environment)
 
 
 def environment_script(env: Pairs, working_dir: str, python: str, env_program: str) -> str:
-    """The file's text, for exactly this environment. The last two are the paths of Python and of
-    env(1)."""
+    """Return a script that sets exactly the given environment and execs its arguments.
+
+    `python` and `env_program` are the paths of Python and env(1).
+    """
     command = 'exec "$@"'
     if not all(_goes_through_shell(name) for name, _ in env):
         env = ((_ALL, ascii(dict(env))),)
-        words = (python, "-I", "-S", "-c", _BY_PYTHON, env_program, "--")
-        command = f'exec {" ".join(map(quote, words))} "$@"'
+        argv = (python, "-I", "-S", "-c", _BY_PYTHON, env_program, "--")
+        command = f'exec {" ".join(map(quote, argv))} "$@"'
     exports = "".join(f"export {name}={quote(value)}\n" for name, value in env)
     return f"""\
 exec 3<&-

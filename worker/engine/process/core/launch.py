@@ -1,24 +1,27 @@
-"""The shim: a dash script, written for one task, that runs it and records its exit.
+"""The shim: a per-task dash script that runs the task and records its exit status.
 
-dash is on every Debian, uses 0.4 MB of memory and starts within a millisecond. The script
-guarantees:
+dash is available on every Debian system, uses 0.4 MB of memory, and starts within a millisecond.
+The script guarantees the following:
 
-- A task has one shim at a time. The shim inherits the flocked `lock` as its standard input, and so
-holds it while it runs. - No command runs unrecorded. The task's process writes its identity before
-it becomes the command. - The exit code is recorded even if the task's whole process group is
-killed, since the command leads a session of its own (setsid). When the command has ended, the rest
-of its group is killed, as a container's processes are with its first. A stack's shim is the first
-process of a pid namespace, with which all others there end. - The command gets all
-signals. It runs in the foreground of a subshell, because background jobs of a shell ignore SIGINT
-and SIGQUIT.
+- A task has at most one shim at a time. The shim inherits the flocked `lock` file as its standard
+  input and holds it while it runs.
+- No command runs unrecorded. The task's process writes its identity before it execs the command.
+- The exit code is recorded even if the task's whole process group is killed, because the command
+  runs in a separate session (setsid). When the command exits, the rest of its group is killed, as
+  in a container. The shim of a stack's task is PID 1 of a PID namespace, so all other processes in
+  it exit with the shim.
+- The command receives all signals. It runs in the foreground of a subshell, because a shell's
+  background jobs ignore SIGINT and SIGQUIT.
 
-Nothing that the task's user chooses reaches a program that still runs as root. The environment is
-empty until then, and programs have full paths. The first program of the task's own user, a shell,
-enters the working folder, sets the environment and becomes the command. It reads both from the file
-`environment` (`worker/engine/process/core/environment.py`), which root opens for it.
+No user-controlled input reaches a process that is still running as root. Until privileges are
+dropped, the environment is empty and executables have absolute paths. The first process that runs
+as the task's user is a shell, which changes to the working directory, sets the environment, and
+execs the command. It reads both settings from the `environment` file
+(`worker/engine/process/core/environment.py`), which root opens for it.
 
-The exit file is one line in one write, so an incomplete one is recognized when it is read. It is
-synced before the shim ends."""
+The exit file is a single line written in one call, so readers can detect an incomplete file. It is
+synced before the shim exits.
+"""
 
 from __future__ import annotations
 
@@ -50,16 +53,12 @@ DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 NOBODY_UID = 65534
 PROC = "nosuid,nodev,noexec"
-# The end of a hook's output, which has the error, is shown to users.
+# The tail of a hook's output usually contains the error and is shown to users.
 HOOK_OUTPUT_BYTES = 2000
 
 
 class Tools(Struct, frozen=True, kw_only=True):
-    """The paths of the programs that a shim uses. `reset_signals` are the signals that the engine's
-    own process ignores, and that tasks must not ignore. With `has_pids`, the kernel lets tasks have
-    pid namespaces. `launcher` is the socket of the program that starts shims, or "" if the engine
-    does. `shared` is the directory that all nodes share, or "". `socket_filter` is the command that
-    runs its arguments without Unix sockets."""
+    """Paths of the executables that a shim uses, and related host settings."""
 
     setsid: str
     setpriv: str
@@ -72,49 +71,60 @@ class Tools(Struct, frozen=True, kw_only=True):
     tee: str = "/usr/bin/tee"
     tail: str = "/usr/bin/tail"
     reset_signals: tuple[str, ...] = ()
+    """Signals that the engine's process ignores, and that must be reset for tasks."""
     has_pids: bool = False
+    """Whether the kernel allows tasks to have PID namespaces."""
     launcher: str = ""
+    """Socket of the launcher that starts shims, or "" if the engine starts them."""
     shared: str = ""
+    """Directory shared by all nodes, or ""."""
     socket_filter: tuple[str, ...] = ("/bin/false",)
+    """Command that runs its arguments without access to Unix sockets."""
 
 
 def becoming(record: TaskRecord, tools: Tools) -> tuple[str, ...]:
-    """The commands by which a process becomes the task's user, and then gets its environment from
-    file descriptor 3. The words of its command follow."""
-    words: tuple[str, ...] = ()
+    """Return a command prefix that switches to the task's user and loads its environment.
+
+    The environment is read from file descriptor 3.
+    """
+    argv: tuple[str, ...] = ()
     if tools.reset_signals:
-        words += (tools.env, *(f"--default-signal={name}" for name in tools.reset_signals), "--")
+        argv += (tools.env, *(f"--default-signal={name}" for name in tools.reset_signals), "--")
     if record.user is not None:
         groups = ",".join(str(gid) for gid in record.user.groups)
-        words += (tools.setpriv, f"--reuid={record.user.uid}", f"--regid={record.user.gid}")
-        words += (f"--groups={groups}" if groups else "--clear-groups",)
-        # Users without admin rights run such tasks, which must not gain privileges.
-        is_stacks = record.user.name != ""
-        words += ("--no-new-privs", "--") if is_stacks or record.user.uid == NOBODY_UID else ("--",)
-    return (*words, *ENTER)
+        argv += (tools.setpriv, f"--reuid={record.user.uid}", f"--regid={record.user.gid}")
+        argv += (f"--groups={groups}" if groups else "--clear-groups",)
+        # Non-admin users can run these tasks, so they must not be able to gain privileges.
+        is_stack_user = record.user.name != ""
+        argv += (
+            ("--no-new-privs", "--") if is_stack_user or record.user.uid == NOBODY_UID else ("--",)
+        )
+    return (*argv, *ENTER)
 
 
 def entering(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
-    """The commands that enter a task's namespaces. None of them forks, so that the pid stays the
-    same. The task's own files of names and users, and its volumes, are mounted in a private mount
-    namespace."""
-    words = tools.socket_filter if record.denies_unix_sockets else ()
+    """Return a command prefix that enters a task's namespaces.
+
+    None of the commands fork, so the PID is preserved. The task's volumes and private /etc files
+    are mounted in a private mount namespace.
+    """
+    argv = tools.socket_filter if record.denies_unix_sockets else ()
     if record.namespace:
-        words += (tools.nsenter, f"--net={record.namespace}", "--")
-    # One program mounts them all, in half the time of several.
+        argv += (tools.nsenter, f"--net={record.namespace}", "--")
+    # A single mount command takes half as long as one command per file.
     table = (tools.mount, "--all", "--fstab", f"{folder}/{FSTAB_FILE}")
     steps = [" ".join(map(quote, table))] if _own_files(record) else []
     for mount in record.mounts:
         steps += [_checking_target(mount.target), *_mounting(mount, tools)]
     if steps:
         script = "".join(f"{step} || exit {EXIT_NOT_SET_UP}; " for step in steps)
-        words += (tools.unshare, "--mount", "--propagation", "private", "--")
-        words += (SHELL_PATH, "-c", f'{script}exec "$@"', SHELL_PATH)
-    return words
+        argv += (tools.unshare, "--mount", "--propagation", "private", "--")
+        argv += (SHELL_PATH, "-c", f'{script}exec "$@"', SHELL_PATH)
+    return argv
 
 
 def _own_files(record: TaskRecord) -> list[str]:
-    """The files of /etc that a task has of its own."""
+    """Return the names of the files in /etc for which the task has a private copy."""
     names = [RESOLV_FILE, HOSTS_FILE] if record.has_own_names else []
     if record.user is not None and record.user.name:
         names += [PASSWD_FILE, GROUP_FILE]
@@ -122,62 +132,71 @@ def _own_files(record: TaskRecord) -> list[str]:
 
 
 def fstab(record: TaskRecord, folder: str, tools: Tools) -> str:
-    """The task's table of mounts."""
-    # Spaces and the like are octal numbers there.
-    place = "".join(f"\\{ord(c):03o}" if c in " \t\n\\#" else c for c in folder)
-    files = "".join(f"{place}/{name} /etc/{name} none bind 0 0\n" for name in _own_files(record))
-    # mount(8) leaves out what has the same source as the node's own.
+    """Return the contents of the task's fstab."""
+    # fstab requires octal escapes for whitespace and other special characters.
+    escaped_dir = "".join(f"\\{ord(c):03o}" if c in " \t\n\\#" else c for c in folder)
+    files = "".join(
+        f"{escaped_dir}/{name} /etc/{name} none bind 0 0\n" for name in _own_files(record)
+    )
+    # Use a distinct source, because mount(8) skips entries that match an existing mount.
     return f"{files}task /proc proc {PROC} 0 0\n" if has_own_pids(record, tools) else files
 
 
 def has_own_pids(record: TaskRecord, tools: Tools) -> bool:
-    """Whether a task has a pid namespace: arguments of programs, which may be secret, are open to
-    all users. What admins run as another user may be there to watch the node."""
+    """Return whether a task runs in a separate PID namespace.
+
+    Tasks of stack users get one, because command lines are world-readable and may contain secrets.
+    Tasks that admins run as another user do not, because they may need to monitor the node.
+    """
     return tools.has_pids and record.user is not None and record.user.name != ""
 
 
 def _checking_target(target: str) -> str:
-    """A command that fails if a user has replaced a directory of a mount point's path, which is
-    possible after one in a sticky directory such as /tmp was removed."""
+    """Return a command that fails if a user has replaced a directory in a mount point's path.
 
-    def enter_roots(directory: str) -> str:
+    That can happen after a directory inside a sticky directory such as /tmp is removed.
+    """
+
+    def enter_root_owned(directory: str) -> str:
         return f'cd -P {quote(directory)} && [ "$PWD" = {quote(directory)} ] && [ -O . ]'
 
-    tests = [enter_roots(str(parent)) for parent in reversed(PurePosixPath(target).parents)]
-    # Elsewhere the mount point itself may have any owner.
-    tests.append(f"{{ [ ! -k . ] || {{ {enter_roots(target)}; }}; }}")
+    tests = [enter_root_owned(str(parent)) for parent in reversed(PurePosixPath(target).parents)]
+    # Outside a sticky directory, the mount point itself may have any owner.
+    tests.append(f"{{ [ ! -k . ] || {{ {enter_root_owned(target)}; }}; }}")
     message = quote(f"the mount point {target} was removed or replaced")
     return f"( {' && '.join(tests)} || ! printf '%s\\n' {message} >&2 )"
 
 
 def _mounting(mount: TaskMount, tools: Tools) -> list[str]:
-    """The commands that mount a volume. As with Docker, no program for the file system's type is
-    called. No container limits what a process can open, so a volume's device files must be useless,
-    and so must its programs that give others' rights."""
+    """Return the commands that mount a volume.
+
+    As with Docker, no mount helper is invoked. There is no container to restrict what the process
+    can open, so device files and setuid binaries on the volume are disabled.
+    """
     options = ",".join(filter(None, (mount.options, "nosuid", "nodev")))
-    below = path_below(tools.shared, mount.device)
-    source = ("--no-canonicalize", "--", ".") if below else ("--", mount.device)
+    shared_subpath = path_below(tools.shared, mount.device)
+    source = ("--no-canonicalize", "--", ".") if shared_subpath else ("--", mount.device)
     commands: list[tuple[str, ...]] = [("-t", mount.type, "-o", options, *source, mount.target)]
     if mount.options not in ("bind", "bind,ro"):
         # Options from a spec can change how the rest of the string is read, so the flags are set
         # again without them. The mount's other flags are taken from the kernel's table.
         flags = "remount,bind,nosuid,nodev" + (",ro" if mount.options.endswith(",ro") else "")
         commands.append(("--options-source", "mtab", "-o", flags, "--", mount.target))
-    steps = [" ".join(map(quote, (tools.mount, "-i", *words))) for words in commands]
-    if below:
-        steps[0] = f"( {enter_command(tools.shared, below)} && exec {steps[0]} )"
+    steps = [" ".join(map(quote, (tools.mount, "-i", *args))) for args in commands]
+    if shared_subpath:
+        steps[0] = f"( {enter_command(tools.shared, shared_subpath)} && exec {steps[0]} )"
     return steps
 
 
 def command_line(record: TaskRecord, folder: str, tools: Tools) -> tuple[str, ...]:
-    """The command that the task's process becomes."""
+    """Return the command that the task's process execs."""
     enter = entering(record, folder, tools)
     return (*enter, tools.setsid, "--", *becoming(record, tools), *record.argv)
 
 
 def join_cgroups(record: TaskRecord) -> str:
-    """Shell lines by which a process moves itself into the task's control groups."""
-    # In a version 2 tree a process is in one group only, and inherits from the groups above.
+    """Return shell commands that move the current process into the task's cgroups."""
+    # In cgroup v2, a process belongs to exactly one cgroup and inherits from its ancestors.
     above = record.network_cgroup.rpartition("/")[0] + "/"
     is_below = any(folder.startswith(above) for folder in record.cgroups)
     network = (record.network_cgroup,) if record.network_cgroup and not is_below else ()
@@ -188,9 +207,12 @@ def join_cgroups(record: TaskRecord) -> str:
 
 
 def script(record: TaskRecord, folder: str, tools: Tools) -> str:
-    """The shim's script for one task. Its argument is the boot id, its stdin the lock, and its
-    stdout a pipe that gets one line when the task has started, and another one with its exit code.
-    A broken pipe must not end the task."""
+    """Return the shim script for one task.
+
+    The script's argument is the boot ID and its stdin is the lock. Its stdout is a pipe, on which
+    it writes one line when the task starts and another with the exit code. A broken pipe must not
+    kill the task.
+    """
 
     def path(name: str) -> str:
         return quote(f"{folder}/{name}")
@@ -226,15 +248,17 @@ exit "$_skep_code"
 def joining(
     record: TaskRecord, folder: str, tools: Tools, environment: str, argv: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """The arguments of another program of a task, with the task's user, limits and namespaces.
-    `environment` is a file as `core/environment.py` makes it."""
+    """Return the argv that runs an extra command with the task's user, limits and namespaces.
+
+    `environment` is the path of a file generated by `core/environment.py`.
+    """
     join = f'{join_cgroups(record)}exec "$@" 3<{quote(environment)}'
     enter = (*entering(record, folder, tools), *becoming(record, tools))
     return (SHELL_PATH, "-c", join, SHELL_PATH, *enter, *argv)
 
 
-# Its arguments are the boot id, the hook's files without their endings, the file of the task's
-# output, tee(1), tail(1), and the command.
+# The arguments are the boot ID, the path prefix of the hook's files, the task's log file, tee(1),
+# tail(1), and the command.
 _HOOK = f"""\
 {{
 (
@@ -253,16 +277,18 @@ echo "{FORMAT_MARK} $? -" >"$2.exit"
 def hook_command(
     record: TaskRecord, tools: Tools, boot_id: str, paths: tuple[str, str], argv: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """The arguments of the shell that runs a hook, in a session of its own, and records its end.
-    `paths` are those of the hook's files, without their endings, and of the task's output."""
+    """Return the argv of the wrapper that runs a hook in a new session and records its exit.
+
+    `paths` holds the path prefix of the hook's files and the path of the task's log file.
+    """
     path, output = paths
-    folder = path.rpartition("/")[0]
-    command = (tools.setsid, "--", *joining(record, folder, tools, f"{path}.env", argv))
-    words = (boot_id, path, output, tools.tee, tools.tail)
-    return (SHELL_PATH, "-c", _HOOK, SHELL_PATH, *words, *command)
+    directory = path.rpartition("/")[0]
+    command = (tools.setsid, "--", *joining(record, directory, tools, f"{path}.env", argv))
+    args = (boot_id, path, output, tools.tee, tools.tail)
+    return (SHELL_PATH, "-c", _HOOK, SHELL_PATH, *args, *command)
 
 
 def health_command(test: tuple[str, ...]) -> tuple[str, ...]:
-    """The words of a health test."""
+    """Return the argv for a health check."""
     kind, *rest = test
     return (SHELL_PATH, "-c", rest[0]) if kind == "CMD-SHELL" else tuple(rest)

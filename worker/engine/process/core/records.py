@@ -1,18 +1,18 @@
-"""The files in the folder of a process task.
+"""The files in a process task's directory.
 
-task.msgpack  TaskRecord: everything needed to start, stop and probe it
-run.sh        the shim's script, made from the record when the task starts
-environment   its working folder and environment (worker/engine/process/core/environment.py)
+task.msgpack  TaskRecord: everything needed to start, stop and probe the task
+run.sh        the shim script, generated from the record when the task starts
+environment   working directory and environment (see environment.py)
 lock          flocked by the shim while it runs
-main          the identity of the task's own process, which writes it before it becomes the command
-exit          the task's exit
-fstab         what is mounted in its /etc: see fstab(5)
-resolv.conf   the task's own /etc/resolv.conf, if it has one, and
-hosts         its /etc/hosts
-passwd group  its /etc/passwd and /etc/group, if it runs as its stack's user
-shim.log      the shim's errors
-stdout stderr the task's output, and stdout.1, stdout.2 ... its older parts
-stdout.times  the times of its output (worker/engine/process/core/timeline.py)
+main          identity of the main process, written before it execs the command
+exit          the task's exit status
+fstab         mounts for the task's /etc; see fstab(5)
+resolv.conf   the task's private /etc/resolv.conf, if any
+hosts         the task's private /etc/hosts, if any
+passwd group  private /etc/passwd and /etc/group, if it runs as its stack's user
+shim.log      errors from the shim
+stdout stderr the task's logs; stdout.1, stdout.2 and so on are rotated files
+stdout.times  log timestamps (see timeline.py)
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from skep.worker.engine.core.exits import EXIT_KILLED, describe_exit
 
 RECORD_FORMAT = 1
 FORMAT_MARK = "1"
-"""The version of the `main` and `exit` files, their first word."""
+"""Format version of the `main` and `exit` files, written as their first field."""
 
 RECORD_FILE = "task.msgpack"
 SCRIPT_FILE = "run.sh"
@@ -42,18 +42,18 @@ GROUP_FILE = "group"
 STDOUT_FILE = "stdout"
 STDERR_FILE = "stderr"
 
-# The kernel's highest limit (proc(5), pid_max).
+# The largest value of pid_max that the kernel allows (see proc(5)).
 _PID_LIMIT = 1 << 22
 _TIME_LIMIT_NS = (1 << 63) - 1
 
-# A shell's: an error before the command, a command that can't be executed, one that isn't there.
+# Shell exit codes: setup failed, command not executable, and command not found.
 EXIT_NOT_SET_UP = 125
 EXIT_NOT_EXECUTABLE = 126
 EXIT_NOT_FOUND = 127
 
 
 class UserIds(Struct, frozen=True, kw_only=True):
-    """The user of a task. A stack's own user has the `name` by which the task knows it."""
+    """The user that a task runs as. `name` is set only for stack users, as seen by the task."""
 
     uid: int
     gid: int
@@ -62,7 +62,7 @@ class UserIds(Struct, frozen=True, kw_only=True):
 
 
 class TaskMount(Struct, frozen=True, kw_only=True):
-    """A volume that a task sees at `target`. The other fields are those of mount(8)."""
+    """A volume mounted at `target`. The other fields are arguments to mount(8)."""
 
     target: str
     device: str
@@ -71,13 +71,7 @@ class TaskMount(Struct, frozen=True, kw_only=True):
 
 
 class TaskRecord(Struct, frozen=True, kw_only=True):
-    """A prepared task, with all its templates expanded. Without a `user` it runs as the engine's.
-    `cgroups` are the folders of its control groups, if it has limits.
-
-    `namespace` is the file of its network namespace, "" for the node's own. `network_cgroup` is a
-    control group, shared with others, that identifies its connections. With `has_own_names` it has
-    a resolv.conf and hosts of its own. `mounts` are its volumes. With `denies_unix_sockets`, its
-    programs run under `worker/engine/process/adapters/nosockets.py`."""
+    """A prepared task, with all templates expanded."""
 
     format: int
     task_id: TaskId
@@ -90,16 +84,23 @@ class TaskRecord(Struct, frozen=True, kw_only=True):
     limits: Resources
     values: TemplateValues
     user: UserIds | None = None
+    """The user to run as, or None for the engine's user."""
     cgroups: tuple[str, ...] = ()
+    """Directories of the task's cgroups, if it has limits."""
     namespace: str = ""
+    """Path of the network namespace, or "" for the host network."""
     network_cgroup: str = ""
+    """A cgroup, shared with other tasks, that identifies the task's connections."""
     has_own_names: bool = False
+    """Whether the task has private resolv.conf and hosts files."""
     mounts: tuple[TaskMount, ...] = ()
+    """The task's volumes."""
     denies_unix_sockets: bool = False
+    """Whether its processes run under `worker/engine/process/adapters/nosockets.py`."""
 
 
 class Stat(Struct, frozen=True, kw_only=True):
-    """The parts of /proc/PID/stat that identify a process. `start_ticks` counts from boot."""
+    """The fields of /proc/PID/stat that identify a process. `start_ticks` counts from boot."""
 
     pid: int
     state: str
@@ -109,13 +110,15 @@ class Stat(Struct, frozen=True, kw_only=True):
 
     @property
     def is_alive(self) -> bool:
-        """Whether it is no zombie."""
+        """Whether the process is neither a zombie nor dead."""
         return self.state not in "ZXx"
 
 
 class MainProcess(Struct, frozen=True, kw_only=True):
-    """A task's own process, identified by its pid, start and boot. Its shim is the process with
-    `shim_pid` that started no later."""
+    """A task's main process, identified by PID, start time and boot ID.
+
+    Its shim is the process with PID `shim_pid`, provided that process started no later.
+    """
 
     boot_id: str
     pid: int
@@ -124,8 +127,11 @@ class MainProcess(Struct, frozen=True, kw_only=True):
 
 
 class ExitRecord(Struct, frozen=True, kw_only=True):
-    """The `exit` file. A shim can't read the time without another process, so it omits `ended_ns`,
-    and the file's modification time counts."""
+    """The contents of the `exit` file.
+
+    The shim cannot read the clock without spawning a process, so it omits `finished_at_ns` and the
+    file's modification time is used instead.
+    """
 
     exit_code: int
     ended_ns: int | None = None
@@ -133,8 +139,8 @@ class ExitRecord(Struct, frozen=True, kw_only=True):
 
 
 def parse_stat(line: str) -> Stat | None:
-    """/proc/PID/stat (see proc(5)); None for what isn't one."""
-    # The program's name stands in parentheses and may itself hold spaces and parentheses.
+    """Parse /proc/PID/stat (see proc(5)). Return None if the line is invalid."""
+    # The command name is in parentheses and may itself contain spaces and parentheses.
     head, _, tail = line.rpartition(")")
     fields = tail.split()
     pid = head.partition(" ")[0]
@@ -151,16 +157,18 @@ def parse_stat(line: str) -> Stat | None:
 
 
 def parse_main(text: str) -> MainProcess | None:
-    """The `main` file: "1 PID", then the boot id and the rest of /proc/PID/stat. None for one
-    that isn't complete."""
+    """Parse the `main` file. Return None if it is incomplete.
+
+    The file contains "1 PID", followed by a line with the boot ID and the rest of /proc/PID/stat.
+    """
     first, _, second = text.partition("\n")
     mark, _, pid = first.partition(" ")
     boot_id, _, rest = second.partition(" ")
     if mark != FORMAT_MARK or not second.endswith("\n"):
         return None
     stat = parse_stat(f"{pid} {rest}")
-    # To the kernel, 0 and negative numbers mean groups of processes.
-    if stat is None or not all(0 < each <= _PID_LIMIT for each in (stat.pid, stat.parent)):
+    # The kernel treats zero and negative PIDs as process groups.
+    if stat is None or not all(0 < number <= _PID_LIMIT for number in (stat.pid, stat.parent)):
         return None
     return MainProcess(
         boot_id=boot_id, pid=stat.pid, shim_pid=stat.parent, start_ticks=stat.start_ticks
@@ -168,8 +176,10 @@ def parse_main(text: str) -> MainProcess | None:
 
 
 def parse_exit(text: str) -> ExitRecord | None:
-    """The `exit` file: "1 CODE TIME REASON" in one line, "-" for no time; None for one that a
-    crash cut off."""
+    """Parse the `exit` file. Return None if it is invalid or was truncated by a crash.
+
+    The file is a single line, "1 CODE TIME REASON". TIME is "-" if it is unknown.
+    """
     if not text.endswith("\n"):
         return None
     mark, _, rest = text[:-1].partition(" ")
@@ -185,21 +195,26 @@ def parse_exit(text: str) -> ExitRecord | None:
 
 
 def _is_number(text: str, limit: int) -> bool:
-    """Whether a text is a number up to this one. Damaged files have longer ones, which messages to
-    managers have no room for."""
+    """Return whether `text` is a decimal number no greater than `limit`.
+
+    A corrupt file may contain larger numbers, which would overflow fields sent to managers.
+    """
     return text.isdecimal() and len(text) <= len(str(limit)) and int(text) <= limit
 
 
 def format_exit(record: ExitRecord) -> str:
-    """Formats an exit for `parse_exit`."""
+    """Format an exit status as the contents of the `exit` file."""
     time = "-" if record.ended_ns is None else str(record.ended_ns)
     reason = " ".join(record.reason.split())
     return f"{FORMAT_MARK} {record.exit_code} {time} {reason}".rstrip() + "\n"
 
 
 def explain_exit(record: ExitRecord, words: str, *, is_oom: bool, memory_bytes: int | None) -> str:
-    """Why a task ended, for users. `words` are the end of its or its shim's stderr, which count
-    only if the command could not be started."""
+    """Return a user-facing reason for a task's exit.
+
+    `last_error` is the last stderr line of the task or its shim. It is used only if the command
+    could not be started.
+    """
     if record.reason:
         return record.reason
     if is_oom and record.exit_code == EXIT_KILLED:

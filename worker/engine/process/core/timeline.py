@@ -1,14 +1,15 @@
-"""The times of a stream of output, as marks in a file beside the stream's.
+"""Timestamps for a log stream, stored as marks in a separate file next to the log.
 
-A task appends to plain files, so its lines have no times. Instead, the engine regularly marks "at
-this wall time the stream was this long". The time of a line is that of the first mark at or after
-its end.
+Tasks append to plain files, so their lines have no timestamps. Instead, the engine periodically
+records the stream's length at a given wall time. A line's timestamp is that of the first mark at or
+after its end.
 
-Offsets are logical: they count bytes since the stream began. Rotation removes bytes from the
-beginning of the live file, and a task may truncate it. Both change the file's base, which is
-recorded as well, so that an offset always means the same byte.
+Offsets are logical: they count bytes from the start of the stream. Rotation removes bytes from the
+start of the live file, and a task may truncate it. Both change the file's base offset, which is
+also recorded, so an offset always refers to the same byte.
 
-The records have a fixed size and a checksum. Damaged ones are ignored, which makes times coarser.
+Records have a fixed size and a checksum. Corrupt records are skipped, which only makes timestamps
+less precise.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from dataclasses import dataclass, field
 
 TIMELINE_FORMAT = 1
 
-# The part of a file's end that is compared to detect that its task has rewritten the file.
+# Number of trailing bytes that are compared to detect that a task has rewritten its log file.
 TAIL_BYTES = 64
 
-# Forty minutes at the full rate of ten marks a second. Beyond that, every other mark of the older
-# half is removed, so that times become coarser with age.
+# Forty minutes at the maximum rate of ten marks per second. Beyond that, every other mark in the
+# older half is removed, so timestamps lose precision with age.
 TIMELINE_LIMIT_BYTES = 512 * 1024
 
 _RECORD = struct.Struct("<BqqI")
@@ -36,7 +37,7 @@ _HEAD, _MARK, _BASE = 0, 1, 2
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """At `wall_ns` the stream was `end` bytes long."""
+    """A timeline entry recording that the stream was `end` bytes long at `wall_ns`."""
 
     wall_ns: int
     end: int
@@ -44,20 +45,22 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The live file's first byte is the stream's byte `base`; its older files end at `moved`."""
+    """A timeline entry that maps the log files to stream offsets."""
 
     base: int
+    """Stream offset of the live file's first byte."""
     moved: int
+    """Stream offset at which the rotated files end."""
 
 
 Note = Mark | Base
 
 
 def encode(notes: Sequence[Note]) -> bytes:
-    """Notes as records of the file."""
+    """Encode timeline entries as file records."""
     parts = []
-    for note in notes:
-        match note:
+    for entry in notes:
+        match entry:
             case Mark(wall_ns, end):
                 parts.append(_record(_MARK, wall_ns, end))
             case Base(base, moved):
@@ -66,7 +69,7 @@ def encode(notes: Sequence[Note]) -> bytes:
 
 
 def header() -> bytes:
-    """The beginning of a file of notes."""
+    """Return the header record of a timeline file."""
     return _record(_HEAD, TIMELINE_FORMAT, 0)
 
 
@@ -77,7 +80,7 @@ def _record(kind: int, first: int, second: int) -> bytes:
 
 @dataclass
 class Timeline:
-    """The notes of one stream. Marks grow in both their numbers."""
+    """The timeline of one stream. Marks are ordered by both time and offset."""
 
     walls: array[int] = field(default_factory=lambda: array("q"))
     ends: array[int] = field(default_factory=lambda: array("q"))
@@ -86,16 +89,16 @@ class Timeline:
 
     @property
     def end(self) -> int:
-        """How long the stream was when it was last marked."""
+        """The length of the stream at the last mark."""
         return max(self.base, self.ends[-1] if self.ends else 0)
 
     @property
     def last_ns(self) -> int:
-        """When it was last marked; 0 for never."""
+        """The wall time of the last mark, or 0 if there is none."""
         return self.walls[-1] if self.walls else 0
 
     def add(self, note: Note) -> None:
-        """Add the next note, unless it contradicts earlier ones."""
+        """Append an entry, unless it contradicts earlier entries."""
         match note:
             case Mark(wall_ns, end):
                 if wall_ns >= self.last_ns and end > (self.ends[-1] if self.ends else 0):
@@ -106,57 +109,57 @@ class Timeline:
                     self.base, self.moved = base, moved
 
     def time_of(self, end: int, fallback_ns: int) -> int:
-        """The wall time of a line that ends at `end`; `fallback_ns` if it is after all marks."""
-        place = bisect_left(self.ends, end)
-        return self.walls[place] if place < len(self.ends) else max(fallback_ns, self.last_ns)
+        """Return the wall time of a line ending at `end`. Use `fallback_ns` if it is past all
+        marks.
+        """
+        index = bisect_left(self.ends, end)
+        return self.walls[index] if index < len(self.ends) else max(fallback_ns, self.last_ns)
 
     def begin_of(self, since_ns: int) -> int:
-        """An offset such that everything before it is older than `since_ns`."""
-        place = bisect_left(self.walls, since_ns)
-        return self.ends[place - 1] if place else 0
+        """Return an offset before which all data is older than `since_ns`."""
+        index = bisect_left(self.walls, since_ns)
+        return self.ends[index - 1] if index else 0
 
     def notes(self) -> list[Note]:
-        """All of it, as notes."""
+        """Return the timeline as a list of entries."""
         marks = map(Mark, self.walls, self.ends)
         return [Base(self.base, self.moved), *marks]
 
     def forget_before(self, offset: int) -> None:
-        """Remove marks before `offset`, except for the last one."""
-        place = min(bisect_left(self.ends, offset), max(0, len(self.ends) - 1))
-        del self.walls[:place], self.ends[:place]
+        """Remove the marks before `offset`, always keeping the most recent mark."""
+        index = min(bisect_left(self.ends, offset), max(0, len(self.ends) - 1))
+        del self.walls[:index], self.ends[:index]
 
     def thin(self) -> None:
-        """Remove every other mark of the older half."""
+        """Remove every other mark in the older half."""
         half = len(self.walls) // 2
-        # The later one of two marks covers the bytes of both.
+        # Keep the later mark of each pair, which covers the bytes of both.
         self.walls[:half] = self.walls[1:half:2]
         self.ends[:half] = self.ends[1:half:2]
 
 
 def decode(data: bytes) -> Timeline | None:
-    """The notes in a file; None for any other file."""
+    """Decode a timeline file. Return None if the header is invalid."""
     if len(data) < RECORD_BYTES or data[:RECORD_BYTES] != header():
         return None
-    found = Timeline()
-    whole = len(data) // RECORD_BYTES * RECORD_BYTES
-    for start in range(RECORD_BYTES, whole, RECORD_BYTES):
+    timeline = Timeline()
+    complete_bytes = len(data) // RECORD_BYTES * RECORD_BYTES
+    for start in range(RECORD_BYTES, complete_bytes, RECORD_BYTES):
         kind, first, second, checksum = _RECORD.unpack_from(data, start)
         if zlib.crc32(data[start : start + RECORD_BYTES - 4]) != checksum:
             continue
         if kind == _MARK:
-            found.add(Mark(first, second))
+            timeline.add(Mark(first, second))
         elif kind == _BASE:
-            found.add(Base(first, second))
-    return found
+            timeline.add(Base(first, second))
+    return timeline
 
 
 @dataclass
 class Tracker:
-    """Turns each look at a growing live file into notes.
+    """Converts observations of a growing live file into timeline entries.
 
-    `end`, `last_ns`, `base` and `moved` are the timeline's. `size` is the file's size at the last
-    look, `tail` its last known bytes, and `changed_ns` its modification time, or None after a start
-    and after a rotation.
+    `end`, `last_ns`, `base` and `moved` mirror the fields of `Timeline`.
     """
 
     end: int
@@ -164,38 +167,46 @@ class Tracker:
     base: int
     moved: int
     size: int
+    """File size at the last poll."""
     changed_ns: int | None = None
+    """File modification time, or None initially and after a rotation."""
     tail: bytes = b""
+    """The last known bytes of the file."""
 
     def looked(self, size: int, changed_ns: int, now_ns: int, *, is_same: bool) -> list[Note]:
-        """The notes of a look at the file. `is_same` says that `tail` is still where it was. (The
-        modification time isn't enough: writes change it before the size, even if they fail.)"""
-        notes: list[Note] = []
+        """Record the file's current state and return the resulting entries.
+
+        `is_same` indicates that `tail` is unchanged. The modification time alone is not reliable,
+        because writes update it before the size, even when they fail.
+        """
+        entries: list[Note] = []
         if size < self.size or not is_same:
-            # The task has truncated the file and written it again.
+            # The task has truncated and rewritten the file.
             self.base, self.size = self.end, 0
-            notes.append(Base(self.base, self.moved))
+            entries.append(Base(self.base, self.moved))
         if size > self.size:
-            # The modification time is more precise than now, but clocks may be set and files
-            # touched.
+            # The modification time is more precise than the current time, but the clock may have
+            # been changed or the file touched.
             self.last_ns = max(self.last_ns, min(changed_ns, now_ns))
             self.end = self.base + size
-            notes.append(Mark(self.last_ns, self.end))
+            entries.append(Mark(self.last_ns, self.end))
         self.size, self.changed_ns = size, changed_ns
-        return notes
+        return entries
 
     def rotated(self, moved: int, removed: int) -> list[Note]:
-        """The notes of a rotation: see `Rotated` for its numbers."""
+        """Record a rotation and return the resulting entries. See `RotationResult` for
+        arguments.
+        """
         self.moved = self.base + moved
         self.base += removed
-        kept = max(0, self.size - moved)
-        self.tail = self.tail[-kept:] if kept else b""
+        remaining = max(0, self.size - moved)
+        self.tail = self.tail[-remaining:] if remaining else b""
         self.size = max(0, self.size - removed)
         self.changed_ns = None
         return [Base(self.base, self.moved)]
 
 
 def tracker(line: Timeline) -> Tracker:
-    """A tracker that continues a timeline."""
+    """Return a tracker that continues an existing timeline."""
     size = line.end - line.base
     return Tracker(line.end, line.last_ns, line.base, line.moved, size)
