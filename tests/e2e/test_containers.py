@@ -225,7 +225,7 @@ def test_a_container_removed_behind_the_managers_back_is_replaced(shop: Shop) ->
     ("words", "answer"),
     [
         (("nosuch.invalid/image:1",), "registry nosuch.invalid can't be reached"),
-        ((BUSYBOX, "--", "no-such-program"), 'no program "no-such-program" in its image'),
+        ((BUSYBOX, "--", "no-such-program"), 'executable "no-such-program" not found in the image'),
         (("--mount", "type=bind,source=/no/such,target=/x", BUSYBOX), "/no/such"),
     ],
 )

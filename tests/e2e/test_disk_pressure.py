@@ -114,7 +114,7 @@ def test_repeated_deploys_do_not_fill_the_disk(node: SmallNode) -> None:
     assert node.docker.inspect(foreign)["State"]["Status"] == "exited"
     logs = node.cluster.run("logs", "shop_web")
     assert logs.returncode == 0
-    assert "its logs were removed to free disk space" in logs.stderr
+    assert "logs were removed to free disk space" in logs.stderr
 
 
 def test_the_database_recovers_from_a_disk_that_filled_while_the_agent_was_down(

@@ -82,7 +82,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             assert "missing" not in notes["docker.runtime"]
             await until("t3 failed", lambda: leader.state("t3") is TaskState.FAILED)
             status = leader.stored[TaskId("t3")]
-            assert status.error == 'no program "/nosuch" in its image (exit code 127)'
+            assert status.error == 'executable "/nosuch" not found in its image (exit code 127)'
 
             ids = [docker.inspect(name)["Id"] for name in ("web.1.t1", "web.2.t2")]
             agent.end(signal.SIGKILL)

@@ -533,8 +533,8 @@ def test_a_failed_preparation_leaves_nothing_attached(tmp_path: Path, docker: Do
 @pytest.mark.parametrize(
     ("command", "user", "said"),
     [
-        (("/nosuch",), "", 'no program "/nosuch" in its image (exit code 127)'),
-        (("/etc/passwd",), "", '"/etc/passwd" in its image may not be executed (exit code 126)'),
+        (("/nosuch",), "", 'executable "/nosuch" not found in its image (exit code 127)'),
+        (("/etc/passwd",), "", '"/etc/passwd" in its image is not executable (exit code 126)'),
         (SLEEP, "nobody-here", "there is no user nobody-here in its image"),
     ],
 )
@@ -556,8 +556,8 @@ def test_what_cannot_start_says_why(
 @pytest.mark.parametrize(
     ("command", "target", "said"),
     [
-        (("nosuch",), "/etc/f", 'no program "nosuch" in its image (exit code 127)'),
-        (("/etc/passwd",), "/etc/f", '"/etc/passwd" in its image may not be executed'),
+        (("nosuch",), "/etc/f", 'executable "nosuch" not found in its image (exit code 127)'),
+        (("/etc/passwd",), "/etc/f", '"/etc/passwd" in the image is not executable'),
         pytest.param(
             *(SLEEP, "/etc", "can't be mounted at /etc: one is a folder, the other a file"),
             marks=pytest.mark.skipif(podman.IS_WANTED, reason="Podman says it at the start"),
@@ -651,7 +651,7 @@ def test_configs_and_secrets_are_files(tmp_path: Path, docker: Dockerd) -> None:
             ),
         )
         bench.give("conf", b"one\n")
-        with pytest.raises(Retryable, match="secret pw has not arrived yet"):
+        with pytest.raises(Retryable, match="secret pw has not been received yet"):
             await bench.engine.prepare(wanted, NODE)
         bench.give("pw", b"two\n", FileKind.SECRET)
         bench.give("key", b"three\n", FileKind.SECRET)

@@ -23,7 +23,7 @@ from skep.worker.engine.protocol import Exit
 ERROR_LIMIT = 1000
 # Keeps a summary to one line in tables and error messages.
 GIST_LIMIT = 200
-_NO_ANSWER = re.compile(r"no answer within [^:]*: ")
+_NO_ANSWER = re.compile(r"timed out after [^:]*: ")
 
 
 class StopCause(enum.Enum):

@@ -221,7 +221,7 @@ class EngineHost:
         if run.name in task.hooks:
             return
         if task.state is not (ExistingState.PREPARED if run.is_before else ExistingState.RUNNING):
-            raise Retryable("the task's program has ended")
+            raise Retryable("the task's main process has exited")
         self._kill_hooks(task)
         task.hooks[run.name] = None
         self.world.trace.note("engine", f"{self.machine} runs {run.name} of {task_id}")
@@ -237,7 +237,7 @@ class EngineHost:
         """Why a hook has failed, or ""; None while it runs."""
         task = self._tasks.get(task_id)
         if task is None or task.state is ExistingState.ENDED:
-            raise Retryable("the task's program has ended")
+            raise Retryable("the task's main process has exited")
         return task.hooks[hook]
 
     def _kill_hooks(self, task: _Process) -> None:

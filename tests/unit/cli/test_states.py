@@ -32,11 +32,11 @@ UP = TaskStatus(state=TaskState.RUNNING)
 OF_TASKS = {
     ProblemCode.OTHER: "task: non-zero exit (3)",
     ProblemCode.NO_NODE: "no suitable node (insufficient resources on 1 node)",
-    ProblemCode.NOT_STARTED: "there is no /srv on this node to mount",
+    ProblemCode.NOT_STARTED: "bind source /srv does not exist on this node",
     ProblemCode.NO_IMAGE: 'image "lostpixel": registry docker.io has no such image',
     ProblemCode.WRONG_PLATFORM: 'image "web" is made for arm64; this node is amd64',
     ProblemCode.NO_PROGRAM: '"nope" is no program on this node',
-    ProblemCode.NO_IMAGE_PROGRAM: 'no program "nope" in its image (exit code 127)',
+    ProblemCode.NO_IMAGE_PROGRAM: 'executable "nope" not found in its image (exit code 127)',
     ProblemCode.NO_HEALTH_PROGRAM: "unhealthy: sh: curl: not found",
     ProblemCode.OUT_OF_MEMORY: "out of memory: its limit is 9 bytes (OOM)",
     ProblemCode.OUT_OF_PROCESSES: "can't fork (its limit is 20 processes)",

@@ -679,11 +679,15 @@ AGAIN = " -> after correcting that, to retry at once: skep service restart web"
 @pytest.mark.parametrize(
     ("error", "advice"),
     [
-        ("dockerd doesn't know Skep's runtime: run `skep node setup-docker` on this node", AGAIN),
-        ('image "web:9": registry docker.io knows no such image', AGAIN),
-        ("there is no /srv on this node to mount", AGAIN),
         (
-            'no program "x" in its image (exit code 127)',
+            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
+            "node",
+            AGAIN,
+        ),
+        ('image "web:9": registry docker.io knows no such image', AGAIN),
+        ("bind source /srv does not exist on this node", AGAIN),
+        (
+            'executable "x" not found in its image (exit code 127)',
             " -> name a program that its image has: skep service update web -- COMMAND",
         ),
         ("task: non-zero exit (3)", " -> its output: skep service logs web"),
@@ -697,7 +701,7 @@ def test_logs_are_looked_at_where_something_ran(error: str, advice: str) -> None
 
 
 def test_a_job_is_retried_without_waiting_for_its_end() -> None:
-    status = {"state": TaskState.REJECTED, "error": "there is no /srv on this node to mount"}
+    status = {"state": TaskState.REJECTED, "error": "bind source /srv does not exist on this node"}
     ended = replace(task(status=status), desired_state=DesiredState.RUNNING)
     service = replace(WEB, spec=replace(SPEC, mode=ServiceMode.REPLICATED_JOB))
     assert answer([ended], service)[1].endswith("to retry at once: skep service restart -d web")
@@ -732,7 +736,7 @@ def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
             "a program that its image has: {} --health-cmd LINE",
         ),
         (
-            'no program "x" in its image (exit code 127)',
+            'executable "x" not found in its image (exit code 127)',
             "a program that its image has: {} -- COMMAND",
         ),
         ("image x has no default command, and", "a program that its image has: {} -- COMMAND"),
@@ -845,7 +849,7 @@ def test_a_task_that_went_on_without_some_of_its_processes(
 
 
 def test_a_node_whose_engine_does_not_answer() -> None:
-    why = "no containers are started here: the Docker engine does not answer"
+    why = "cannot start containers on this node: the Docker engine does not answer"
     hung = replace(W1.description, engines=(), notes=((SPEC.task.engine, why),))
     nodes = (replace(W1, description=hung), W2)
     stopping = task(desired_state=DesiredState.SHUTDOWN)

@@ -254,7 +254,7 @@ class FakeEngine:
 
     async def logs(self, task_id: TaskId, query: LogQuery) -> FakeLogReader:
         if task_id not in self._machine.tasks:
-            raise Rejected(f"task {task_id} was never prepared on this node")
+            raise Rejected(f"task {task_id} has not been prepared on this node")
         reader = FakeLogReader(self._machine, task_id, query)
         self._machine.readers.append(reader)
         return reader

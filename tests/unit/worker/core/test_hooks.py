@@ -109,7 +109,7 @@ def test_a_program_that_ends_before_its_hooks(run: int, code: int, state: TaskSt
     """A job is done when its program is; a service was never healthy."""
     task = ready(run=run, post_start=HOOK)
     task.started()
-    task.failed(Call.POST_START, "the task's program has ended", is_retryable=True)
+    task.failed(Call.POST_START, "the task's main process has exited", is_retryable=True)
     task.ended(code)
     assert task.status.state is state
 
@@ -121,7 +121,7 @@ def test_a_hook_may_end_after_its_program(*, is_failed: bool) -> None:
     task.ended(1)
     before = task.status
     if is_failed:
-        why = "the task's program has ended"
+        why = "the task's main process has exited"
         assert task.failed(Call.POST_START, why, is_retryable=True) == []
     else:
         assert task.done(Call.POST_START) == []

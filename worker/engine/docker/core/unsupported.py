@@ -25,7 +25,7 @@ _USED: Mapping[str, Callable[[RunSpec], bool]] = {
     GPUS: lambda run: bool(run.container.device_requests),
     MAC_ADDRESS: lambda run: bool(run.container.mac_address),
     RUNTIME: lambda run: bool(run.container.runtime),
-    SECCOMP: lambda run: any(each.startswith("seccomp={") for each in run.container.security_opt),
+    SECCOMP: lambda run: any(opt.startswith("seccomp={") for opt in run.container.security_opt),
 }
 
 

@@ -58,7 +58,7 @@ def test_a_cluster_without_containers_runs_processes() -> None:
 
 def test_containers_don_t_become_processes_while_the_engine_is_away() -> None:
     cluster = SmallCluster()
-    notes = (("docker", "no containers are started here: it is being restarted"),)
+    notes = (("docker", "cannot start containers on this node: it is being restarted"),)
     for node in tuple(cluster.tables.all(Node)):
         away = replace(node.description, engines=("process",), notes=notes)
         cluster.change(node, description=away)

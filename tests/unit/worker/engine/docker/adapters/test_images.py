@@ -152,7 +152,7 @@ def test_podman_names_local_images_localhost(engine: Dockerd) -> None:
         engine.call("POST", f"/images/{BUSYBOX}/tag?repo=localhost/own&tag=1")
         facts = await images.ensure("own:1", "", NEVER, None)
         assert (facts.reference, facts.command) == ("localhost/own:1", ("sh",))
-        with pytest.raises(Rejected, match='image "own:1" was built on a node'):
+        with pytest.raises(Rejected, match='image "own:1" was built locally on a node'):
             await images.resolve("own:1", None)
         engine.call("DELETE", "/images/localhost/own:1")
 

@@ -328,7 +328,7 @@ def test_the_log_of_a_removed_container(engine: Dockerd) -> None:
         container = bench.finished("echo", "hello")
         log = await bench.log(container, FOLLOW)
         engine.call("DELETE", f"/containers/{bench.made.pop()}")
-        with pytest.raises(Rejected, match="its container is gone"):
+        with pytest.raises(Rejected, match="hook container no longer exists"):
             await bench.log(container, ALL)
         assert [line.text for line in await rest_of(log)] in ([b"hello"], [])
         log.close()

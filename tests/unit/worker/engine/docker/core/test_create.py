@@ -398,5 +398,5 @@ def test_invalid_containers_are_refused() -> None:
 
 def test_files_belong_to_numbers() -> None:
     assert owner_of(FileReference(name="n", uid="5", gid="6")) == (5, 6)
-    with pytest.raises(Rejected, match="n: 'www' is no number of a user or a group"):
+    with pytest.raises(Rejected, match="n: invalid UID or GID 'www': must be a number"):
         owner_of(FileReference(name="n", uid="www"))

@@ -10,8 +10,8 @@ from skep.worker.engine.docker.core.records import ContainerRecord
 
 RECORD = ContainerRecord(format=1, task_id=TaskId("t1"), name="web.1.t1", pids=20)
 ARCHITECTURE = (
-    "it is for another architecture than this node's, or a script without a first line such as "
-    "#!/bin/sh"
+    "the executable is built for another architecture, or is a script without a shebang line such "
+    "as #!/bin/sh"
 )
 
 
@@ -20,7 +20,7 @@ ARCHITECTURE = (
     [
         ("exec /bin/web: exec format error", ARCHITECTURE),
         ("[FATAL tini (7)] exec /bin/web failed: Exec format error", ARCHITECTURE),
-        ("sh: write error: No space left on device", "the node's disk, or a volume, is full"),
+        ("sh: write error: No space left on device", "the node's disk or a volume is full"),
         ("sh: can't fork: Resource temporarily unavailable", "its limit is 20 processes"),
         ("RuntimeError: can't start new thread", "its limit is 20 processes"),
         ("java.lang.OutOfMemoryError: unable to create native thread", "its limit is 20 processes"),

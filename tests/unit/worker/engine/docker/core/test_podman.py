@@ -120,13 +120,13 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
         (RunSpec(container=ContainerSpec(mac_address="02:42:ac:11:00:02")), "`mac_address`"),
         (RunSpec(container=ContainerSpec(device_requests=(DeviceRequest(),))), "`gpus`: name them"),
         (RunSpec(container=ContainerSpec(security_opt=("seccomp={}",))), "a profile in `security"),
-        (RunSpec(mounts=(ANONYMOUS,)), "`driver_opts` of a volume without a name"),
-        (RunSpec(mounts=(SUBPATH,)), "`subpath` of a volume"),
+        (RunSpec(mounts=(ANONYMOUS,)), "`driver_opts` on an anonymous volume"),
+        (RunSpec(mounts=(SUBPATH,)), "`subpath` on a volume"),
     ],
 )
 def test_settings_that_podman_would_ignore_are_refused(run: RunSpec, said: str) -> None:
     refuse_unsupported(run, traits_of(DOCKER).unsupported)
-    with pytest.raises(Rejected, match=f"^this node's engine is Podman, whose API can't do {said}"):
+    with pytest.raises(Rejected, match=f"^this node uses Podman, which does not support {said}"):
         refuse_unsupported(run, traits_of(VERSION).unsupported)
 
 
@@ -148,18 +148,18 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
             RUNC
             + 'exec: "/x": stat /x: no such file or directory: OCI runtime attempted to invoke '
             "a command that was not found",
-            'no program "/x" in its image (exit code 127)',
+            'executable "/x" not found in its image (exit code 127)',
         ),
         (
             "runc: runc create failed: unable to create new parent process: namespace path: lstat "
             "/run/netns/t1: no such file or directory: OCI runtime attempted to invoke a command "
             "that was not found",
-            "the network of its container is gone",
+            "the container's network namespace no longer exists",
         ),
         (
             "container create: cannot find specified network namespace path: faccessat "
             "/run/netns/t1: no such file or directory",
-            "the network of its container is gone",
+            "the container's network namespace no longer exists",
         ),
         (
             "volume v2 uses volume plugin nodrv but it could not be retrieved: no volume plugin "
@@ -177,12 +177,12 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
         (
             "container create: running container create option: invalid log driver: invalid "
             "argument",
-            "this node's engine is Podman, which doesn't have the service's log driver",
+            "this node uses Podman, which does not support the service's log driver",
         ),
     ],
 )
 def test_errors_of_podman(message: str, said: str) -> None:
-    found = refusal(ApiError(500, message), "its container can't be created")
+    found = refusal(ApiError(500, message), "failed to create container")
     assert (type(found), str(found)) == (Rejected, said)
 
 
@@ -197,7 +197,7 @@ def test_a_taken_name_is_recognized_by_the_message() -> None:
     )
     assert holder_of_name(ApiError(409, docker)) == "0ade2398d85d"
     assert holder_of_name(ApiError(500, "listen tcp :80: bind: address in use")) is None
-    found = refusal(ApiError(500, "database is locked"), "its container can't be created")
+    found = refusal(ApiError(500, "database is locked"), "failed to create container")
     assert type(found) is Retryable
 
 
@@ -216,7 +216,7 @@ def test_notes_of_podman() -> None:
         ("docker.cgroup", "v2, cgroupfs"),
         ("docker.id", "w1:/var/lib/containers/storage"),
         ("docker.restart", "containers keep running while Podman's service is down"),
-        ("docker.runtime", "runc: Podman needs none of Skep's"),
+        ("docker.runtime", "runc: Podman does not need Skep's runtime"),
         ("docker.storage", "overlay"),
     )
     assert why_unfit(info) == ""

@@ -110,7 +110,7 @@ GET = 'Get "https://r.example.com/v2/": '
         (
             "no matching manifest for linux/amd64 in the manifest list entries",
             Rejected,
-            "is not made for this node's architecture",
+            "is not built for this node's architecture",
         ),
         (
             "write /var/lib/docker/tmp/GetImageBlob1: no space left on device",
@@ -150,7 +150,7 @@ def test_denied_access_says_which_registry_and_what_to_do(said: str) -> None:
     without = failure(said, image, None)
     assert isinstance(without, Retryable)
     assert str(without) == (
-        'image "r.example.com/web:1": it needs a login: skep registry login r.example.com'
+        'image "r.example.com/web:1": it requires authentication: skep registry login r.example.com'
     )
     refused = failure(said, image, LOGIN)
     assert isinstance(refused, Rejected)
@@ -161,8 +161,8 @@ def test_denied_access_says_which_registry_and_what_to_do(said: str) -> None:
 def test_on_docker_hub_a_name_that_is_wrong_looks_like_one_that_is_private() -> None:
     error = failure(DENIALS[2], parse_image("nosuchimage"), None)
     assert str(error) == (
-        'image "nosuchimage:latest": there is no such image, or it needs a login: '
-        "skep registry login docker.io"
+        'image "nosuchimage:latest": image does not exist or requires authentication: skep '
+        "registry login docker.io"
     )
 
 

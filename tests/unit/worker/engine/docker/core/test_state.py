@@ -43,7 +43,7 @@ NOW = 99
         (
             {"ExitCode": 1, "OOMKilled": True},
             "",
-            "out of memory: its limit is 64 bytes; a process of it was killed (OOM)",
+            "out of memory: its limit is 64 bytes; one of its processes was killed (OOM)",
         ),
         ({"ExitCode": 127, "Error": "no go"}, "", "no go"),
         ({"ExitCode": 3, "Error": "container ed00: container is running"}, "", "exit code 3"),
@@ -83,32 +83,34 @@ INIT = "error during container init: "
         (
             400,
             START + 'exec: "/nosuch": stat /nosuch: no such file or directory: unknown',
-            'no program "/nosuch" in its image (exit code 127)',
+            'executable "/nosuch" not found in its image (exit code 127)',
             Rejected,
         ),
         (
             400,
             START + 'exec: "x": executable file not found in $PATH: unknown',
-            'no program "x" in its image (exit code 127)',
+            'executable "x" not found in its image (exit code 127)',
             Rejected,
         ),
         (
             400,
             START + 'exec: "/etc/passwd": permission denied: unknown',
-            '"/etc/passwd" in its image may not be executed (exit code 126)',
+            '"/etc/passwd" in its image is not executable (exit code 126)',
             Rejected,
         ),
         (400, "Unknown runtime specified zzz", "dockerd has no runtime zzz", Rejected),
         (
             400,
             "Unknown runtime specified skep",
-            "dockerd doesn't know Skep's runtime: run `skep node setup-docker` on this node",
+            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
+            "node",
             Rejected,
         ),
         (
             400,
             "unknown or invalid runtime name: skep",
-            "dockerd doesn't know Skep's runtime: run `skep node setup-docker` on this node",
+            "Skep's runtime is not registered with dockerd: run `skep node setup-docker` on this "
+            "node",
             Rejected,
         ),
         (
@@ -120,7 +122,7 @@ INIT = "error during container init: "
         (
             400,
             'invalid mount config for type "bind": bind source path does not exist: /nosuch',
-            "there is no /nosuch on this node to mount",
+            "bind source /nosuch does not exist on this node",
             Rejected,
         ),
         (
@@ -190,13 +192,13 @@ def test_an_unknown_error_is_shown_without_its_prefixes(before: str) -> None:
 
 
 USERNS = (
-    "dockerd runs containers in user namespaces (userns-remap), where they can't have Skep's "
-    "networks, the node's own, or privileges: give the service `userns_mode: host`, or take "
-    "userns-remap out of the node's daemon.json"
+    "dockerd has userns-remap enabled, which is incompatible with Skep networks, host networking "
+    "and privileged mode: set `userns_mode: host` on the service, or remove userns-remap from the "
+    "node's daemon.json"
 )
 NO_INIT = (
-    "dockerd has no docker-init program, which `init: true` needs: install tini on this node, or "
-    "remove `init`"
+    "`init: true` requires docker-init, which was not found: install tini on this node, or remove "
+    "`init`"
 )
 
 
@@ -315,10 +317,10 @@ def test_notes() -> None:
         ("docker.cgroup", "v2, systemd"),
         ("docker.data", "w1:/var/lib/docker"),
         ("docker.id", "AB:CD"),
-        ("docker.restart", "containers end with dockerd: it has no live-restore"),
+        ("docker.restart", "containers stop when dockerd stops (live-restore is disabled)"),
         (
             "docker.runtime",
-            "missing: run `skep node setup-docker`; until then no container is on Skep's networks",
+            "missing: run `skep node setup-docker` to let containers join Skep networks",
         ),
         ("docker.storage", "overlay2"),
     )
@@ -337,5 +339,5 @@ def test_notes() -> None:
     # An absent engine keeps its labels, so that its containers may stay.
     assert dict(away("it hangs", pairs(found))) == {
         **labelled,
-        "docker": "no containers are started here: it hangs",
+        "docker": "cannot start containers on this node: it hangs",
     }

@@ -105,7 +105,7 @@ def test_exit_codes_of_programs_in_a_task(tmp_path: Path, launcher: Launcher) ->
             test = HealthCheck(test=("CMD-SHELL", line))
             assert await bench.engine.probe(T1, test) == problem
         test = HealthCheck(test=("CMD-SHELL", "kill -9 $$"))
-        assert await bench.engine.probe(T1, test) == "it was killed by a signal"
+        assert await bench.engine.probe(T1, test) == "killed by a signal"
         for line, code in (("exit 4", 4), ("kill -9 $$", 137)):
             for is_tty in (False, True):
                 spec = ExecSpec(argv=("sh", "-c", f"printf x; {line}"), is_tty=is_tty)

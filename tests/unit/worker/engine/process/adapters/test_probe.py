@@ -37,7 +37,7 @@ async def running(bench: Bench, **more: object) -> None:
         (("CMD-SHELL", "test $SKEP_TASK_SLOT = 3 && test $(pwd) = /usr"), None),
         (("CMD", "false"), "exit code 1"),
         (("CMD-SHELL", "echo out; echo err >&2; exit 3"), "out\nerr"),
-        (("CMD-SHELL", "kill -9 $$"), "it was killed by a signal"),
+        (("CMD-SHELL", "kill -9 $$"), "killed by a signal"),
         (("CMD", "no-such-program"), "sh: 12: exec: no-such-program: not found"),
     ],
 )
