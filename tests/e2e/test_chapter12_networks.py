@@ -106,7 +106,7 @@ def the_gallery_is_published(swarm: Net) -> None:
     assert len(swarm.nodes_of("image-gallery")) == 2, "a node must be without a replica"
     for node in swarm.workers:
         at = swarm.addresses[node]
-        eventually(lambda at=at: is_open(at, GALLERY_PORT), STARTED_S, f"{at} answers")  # type: ignore[misc]
+        eventually(lambda at=at: is_open(at, GALLERY_PORT), STARTED_S, (f"{at} answers"))  # type: ignore[misc]
         output = {get(at, GALLERY_PORT) for _ in range(6)}
         assert len(output) == 2, output
         assert all(status == 200 for status, _ in output)
@@ -131,7 +131,7 @@ def test_a_page_asks_another_service_by_its_name(swarm: Net, tmp_path: Path) -> 
         eventually(lambda name=name: listed(swarm, name, "1/1"), STARTED_S, name)  # type: ignore[misc]
     for node in swarm.workers:
         at = swarm.addresses[node]
-        eventually(lambda at=at: is_open(at, NUMBERS_PORT), STARTED_S, f"{at} answers")  # type: ignore[misc]
+        eventually(lambda at=at: is_open(at, NUMBERS_PORT), STARTED_S, (f"{at} answers"))  # type: ignore[misc]
         status, page = get(at, NUMBERS_PORT, timeout_s=15.0)
         assert status == 200
         assert re.fullmatch(r"Random number: \d\d?\n?", page)

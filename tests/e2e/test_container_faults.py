@@ -226,12 +226,12 @@ class Bad:
 
 BAD = {
     "missing": Bad(TaskState.REJECTED, "has no such image", image="team/nosuch:1"),
-    "foreign": Bad(TaskState.REJECTED, "is made for s390x; this node is", image="team/foreign:1"),
+    "foreign": Bad(TaskState.REJECTED, "is built for s390x; this node is", image="team/foreign:1"),
     "silent": Bad(TaskState.REJECTED, "has no default command", image="team/silent:1"),
     # It claims to be for this node, but isn't.
     "liar": Bad(
         TaskState.FAILED,
-        "exec /bin/foreign: exec format error (it is for another architecture than this node's",
+        "exec /bin/foreign: exec format error (the executable is built for another architecture",
         # The messages of runc 1.1 and 1.3.
         exit_codes=(1, 255),
         image="team/liar:1",

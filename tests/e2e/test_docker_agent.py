@@ -82,7 +82,7 @@ def test_containers_outlive_their_agent_and_are_adopted(tmp_path: Path, docker: 
             assert "missing" not in notes["docker.runtime"]
             await until("t3 failed", lambda: leader.state("t3") is TaskState.FAILED)
             status = leader.stored[TaskId("t3")]
-            assert status.error == 'executable "/nosuch" not found in its image (exit code 127)'
+            assert status.error == 'executable "/nosuch" not found in the image (exit code 127)'
 
             ids = [docker.inspect(name)["Id"] for name in ("web.1.t1", "web.2.t2")]
             agent.end(signal.SIGKILL)
@@ -140,7 +140,7 @@ def test_an_engine_that_stays_away_is_taken_out_until_it_is_back(
 
         docker.kill(signal.SIGKILL)
         await eventually(is_last)
-        assert "the Docker engine does not answer at unix:" in dict(output[-1].notes)["docker"]
+        assert "cannot connect to the Docker engine at unix:" in dict(output[-1].notes)["docker"]
         docker.start()
         await eventually(lambda: is_last("docker"))
         assert output[-1] == first

@@ -140,7 +140,7 @@ def test_a_container_never_runs_without_its_network(tmp_path: Path, docker: Dock
     async def body(bench: Bench) -> None:
         await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
         await bench.network.detach(T1)
-        with pytest.raises(Rejected, match=r"the network of (its )?container( \w+)? is gone"):
+        with pytest.raises(Rejected, match=r"network namespace (no longer exists|of container)"):
             await bench.engine.start(T1)
         assert docker.inspect("web.3.t1")["State"]["Status"] == "created"
         await bench.engine.stop(T1)
@@ -238,7 +238,7 @@ def test_stopped_by_somebody_else(tmp_path: Path, docker: Dockerd) -> None:
         exit_ = await bench.ended("t1")
         assert exit_.exit_code == 3
         if not podman.IS_WANTED:  # It doesn't report that a container was stopped.
-            assert "the Docker engine sent it SIGTERM" in exit_.reason
+            assert "the Docker engine sent SIGTERM" in exit_.reason
 
     on_bench(tmp_path, docker, body)
 
@@ -427,7 +427,10 @@ def test_containers_of_others_are_left_alone(tmp_path: Path, docker: Dockerd) ->
         labels = {"io.skep.node": "other", "com.docker.swarm.task.id": "t1"}
         theirs = {"Image": BUSYBOX, "Labels": labels}
         docker.call("POST", "/containers/create?name=web.3.t1", theirs)
-        with pytest.raises(Rejected, match=r"container web.3.t1 on this node that isn't Skep's"):
+        with pytest.raises(
+            Rejected,
+            match=r"container web.3.t1 already exists on this node and is not managed by Skep",
+        ):
             await bench.engine.prepare(assignment("t1", *SLEEP), NODE)
         await bench.engine.stop(T1)
         await bench.engine.remove(T1)
@@ -520,7 +523,7 @@ def test_a_failed_preparation_leaves_nothing_attached(tmp_path: Path, docker: Do
     async def body(bench: Bench) -> None:
         never = ContainerSpec(pull_policy=PullPolicy.NEVER)
         with pytest.raises(
-            Rejected, match='image "nosuch:1" is not on this node, and its pull policy is'
+            Rejected, match='image "nosuch:1" is not present on this node and the pull policy is'
         ):
             await bench.engine.prepare(
                 assignment("t1", image="nosuch:1", on_network=True, container=never), NODE
@@ -533,9 +536,9 @@ def test_a_failed_preparation_leaves_nothing_attached(tmp_path: Path, docker: Do
 @pytest.mark.parametrize(
     ("command", "user", "said"),
     [
-        (("/nosuch",), "", 'executable "/nosuch" not found in its image (exit code 127)'),
-        (("/etc/passwd",), "", '"/etc/passwd" in its image is not executable (exit code 126)'),
-        (SLEEP, "nobody-here", "there is no user nobody-here in its image"),
+        (("/nosuch",), "", 'executable "/nosuch" not found in the image (exit code 127)'),
+        (("/etc/passwd",), "", '"/etc/passwd" in the image is not executable (exit code 126)'),
+        (SLEEP, "nobody-here", "user nobody-here not found in the image"),
     ],
 )
 def test_what_cannot_start_says_why(
@@ -556,10 +559,10 @@ def test_what_cannot_start_says_why(
 @pytest.mark.parametrize(
     ("command", "target", "said"),
     [
-        (("nosuch",), "/etc/f", 'executable "nosuch" not found in its image (exit code 127)'),
+        (("nosuch",), "/etc/f", 'executable "nosuch" not found in the image (exit code 127)'),
         (("/etc/passwd",), "/etc/f", '"/etc/passwd" in the image is not executable'),
         pytest.param(
-            *(SLEEP, "/etc", "can't be mounted at /etc: one is a folder, the other a file"),
+            *(SLEEP, "/etc", " at /etc: one is a directory and the other is a file"),
             marks=pytest.mark.skipif(podman.IS_WANTED, reason="Podman says it at the start"),
         ),
         (SLEEP, "/new/folder/f", ""),
@@ -592,10 +595,10 @@ def test_a_task_that_waits_for_another_one_says_before_its_start_why_it_can_not(
 @pytest.mark.parametrize(
     ("container", "said"),
     [
-        ({"devices": (Device(source="/dev/nosuch"),)}, "there is no device /dev/nosuch"),
+        ({"devices": (Device(source="/dev/nosuch"),)}, "device /dev/nosuch not found"),
         ({"devices": (Device(source="acme.com/card=0"),)}, "CDI"),
-        ({"sysctls": (("net.ipv4.nosuch", "1"),)}, "no sysctl net/ipv4/nosuch"),
-        ({"ulimits": (Ulimit(name="nofile", soft=1 << 40, hard=1 << 40),)}, "`ulimits` are above"),
+        ({"sysctls": (("net.ipv4.nosuch", "1"),)}, "sysctl net/ipv4/nosuch is not supported"),
+        ({"ulimits": (Ulimit(name="nofile", soft=1 << 40, hard=1 << 40),)}, "`ulimits` exceed"),
     ],
 )
 def test_what_a_node_lacks_is_said_before_the_start(
@@ -676,7 +679,7 @@ def test_what_undoes_a_failed_attempt_leaves_the_next_alone(
     async def body(bench: Bench) -> None:
         secrets = (FileReference(name="pw", id="pw"),)
         wanted = assignment("t1", "sleep", "1000", secrets=secrets, on_network=True)
-        with pytest.raises(Retryable, match="has not arrived yet"):
+        with pytest.raises(Retryable, match="has not been received yet"):
             await bench.engine.prepare(wanted, NODE)
         bench.give("pw", b"two", FileKind.SECRET)
         await bench.engine.prepare(wanted, NODE)
@@ -808,7 +811,7 @@ def test_mounts_are_what_was_asked_for(tmp_path: Path, docker: Dockerd) -> None:
         assert docker.get("/volumes/small")["Labels"] == {"owner": "web"}
 
         missing = Mount(kind=MountKind.BIND, source=str(tmp_path / "nosuch"), target="/x")
-        with pytest.raises(Rejected, match=r"there is no \S+/nosuch on this node to mount"):
+        with pytest.raises(Rejected, match=r"bind source \S+/nosuch does not exist on this node"):
             await bench.engine.prepare(assignment("t2", *SLEEP, mounts=(missing,)), NODE)
         assert not (tmp_path / "nosuch").exists()
 
@@ -831,9 +834,9 @@ def test_health_is_asked_inside(tmp_path: Path, docker: Dockerd) -> None:
         # Docker may need longer to start it on a busy machine.
         for timeout_s in (0.3, 3.0, 30.0):
             said = await probe("CMD-SHELL", line, timeout_s=timeout_s)
-            if said != f"no answer within {timeout_s:g} s":
+            if said != f"timed out after {timeout_s:g} s":
                 break
-        assert said == f"no answer within {timeout_s:g} s: waiting"
+        assert said == f"timed out after {timeout_s:g} s: waiting"
         await eventually(lambda: "4321" not in str(docker.get("/containers/web.3.t1/top")))
         await bench.engine.stop(T1)
         assert await probe("CMD", "true") == "the task is not running"
@@ -865,9 +868,9 @@ def test_dockerd_comes_and_goes_and_tasks_go_on(tmp_path: Path, docker: Dockerd)
         await bench.run("t2", "sh", "-c", "while test ! -e /stop; do sleep 0.01; done; exit 5")
         pid = docker.inspect("web.3.t2")["State"]["Pid"]
         docker.kill(signal.SIGKILL)
-        with pytest.raises(Retryable, match="the Docker engine does not answer at unix:"):
+        with pytest.raises(Retryable, match="cannot connect to the Docker engine at unix:"):
             await bench.engine.probe(T1, HealthCheck(test=("CMD", "true")))
-        with pytest.raises(Retryable, match="the Docker engine does not answer at unix:"):
+        with pytest.raises(Retryable, match="cannot connect to the Docker engine at unix:"):
             await bench.engine.prepare(assignment("t3", *SLEEP), NODE)
         Path(f"/proc/{pid}/root/stop").touch()
         await eventually(lambda: not Path(f"/proc/{pid}").exists())
@@ -914,7 +917,7 @@ def test_containers_that_end_with_dockerd_say_so(
 
 def test_the_relay_plane_has_no_networks_for_containers(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
-        with pytest.raises(Rejected, match="only where the node's data plane is the kernel's"):
+        with pytest.raises(Rejected, match="require the kernel data plane"):
             await bench.engine.prepare(assignment("t1", *SLEEP, on_network=True), NODE)
         await eventually(lambda: not bench.network.attached)
 

@@ -78,7 +78,7 @@ def test_from_a_login_that_is_missing_to_a_containers_figures_and_output(
     metrics = free_port()
 
     async def follow(leader: FakeLeader, agent: Process) -> None:
-        await until("a login is missed", lambda: "needs a login: skep" in message(leader))
+        await until("a login is missed", lambda: "requires authentication: skep" in message(leader))
         assert "skep registry login 127.0.0.1:" in message(leader)
         registry.bytes_per_s = 1_000_000
         leader.logins = (

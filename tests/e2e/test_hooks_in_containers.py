@@ -167,7 +167,7 @@ def test_the_next_hook_ends_the_one_before(tmp_path: Path, docker: Dockerd) -> N
 def test_a_program_that_ends_takes_its_hook_along(tmp_path: Path, docker: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         await bench.run("t1", "sleep", "1")
-        with pytest.raises(Retryable, match="has ended"):
+        with pytest.raises(Retryable, match="has exited"):
             await bench.engine.run_hook(T1, run("sleep 1000"))
 
     on_bench(tmp_path, docker, body)

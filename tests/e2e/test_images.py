@@ -234,6 +234,9 @@ def test_a_node_gives_a_private_image_only_to_stacks_with_its_login(shop: Shop) 
         create = ("service", "create", "--name", "spy", "--no-resolve-image", "--detach")
         for spied in (name, f"{name}@{image.digest}"):
             shop.cluster.skep(*create, spied, "--", "sleep", "10000")
-            eventually(lambda: "needs a login" in shop.cluster.skep("service", "why", "spy"), 30.0)
+            eventually(
+                lambda: "requires authentication" in shop.cluster.skep("service", "why", "spy"),
+                30.0,
+            )
             assert not shop.cluster.running("spy")
             shop.cluster.skep("service", "rm", "spy", within_s=WITHIN_S)

@@ -218,7 +218,7 @@ def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
         # The relay accepts connections itself, and closes those that it can't pass on.
         attempts = [begun(place) for place in places * ATTEMPTS if net.is_kernel]
         for agent in agents:
-            eventually(lambda a=agent: not gone & {*a.names(f"tasks.{echo}")}, LOST_S, "no names")  # type: ignore[misc]
+            eventually(lambda a=agent: not gone & {*a.names(f"tasks.{echo}")}, LOST_S, ("no names"))  # type: ignore[misc]
         print(f"{net.plane}: a dead node has no names after {time.monotonic() - died:.1f} s")
         eventually(lambda: time.monotonic() > died + LOST_S, LOST_S)
         load = netpeer.Load(places, PER_S)
@@ -226,7 +226,7 @@ def test_a_dead_node_s_tasks_are_asked_no_more(net: Net) -> None:
         assert load.stop()["failures"] == []
         names = {f"{echo}.{n}" for n in range(1, 7)}
         for agent in agents:
-            eventually(lambda a=agent: {*a.greeted(echo, 12)} == names, READY_S, "all elsewhere")  # type: ignore[misc]
+            eventually(lambda a=agent: {*a.greeted(echo, 12)} == names, READY_S, ("all elsewhere"))  # type: ignore[misc]
         for attempt in attempts:
             with attempt:
                 assert netpeer.hello(attempt)[0] in names

@@ -687,7 +687,7 @@ AGAIN = " -> after correcting that, to retry at once: skep service restart web"
         ('image "web:9": registry docker.io knows no such image', AGAIN),
         ("bind source /srv does not exist on this node", AGAIN),
         (
-            'executable "x" not found in its image (exit code 127)',
+            'executable "x" not found in the image (exit code 127)',
             " -> name a program that its image has: skep service update web -- COMMAND",
         ),
         ("task: non-zero exit (3)", " -> its output: skep service logs web"),
@@ -707,7 +707,7 @@ def test_a_job_is_retried_without_waiting_for_its_end() -> None:
     assert answer([ended], service)[1].endswith("to retry at once: skep service restart -d web")
 
 
-NO_PROGRAM = '"nope" is no program on this node in PATH (/bin)'
+NO_PROGRAM = 'executable "nope" not found on this node in PATH (/bin)'
 
 
 def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
@@ -736,7 +736,7 @@ def test_what_never_wrote_anything_has_no_logs_to_look_at() -> None:
             "a program that its image has: {} --health-cmd LINE",
         ),
         (
-            'executable "x" not found in its image (exit code 127)',
+            'executable "x" not found in the image (exit code 127)',
             "a program that its image has: {} -- COMMAND",
         ),
         ("image x has no default command, and", "a program that its image has: {} -- COMMAND"),

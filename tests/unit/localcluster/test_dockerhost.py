@@ -61,5 +61,5 @@ def test_what_an_engine_lacks_is_said(
 def test_a_users_own_podman_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {"/version": PODMAN, "/info": {"Rootless": True}}
     monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
-    with pytest.raises(Failure, match="use that of root"):
+    with pytest.raises(Failure, match="use rootful Podman"):
         dockerhost.look("unix:///run/user/1000/podman/podman.sock", is_kernel=True)

@@ -41,7 +41,7 @@ def test_failures_within_the_start_period_do_not_count() -> None:
 def test_a_test_that_began_within_the_start_period_does_not_count_whenever_it_ends() -> None:
     health = fresh()
     # It took its whole timeout, until after the period.
-    assert probes(health, (109.9, "no answer within 5 s")) == [U]
+    assert probes(health, (109.9, "timed out after 5 s")) == [U]
     assert probes(health, (115.0, "no"), (145.0, "no")) == [U, U]
 
 

@@ -24,7 +24,9 @@ def step_body(
     """
     run = step_run(of.run, step)
     # Omit anonymous volumes, or the step would get new ones instead of the main container's.
-    mounts = tuple(mount for mount in run.mounts if mount.source or mount.kind is not MountKind.VOLUME)
+    mounts = tuple(
+        mount for mount in run.mounts if mount.source or mount.kind is not MountKind.VOLUME
+    )
     run = replace(run, mounts=mounts)
     body = create_body(replaced(of, run=run, image=image), replace(record, name=name))
     body["HostConfig"]["VolumesFrom"] = [record.container_id]

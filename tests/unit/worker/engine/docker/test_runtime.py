@@ -91,14 +91,14 @@ def test_a_container_without_a_network_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(create, "LINKS", str(tmp_path))
-    with pytest.raises(create.Refused, match="no network for container abc"):
+    with pytest.raises(create.Refused, match="no network namespace found for container abc"):
         create.namespace_of("abc")
     (tmp_path / "abc").symlink_to(tmp_path / "gone")
-    with pytest.raises(create.Refused, match="is gone"):
+    with pytest.raises(create.Refused, match="cannot open the network namespace"):
         create.namespace_of("abc")
     # The file of a namespace after a reboot.
     (tmp_path / "gone").touch()
-    with pytest.raises(create.Refused, match="is no namespace"):
+    with pytest.raises(create.Refused, match="is not a network namespace"):
         create.namespace_of("abc")
     (tmp_path / "abc").unlink()
     (tmp_path / "abc").symlink_to("/proc/self/ns/net")
@@ -148,7 +148,7 @@ def test_setup_docker_says_what_it_did_and_does_it_once(
 
     file.write_text("{,")
     assert main((*words, "--pid-file", str(pid_file))) == 2
-    assert f"{file}: it is no JSON" in capsys.readouterr().err
+    assert f"{file}: invalid JSON" in capsys.readouterr().err
 
 
 def test_setup_podman_writes_one_file_once(

@@ -63,7 +63,7 @@ def test_an_engine_that_does_not_begin_its_stream_of_events_is_given_up(
     async def body(url: str) -> None:
         api = Api(new_env(), url)
         try:
-            with pytest.raises(Retryable, match="does not answer"):
+            with pytest.raises(Retryable, match="cannot connect"):
                 async with api.events(type=["container"]):
                     pass
         finally:

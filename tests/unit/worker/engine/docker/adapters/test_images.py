@@ -211,7 +211,7 @@ def test_a_local_image_of_the_same_name_is_no_pinned_one(engine: Dockerd) -> Non
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image({"v": b"1"}))
         await images.ensure(name, "", MISSING, None)
-        with pytest.raises(Rejected, match=r'web:1@sha256:.* is not on this node.*"never"'):
+        with pytest.raises(Rejected, match=r'web:1@sha256:.* is not present on this node.*"never"'):
             await images.ensure(name, make_image({"v": b"2"}).digest, NEVER, None)
 
     with_registry(engine, Registry(), body)
@@ -234,7 +234,7 @@ def test_a_registry_gets_its_login(engine: Dockerd, auth: str) -> None:
 def test_a_missing_login_is_a_temporary_error(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
-        hint = rf"needs a login: skep registry login {registry.server}"
+        hint = rf"requires authentication: skep registry login {registry.server}"
         with pytest.raises(Retryable, match=hint):
             await images.ensure(name, "", MISSING, None)
         await images.ensure(name, "", MISSING, login(registry))
@@ -246,7 +246,9 @@ def test_a_missing_login_is_a_temporary_error(engine: Dockerd, auth: str) -> Non
 def test_a_wrong_login_is_a_permanent_error(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
-        with pytest.raises(Rejected, match=r"refuses the login of 'keeper'.*skep registry login"):
+        with pytest.raises(
+            Rejected, match=r"rejected the credentials of 'keeper'.*skep registry login"
+        ):
             await images.ensure(name, "", MISSING, login(registry, "vinegar"))
 
     with_registry(engine, Registry(auth=auth, users=dict([LOGIN])), body)
@@ -267,7 +269,7 @@ def test_no_such_image(engine: Dockerd) -> None:
 
 def test_a_registry_that_is_not_there(engine: Dockerd) -> None:
     async def body(images: Images, _registry: Registry) -> None:
-        with pytest.raises(Retryable, match=r"registry 127\.0\.0\.1:1 can't be reached: .*refused"):
+        with pytest.raises(Retryable, match=r"cannot reach registry 127\.0\.0\.1:1: .*refused"):
             await images.ensure("127.0.0.1:1/web:1", "", MISSING, None)
 
     with_registry(engine, Registry(), body)
@@ -276,7 +278,7 @@ def test_a_registry_that_is_not_there(engine: Dockerd) -> None:
 def test_a_registry_in_trouble(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
-        with pytest.raises(Retryable, match=r"can't be reached: .*503"):
+        with pytest.raises(Retryable, match=r"cannot reach registry .*: .*503"):
             await images.ensure(name, "", MISSING, None)
         registry.fail_status = 429
         with pytest.raises(Retryable, match="too many requests"):
@@ -288,10 +290,10 @@ def test_a_registry_in_trouble(engine: Dockerd) -> None:
 def test_an_image_for_other_machines_alone(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         listed = registry.put_list("web", "1", make_image(architecture="s390x"), "s390x")
-        with pytest.raises(Rejected, match="not made for this node's architecture"):
+        with pytest.raises(Rejected, match="not built for this node's architecture"):
             await images.ensure(listed, "", MISSING, None)
         plain = registry.put("web", "2", make_image(architecture="s390x"))
-        with pytest.raises(Rejected, match="is made for s390x; this node is amd64"):
+        with pytest.raises(Rejected, match="is built for s390x; this node is amd64"):
             await images.ensure(plain, "", MISSING, None)
 
     with_registry(engine, Registry(), body)
@@ -305,7 +307,7 @@ def test_an_engine_that_is_away_and_one_that_dies_while_it_pulls() -> None:
         own.kill(signal.SIGKILL)
         with pytest.raises(Retryable, match="the Docker engine"):
             await work
-        with pytest.raises(Retryable, match="the Docker engine does not answer at unix:"):
+        with pytest.raises(Retryable, match="cannot connect to the Docker engine at unix:"):
             await images.ensure(name, "", MISSING, None)
         own.start()
         registry.bytes_per_s = None
@@ -430,11 +432,11 @@ def test_the_reasons_why_there_is_no_digest(engine: Dockerd) -> None:
         name = registry.put("web", "1", make_image())
         with pytest.raises(Retryable, match="skep registry login"):
             await images.resolve(name, None)
-        with pytest.raises(Rejected, match="refuses the login"):
+        with pytest.raises(Rejected, match="rejected the credentials"):
             await images.resolve(name, login(registry, "vinegar"))
         with pytest.raises(Rejected, match="no such image"):
             await images.resolve(f"{registry.server}/web:2", login(registry))
-        with pytest.raises(Retryable, match=r"can't be reached|did not answer"):
+        with pytest.raises(Retryable, match=r"cannot reach|did not respond"):
             await images.resolve("127.0.0.1:1/web:1", None)
 
     with_registry(engine, Registry(auth="basic", users=dict([LOGIN])), body)
@@ -445,7 +447,7 @@ def test_a_silent_registry_is_given_up(engine: Dockerd, monkeypatch: pytest.Monk
 
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
-        with pytest.raises(Retryable, match=r"did not answer within 0\.3 s"):
+        with pytest.raises(Retryable, match=r"did not respond within 0\.3 s"):
             await images.resolve(name, None)
 
     with_registry(engine, Registry(is_hung=True), body)
@@ -476,7 +478,7 @@ def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
             assert own.id == CANARY.id
             # Nor does its ID name it.
             for name in (CANARY.id, CANARY.id[7:19], f"{registry.server}/web@{CANARY.id}"):
-                with pytest.raises(Rejected, match="is not on this node"):
+                with pytest.raises(Rejected, match="is not present on this node"):
                     await images.ensure(name, "", NEVER, None)
         finally:
             await agent.close()
@@ -495,7 +497,7 @@ def test_an_image_with_too_large_settings_is_rejected_and_removed(
 
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("team/web", "1", image)
-        with pytest.raises(Rejected, match="its configuration exceeds Skep's limit of 10000 bytes"):
+        with pytest.raises(Rejected, match="configuration exceeds Skep's limit of 10000 bytes"):
             await images.ensure(name, image.digest, MISSING, None)
 
     with_registry(engine, Registry(), body)

@@ -317,7 +317,7 @@ def tail_of(container: str) -> str:
 def test_a_driver_without_local_logs_is_refused(engine: Dockerd) -> None:
     async def body(bench: Bench) -> None:
         container = bench.finished("echo", "hello", driver="none")
-        with pytest.raises(Rejected, match="its log driver 'none' keeps no output on its node"):
+        with pytest.raises(Rejected, match="log driver 'none' does not store logs on the node"):
             await bench.log(container, ALL)
 
     on_bench(engine, body)
@@ -328,7 +328,7 @@ def test_the_log_of_a_removed_container(engine: Dockerd) -> None:
         container = bench.finished("echo", "hello")
         log = await bench.log(container, FOLLOW)
         engine.call("DELETE", f"/containers/{bench.made.pop()}")
-        with pytest.raises(Rejected, match="hook container no longer exists"):
+        with pytest.raises(Rejected, match="the container no longer exists"):
             await bench.log(container, ALL)
         assert [line.text for line in await rest_of(log)] in ([b"hello"], [])
         log.close()

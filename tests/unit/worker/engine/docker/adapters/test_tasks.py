@@ -86,7 +86,7 @@ def started(exit_: Exit | None = None) -> KnownTask:
 
 
 @pytest.mark.parametrize(
-    ("event", "doubt"), [("oom", ""), ("top", "killed by signal 9 (SIGKILL), perhaps ")]
+    ("event", "doubt"), [("oom", ""), ("top", "killed by signal 9 (SIGKILL), possibly ")]
 )
 def test_a_lack_of_memory_that_is_reported_after_the_end_or_never(
     event: str, doubt: str, tmp_path: Path

@@ -295,7 +295,9 @@ def test_settings_that_an_older_engine_would_ignore_are_refused() -> None:
     old = traits_of({"ApiVersion": "1.41"}).unsupported
     refuse_unsupported(run, traits_of({"ApiVersion": "1.45"}).unsupported)
     refuse_unsupported(RunSpec(), old)
-    with pytest.raises(Rejected, match=r"`subpath`: its API is 1\.41, and 1\.45 is needed"):
+    with pytest.raises(
+        Rejected, match=r"`subpath` requires Docker API version 1\.45, .* version 1\.41"
+    ):
         refuse_unsupported(run, old)
 
 
@@ -388,7 +390,7 @@ def test_the_stop_signal_is_the_images_unless_the_service_has_one(
 
 def test_invalid_containers_are_refused() -> None:
     of = creation(RunSpec(container=ContainerSpec(runtime="runsc")), JOINED)
-    with pytest.raises(Rejected, match="runtime 'runsc' can't be had on Skep's networks"):
+    with pytest.raises(Rejected, match="runtime 'runsc' cannot be used on Skep networks"):
         body_of(of)
     of = creation(RunSpec())
     empty = Creation(of.assignment, of.run, replace(IMAGE, command=()), of.joined, of.owner)

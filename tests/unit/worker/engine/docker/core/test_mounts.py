@@ -33,7 +33,7 @@ def test_memory_with_and_without_options() -> None:
 def test_templates_make_no_folder_of_a_volume(source: str, is_no_copy: bool) -> None:
     """For Podman, an empty volume has the older syntax, in which a path would be a folder."""
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/x", is_no_copy=is_no_copy)
-    with pytest.raises(Rejected, match="can't be a volume's name"):
+    with pytest.raises(Rejected, match="invalid volume name"):
         mounts_of((mount,), ())
 
 

@@ -115,11 +115,14 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
 @pytest.mark.parametrize(
     ("run", "said"),
     [
-        (RunSpec(container=ContainerSpec(runtime="runsc")), "`runtime`: it has one for all"),
+        (RunSpec(container=ContainerSpec(runtime="runsc")), "`runtime`: set it for all"),
         (RunSpec(container=ContainerSpec(domainname="a.b")), "`domainname`"),
         (RunSpec(container=ContainerSpec(mac_address="02:42:ac:11:00:02")), "`mac_address`"),
-        (RunSpec(container=ContainerSpec(device_requests=(DeviceRequest(),))), "`gpus`: name them"),
-        (RunSpec(container=ContainerSpec(security_opt=("seccomp={}",))), "a profile in `security"),
+        (RunSpec(container=ContainerSpec(device_requests=(DeviceRequest(),))), "`gpus`: use CDI"),
+        (
+            RunSpec(container=ContainerSpec(security_opt=("seccomp={}",))),
+            "an inline profile in `security",
+        ),
         (RunSpec(mounts=(ANONYMOUS,)), "`driver_opts` on an anonymous volume"),
         (RunSpec(mounts=(SUBPATH,)), "`subpath` on a volume"),
     ],
@@ -148,7 +151,7 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
             RUNC
             + 'exec: "/x": stat /x: no such file or directory: OCI runtime attempted to invoke '
             "a command that was not found",
-            'executable "/x" not found in its image (exit code 127)',
+            'executable "/x" not found in the image (exit code 127)',
         ),
         (
             "runc: runc create failed: unable to create new parent process: namespace path: lstat "
@@ -164,15 +167,15 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
         (
             "volume v2 uses volume plugin nodrv but it could not be retrieved: no volume plugin "
             "with name nodrv available: required plugin missing",
-            "there is no volume driver nodrv on this node",
+            "volume driver nodrv not found on this node",
         ),
         (
             "container create: stat /dev/nosuch: no such file or directory",
-            "there is no device /dev/nosuch on this node",
+            "device /dev/nosuch not found on this node",
         ),
         (
             "setting up CDI devices: unresolvable CDI devices nvidia.com/gpu=all",
-            "this node has no CDI device nvidia.com/gpu=all",
+            "CDI device nvidia.com/gpu=all not found on this node",
         ),
         (
             "container create: running container create option: invalid log driver: invalid "
@@ -220,7 +223,7 @@ def test_notes_of_podman() -> None:
         ("docker.storage", "overlay"),
     )
     assert why_unfit(info) == ""
-    assert "use that of root" in why_unfit({**info, "Rootless": True})
+    assert "use rootful Podman" in why_unfit({**info, "Rootless": True})
 
 
 @pytest.mark.parametrize(
@@ -234,5 +237,5 @@ def test_notes_of_podman() -> None:
     ],
 )
 def test_paths_with_separators_are_rejected(settings: dict[str, Any]) -> None:
-    with pytest.raises(Rejected, match="can't mount"):
+    with pytest.raises(Rejected, match="cannot mount"):
         host(**settings)

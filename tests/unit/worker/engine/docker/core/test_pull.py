@@ -117,14 +117,14 @@ GET = 'Get "https://r.example.com/v2/": '
             Retryable,
             "no space left on this node's disk",
         ),
-        (f"{GET}dial tcp: lookup r.example.com: no such host", Retryable, "can't be reached"),
-        (f"{GET}dial tcp 10.0.0.1:443: i/o timeout", Retryable, "can't be reached"),
-        (f"{GET}context deadline exceeded", Retryable, "can't be reached"),
-        (f"{GET}EOF", Retryable, "can't be reached"),
-        ("received unexpected HTTP status: 502 Bad Gateway", Retryable, "can't be reached"),
+        (f"{GET}dial tcp: lookup r.example.com: no such host", Retryable, "cannot reach registry"),
+        (f"{GET}dial tcp 10.0.0.1:443: i/o timeout", Retryable, "cannot reach registry"),
+        (f"{GET}context deadline exceeded", Retryable, "cannot reach registry"),
+        (f"{GET}EOF", Retryable, "cannot reach registry"),
+        ("received unexpected HTTP status: 502 Bad Gateway", Retryable, "cannot reach registry"),
         ("toomanyrequests: You have reached your pull rate limit", Retryable, "too many requests"),
-        (f"{GET}x509: certificate has expired", Retryable, "can't be trusted"),
-        (f"{GET}http: server gave HTTP response to HTTPS client", Retryable, "can't be trusted"),
+        (f"{GET}x509: certificate has expired", Retryable, "is not trusted"),
+        (f"{GET}http: server gave HTTP response to HTTPS client", Retryable, "is not trusted"),
         ("something else", Retryable, 'image "r.example.com/web:1": something else'),
     ],
 )
@@ -150,11 +150,12 @@ def test_denied_access_says_which_registry_and_what_to_do(said: str) -> None:
     without = failure(said, image, None)
     assert isinstance(without, Retryable)
     assert str(without) == (
-        'image "r.example.com/web:1": it requires authentication: skep registry login r.example.com'
+        'image "r.example.com/web:1": image requires authentication: skep registry login '
+        "r.example.com"
     )
     refused = failure(said, image, LOGIN)
     assert isinstance(refused, Rejected)
-    assert "registry r.example.com refuses the login of 'keeper'" in str(refused)
+    assert "registry r.example.com rejected the credentials of 'keeper'" in str(refused)
     assert "honey" not in str(refused)
 
 
@@ -169,7 +170,7 @@ def test_on_docker_hub_a_name_that_is_wrong_looks_like_one_that_is_private() -> 
 def test_the_name_of_an_image_is_no_reason() -> None:
     said = 'Get "https://r.example.com/v2/x509/unauthorized/manifests/denied:": EOF'
     error = failure(said, parse_image("r.example.com/x509/unauthorized:denied"), None)
-    assert "can't be reached" in str(error)
+    assert "cannot reach registry" in str(error)
 
 
 def test_messages_of_engines_are_shortened() -> None:

@@ -65,9 +65,9 @@ def test_what_was_started() -> None:
 
 def test_ends_caused_by_others() -> None:
     assert taken_away(NOW).exit_code == 137
-    assert by_others("15").startswith("the Docker engine sent it SIGTERM")
-    assert by_others("TERM").startswith("the Docker engine sent it TERM")
-    assert by_others("").startswith("the Docker engine sent it a signal")
+    assert by_others("15").startswith("the Docker engine sent SIGTERM")
+    assert by_others("TERM").startswith("the Docker engine sent TERM")
+    assert by_others("").startswith("the Docker engine sent a signal")
 
 
 CREATE = "failed to create shim task: OCI runtime create failed: runc create failed: "
@@ -83,22 +83,27 @@ INIT = "error during container init: "
         (
             400,
             START + 'exec: "/nosuch": stat /nosuch: no such file or directory: unknown',
-            'executable "/nosuch" not found in its image (exit code 127)',
+            'executable "/nosuch" not found in the image (exit code 127)',
             Rejected,
         ),
         (
             400,
             START + 'exec: "x": executable file not found in $PATH: unknown',
-            'executable "x" not found in its image (exit code 127)',
+            'executable "x" not found in the image (exit code 127)',
             Rejected,
         ),
         (
             400,
             START + 'exec: "/etc/passwd": permission denied: unknown',
-            '"/etc/passwd" in its image is not executable (exit code 126)',
+            '"/etc/passwd" in the image is not executable (exit code 126)',
             Rejected,
         ),
-        (400, "Unknown runtime specified zzz", "dockerd has no runtime zzz", Rejected),
+        (
+            400,
+            "Unknown runtime specified zzz",
+            "runtime zzz is not registered with dockerd",
+            Rejected,
+        ),
         (
             400,
             "Unknown runtime specified skep",
@@ -116,7 +121,7 @@ INIT = "error during container init: "
         (
             500,
             "unable to find user nosuch: no matching entries in passwd file",
-            "there is no user nosuch in its image",
+            "user nosuch not found in the image",
             Rejected,
         ),
         (
@@ -128,19 +133,19 @@ INIT = "error during container init: "
         (
             404,
             'create v1: error looking up volume plugin nodrv: plugin "nodrv" not found',
-            "there is no volume driver nodrv on this node",
+            "volume driver nodrv not found on this node",
             Rejected,
         ),
         (
             400,
             'error looking up logging plugin nolog: plugin "nolog" not found',
-            "there is no log driver nolog on this node",
+            "log driver nolog not found on this node",
             Rejected,
         ),
         (
             500,
             'could not select device driver "" with capabilities: [[gpu]]',
-            "this node's Docker engine can't give containers GPUs: that needs nvidia-container",
+            "this node's Docker engine does not support GPUs: install nvidia-container",
             Rejected,
         ),
         (
@@ -153,10 +158,10 @@ INIT = "error during container init: "
             500,
             'error gathering device information while adding custom device "/dev/x": no such file '
             "or directory",
-            "there is no device /dev/x on this node",
+            "device /dev/x not found on this node",
             Rejected,
         ),
-        (400, "No command specified", "its image has no default command", Rejected),
+        (400, "No command specified", "the image has no default command", Rejected),
         (500, "write /x: no space left on device", "the node's disk is full", Retryable),
         (
             500,
@@ -233,12 +238,12 @@ NO_INIT = (
             "dst=/etc/passwd, dstFd=/proc/thread-self/fd/14, flags=MS_BIND|MS_REC: not a "
             "directory: Are you trying to mount a directory onto a file (or vice-versa)? Check if "
             "the specified host path exists and is the expected type",
-            "/tmp can't be mounted at /etc/passwd: one is a folder, the other a file",
+            "cannot mount /tmp at /etc/passwd: one is a directory and the other is a file",
         ),
         (
             NEW_START + INIT + "open sysctl net.ipv4.nosuch file: unsafe procfs detected: openat2 "
             "fsmount:fscontext:proc/./sys/net/ipv4/nosuch: no such file or directory",
-            "this node's kernel has no sysctl net/ipv4/nosuch",
+            "sysctl net/ipv4/nosuch is not supported by this node's kernel",
         ),
     ],
 )

@@ -129,7 +129,7 @@ def test_a_running_task_without_its_record_can_be_stopped(tmp_path: Path, damage
         assert found["t2"].problem == ""
         assert found["t1"].state is ExistingState.RUNNING
         assert found["t1"].name == "web.3"
-        assert "its record on this node can't be read" in found["t1"].problem
+        assert "cannot read the task's record on this node" in found["t1"].problem
         assert quarantine.count([tmp_path]) == (damage is not _missing)
         assert len(bench.alive()) > 0
         await bench.engine.stop(TaskId("t1"))

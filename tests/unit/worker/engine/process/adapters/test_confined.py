@@ -82,9 +82,9 @@ def test_no_program_of_a_deployer_has_unix_sockets_next_to_containers(
             await bench.engine.check_confined_program(TASK)
             assert (await bench.engine.run_hook(TASK, hook)).endswith(f": {sockets}")
             return
-        with pytest.raises(Rejected, match="only admins may run programs in it"):
+        with pytest.raises(Rejected, match="only admins may run commands in it"):
             await bench.engine.check_confined_program(TASK)
-        with pytest.raises(Rejected, match="only admins may run programs in it"):
+        with pytest.raises(Rejected, match="only admins may run commands in it"):
             await bench.engine.run_hook(TASK, hook)
         await bench.engine.check_confined_program(TaskId("container"))
 
@@ -103,8 +103,8 @@ def test_a_deployers_volume_is_where_only_root_writes_and_root_reads_nothing(
             (Path("/var/cache"), "outside /srv, /mnt and /data"),
             (Path("/srv/../var/cache"), "outside /srv, /mnt and /data"),
             (open_folder / "new", "outside /srv, /mnt and /data"),
-            (srv / "sticky/roots", "others may write"),
-            (srv / "sticky/roots/below", "others may write"),
+            (srv / "sticky/roots", "writable by other users"),
+            (srv / "sticky/roots/below", "writable by other users"),
         ):
             mounting = with_volume(task, target, driver="local")
             with pytest.raises(Rejected, match=why):

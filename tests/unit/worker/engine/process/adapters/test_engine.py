@@ -368,13 +368,13 @@ def test_the_agent_killed_at_any_moment_of_a_start(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"command": ("no-such-program",)}, '"no-such-program" is no program on this node in PATH'),
-        ({"command": ("/etc/passwd",)}, '"/etc/passwd" is no program'),
-        ({"working_dir": "/no/such/folder"}, 'working folder "/no/such/folder" does not exist'),
-        ({"user": "no-such-user"}, 'user "no-such-user" is unknown'),
-        ({"user": "0:no-such-group"}, 'group "no-such-group" is unknown'),
+        ({"command": ("no-such-program",)}, '"no-such-program" not found on this node in PATH'),
+        ({"command": ("/etc/passwd",)}, '"/etc/passwd" not found on this node'),
+        ({"working_dir": "/no/such/folder"}, 'working directory "/no/such/folder" not found'),
+        ({"user": "no-such-user"}, 'user "no-such-user" not found'),
+        ({"user": "0:no-such-group"}, 'group "no-such-group" not found'),
         ({"stop_signal": "NOPE"}, 'unknown signal "NOPE"'),
-        ({"command": (), "image": "nginx"}, "needs a container engine"),
+        ({"command": (), "image": "nginx"}, "choose a container `engine`"),
     ],
 )
 def test_tasks_that_can_not_run_here(
@@ -498,7 +498,7 @@ def test_tasks_that_were_never_started(tmp_path: Path) -> None:
         await bench.engine.remove(T1)
         await bench.engine.stop(T1)
         assert await bench.engine.existing() == []
-        with pytest.raises(Rejected, match="never prepared"):
+        with pytest.raises(Rejected, match="not been prepared"):
             await bench.engine.start(T1)
         waiting.cancel()
         with contextlib.suppress(asyncio.CancelledError):

@@ -114,7 +114,7 @@ def test_a_hook_ends_with_its_task_or_for_the_next_one(tmp_path: Path, by: str) 
             assert await waiting == "killed by signal 9 (SIGKILL)"
         else:
             for ended in (waiting, bench.engine.run_hook(T1, hook("exit 0", name="post_start.1"))):
-                with pytest.raises(Retryable, match="has ended"):
+                with pytest.raises(Retryable, match="has exited"):
                     await ended
         await eventually(lambda: not bench.alive())
 

@@ -197,7 +197,7 @@ def test_a_restored_volume_has_programs_with_their_owners_rights(
 
 def test_without_a_launcher_no_program_starts(tmp_path: Path) -> None:
     nowhere = tmp_path / "launcher.sock"
-    with pytest.raises(OSError, match=f"skep-launcher doesn't answer at {nowhere}"):
+    with pytest.raises(OSError, match=f"no response from skep-launcher at {nowhere}"):
         start(str(nowhere), Program(argv=("true",)), (0, 1, 2))
 
 

@@ -57,7 +57,7 @@ def test_a_test_that_exceeds_its_timeout_is_killed_with_its_children(tmp_path: P
         before = len(bench.alive())
         line = "echo wait; trap '' TERM; sleep 1000 & sleep 1000"
         said = await bench.engine.probe(T1, check("CMD-SHELL", line, timeout_s=0.3))
-        assert said == "no answer within 0.3 s: wait"
+        assert said == "timed out after 0.3 s: wait"
         await eventually(lambda: len(bench.alive()) == before)
 
     on_bench(tmp_path, body)
@@ -86,7 +86,7 @@ def test_a_test_with_endless_output(tmp_path: Path) -> None:
         await running(bench)
         said = await bench.engine.probe(T1, check("CMD", "yes", timeout_s=0.2))
         assert isinstance(said, str)
-        assert said.startswith("no answer within 0.2 s: y\ny\n")
+        assert said.startswith("timed out after 0.2 s: y\ny\n")
         assert len(said) < 500
         # After its output is closed, nothing is done until it ends.
         line = "exec >&- 2>&-; sleep 0.2"

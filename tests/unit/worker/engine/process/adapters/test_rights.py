@@ -95,7 +95,7 @@ def test_no_task_begins_in_a_folder_that_is_closed_to_it(tmp_path: Path, open_fo
     (inner / "file").write_text("secret")
 
     async def body(bench: Bench) -> None:
-        with pytest.raises(Rejected, match="is closed to user id"):
+        with pytest.raises(Rejected, match="not accessible to uid"):
             await bench.run("t1", "cat", "file", user="nobody", working_dir=str(inner))
         # It is closed only after the preparation.
         inner.parent.chmod(0o755)

@@ -119,15 +119,15 @@ def test_no_user_can_lead_a_mount_elsewhere(tmp_path: Path) -> None:
     (sticky / "theirs").mkdir()
     os.chown(sticky / "theirs", 65534, 65534)
     for target, why in (
-        ("/usr/lib/x", "the node itself needs this folder"),
-        ("/srv/../etc", "the node itself needs this folder"),
-        ("//usr/bin", "the node itself needs this folder"),
-        ("/var/lib/skep-manager/raft/journal", "the node itself needs this folder"),
-        (tmp_path / "link/bin", "is no folder"),
-        (open_ / "x", "others may write"),
-        (own / "x", "is not root's"),
-        (sticky / "theirs", "is not root's"),
-        (tmp_path / "agent/volumes/bank_new", "the node itself needs this folder"),
+        ("/usr/lib/x", "reserved for the node"),
+        ("/srv/../etc", "reserved for the node"),
+        ("//usr/bin", "reserved for the node"),
+        ("/var/lib/skep-manager/raft/journal", "reserved for the node"),
+        (tmp_path / "link/bin", "is not a directory"),
+        (open_ / "x", "writable by other users"),
+        (own / "x", "is not owned by root"),
+        (sticky / "theirs", "is not owned by root"),
+        (tmp_path / "agent/volumes/bank_new", "reserved for the node"),
     ):
         with pytest.raises(Rejected, match=why):
             host.make_mount_point(str(target), None, places)
@@ -145,9 +145,9 @@ def test_root_makes_no_folder_that_the_tasks_user_could_not(open_folder: Path) -
     (closed / "there").mkdir()
     user = UserIds(uid=TASK_UIDS[3], gid=TASK_UIDS[3], name="nobody")
     for target, why in (
-        (closed / "there", "is closed to the task's user"),
-        (closed / "new", "is closed to the task's user"),
-        (new, "this node has no /var/lib/new-of-a-test; make it there"),
+        (closed / "there", "is not accessible to the task's user"),
+        (closed / "new", "is not accessible to the task's user"),
+        (new, "/var/lib/new-of-a-test does not exist on this node; create it"),
     ):
         with pytest.raises(Rejected, match=why):
             host.make_mount_point(str(target), user, ())
@@ -168,11 +168,11 @@ def test_no_answer_says_what_is_in_folders_that_are_closed_to_the_tasks_user(
     program.touch(0o755)
     user = UserIds(uid=TASK_UIDS[3], gid=TASK_UIDS[3], name="nobody")
     for folder in (closed, closed / "new"):
-        with pytest.raises(Rejected, match="does not exist on this node, or is closed to user id"):
+        with pytest.raises(Rejected, match="not found on this node, or not accessible to uid"):
             host.check_folder(str(folder), user)
     for name in ("program", "new"):
         for path in (f"{closed}/{name}", name):
-            with pytest.raises(Rejected, match=r"is no program on this node.*, or is closed to"):
+            with pytest.raises(Rejected, match=r"not found on this node.*, or not accessible to"):
                 host.check_program(path, str(closed), "/", user)
     host.check_folder(str(closed), None)
     host.check_program("program", str(closed), "/", None)
@@ -199,7 +199,7 @@ def test_no_volume_is_mounted_over_what_root_needs_next() -> None:
     needed = ["/var/lib/tasks/t1", "/mnt/volumes/b"]
     host.check_nesting(["/srv/a", "/srv/ab"], needed)
     for targets in (["/srv/a", "/srv/a/b"], ["/srv/a/b/c", "/srv/a"], ["/mnt"], ["/var/lib"]):
-        with pytest.raises(Rejected, match="only containers can have one there"):
+        with pytest.raises(Rejected, match="only containers can mount a volume here"):
             host.check_nesting(targets, needed)
 
 
