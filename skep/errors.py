@@ -40,6 +40,33 @@ class StreamBroken(Retryable):
     """A stream ended without being closed; the last frames may or may not have arrived."""
 
 
+class ErrorKind(enum.Enum):
+    """The reason that an operation failed. The CLI derives its exit code from it."""
+
+    FAILED = enum.auto()
+    """Any failure that has no more specific kind."""
+    INVALID = enum.auto()
+    """An argument or an input file is invalid."""
+    TIMED_OUT = enum.auto()
+    """The operation did not finish before its deadline."""
+    UNREACHABLE = enum.auto()
+    """A cluster, a machine or a container engine could not be reached."""
+    REFUSED = enum.auto()
+    """The current state or the caller's permissions do not allow the operation."""
+
+
+class OperationError(Exception):
+    """An operation such as a build or a machine setup failed. The message is meant for users."""
+
+    def __init__(
+        self, message: str, kind: ErrorKind = ErrorKind.FAILED, *, others: tuple[str, ...] = ()
+    ) -> None:
+        super().__init__(message)
+        self.kind = kind
+        self.others = others
+        """Messages for additional problems that were detected at the same time."""
+
+
 class Code(enum.Enum):
     """The kinds of failed calls; the names are gRPC's."""
 

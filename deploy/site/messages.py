@@ -14,13 +14,22 @@ ROOT = Path(__file__).resolve().parents[2]
 # The functions and errors whose text users read.
 ERRORS = {
     *("Failure", "Rejected", "CallError", "BadValue", "BadTemplate", "RegistryError", "Wrong"),
+    "OperationError",
     *("already_exists", "error_at", "failed_precondition", "refuse", "refusal"),
     *("_denied", "_failure", "_refusal", "_refused", "_wrong"),
 }
 AREAS = {
     "Services that don't run as specified": ("skep/explain",),
     "Stack files": ("skep/stackfile",),
-    "Commands": ("skep/cli",),
+    "Commands": (
+        "skep/cli",
+        "skep/build",
+        "skep/discovery",
+        "skep/localcluster",
+        "skep/machine",
+        "skep/nodesetup",
+        "skep/swarmimport",
+    ),
     "Managers": ("skep/domain", "manager"),
     "Nodes": ("worker", "netproxy"),
 }

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from skep.build.engine import PODMAN, Engine, watched
-from skep.cli.errors import Exit, Failure
+from skep.build.reporting import Reporter
 from skep.client.adapters.project import BUILDER_FILES, GIT
+from skep.errors import ErrorKind, OperationError
 from skep.stackfile import ImageBuild, build_values
 from skep.stackfile.build import is_remote
 
@@ -41,7 +42,7 @@ def local_name(build: ImageBuild, stack: str) -> str:
 
 
 def check_folders(builds: Sequence[ImageBuild]) -> None:
-    """Raise Failure if there is nothing to build from."""
+    """Raise OperationError if there is nothing to build from."""
     wrong = []
     for build in builds:
         context = str(build.options["context"])
@@ -60,13 +61,13 @@ def check_folders(builds: Sequence[ImageBuild]) -> None:
                 f"image of '{build.key}'"
             )
     if wrong:
-        raise Failure(wrong[0], Exit.USAGE, others=tuple(wrong[1:]))
+        raise OperationError(wrong[0], ErrorKind.INVALID, others=tuple(wrong[1:]))
 
 
 async def build_all(
-    engine: Engine, stack: str, builds: Sequence[ImageBuild], *, is_quiet: bool = False
+    engine: Engine, stack: str, builds: Sequence[ImageBuild], reporter: Reporter
 ) -> None:
-    """Build these images of a stack. Their `platform` says for what. Raises Failure."""
+    """Build these images of a stack. Their `platform` says for what. Raises OperationError."""
     with tempfile.TemporaryDirectory(prefix="skep-") as name:
         folder = Path(name)
         builds = hide_git(builds, folder)
@@ -75,11 +76,11 @@ async def build_all(
             file = folder / "compose.json"
             file.write_text(json.dumps(_compose_file(stack, builds, secrets)))
             words = (*engine.compose, "--project-directory", name, "-f", str(file), "build")
-            await _run(engine, words, builds, is_quiet=is_quiet)
+            await _run(engine, words, builds, reporter)
             return
         for build in builds:
             command = (engine.program, *_own_command(engine, stack, build, secrets, folder))
-            await _run(engine, command, (build,), is_quiet=is_quiet)
+            await _run(engine, command, (build,), reporter)
 
 
 def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
@@ -87,7 +88,7 @@ def hide_git(builds: Sequence[ImageBuild], directory: Path) -> list[ImageBuild]:
     `directory`. A `.dockerignore` would not do, since a pull request can change it.
 
     Raises:
-        Failure: A context cannot be copied.
+        OperationError: A context cannot be copied.
     """
     copies: dict[str, str] = {}
 
@@ -124,23 +125,25 @@ def _copy_without_git(context: str, copy: Path) -> str:
                 (copy / name).unlink()
                 shutil.copyfile(Path(context, name), copy / name)
     except OSError as error:
-        raise Failure(f"cannot copy the build context {context} without {GIT}: {error}") from None
+        raise OperationError(
+            f"cannot copy the build context {context} without {GIT}: {error}"
+        ) from None
     return str(copy)
 
 
 async def _run(
-    engine: Engine, words: Sequence[str], builds: Sequence[ImageBuild], *, is_quiet: bool
+    engine: Engine, words: Sequence[str], builds: Sequence[ImageBuild], reporter: Reporter
 ) -> None:
     # Notes on how an image was built have the time: an unchanged one would get a new digest.
     environ = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", **engine.environ}
     if any("secrets" in build.options or "ssh" in build.options for build in builds):
         # Docker 20.10's own command needs to be asked for the builder that has them.
         environ.setdefault("DOCKER_BUILDKIT", "1")
-    code = await watched(words, environ, is_quiet=is_quiet)
+    code = await watched(words, environ, reporter)
     if code:
         names = ", ".join(f"'{build.key}'" for build in builds)
         program = shlex.join(words[: 2 if words[0] == "docker" else 1])
-        raise Failure(
+        raise OperationError(
             f"{builds[0].place}: building the image of {names} has failed: {program} ended with "
             f"exit code {code}; nothing was deployed"
         )
@@ -173,16 +176,16 @@ def _compose_file(
 def _own_command(
     engine: Engine, stack: str, build: ImageBuild, secrets: Mapping[str, str], folder: Path
 ) -> list[str]:
-    """The words after `docker` or `podman`. Raises Failure for what only Compose can do."""
+    """The words after `docker` or `podman`. Raises OperationError for what only Compose can do."""
     options = build.options
     known = _OPTIONS.keys() | _SWITCHES.keys() | _APART
     if engine.program == PODMAN:
         known |= {"additional_contexts"}
     if unknown := options.keys() - known:
-        raise Failure(
+        raise OperationError(
             f"{build.place}: '{min(unknown)}' needs Docker Compose: install its plugin "
             "(docker-compose-plugin, or docker-compose-v2), or remove the key",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     words = ["build", "--tag", local_name(build, stack)]
     for key, option in _OPTIONS.items():

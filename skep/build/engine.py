@@ -12,7 +12,6 @@ import contextlib
 import json
 import os
 import shutil
-import sys
 import tempfile
 import urllib.parse
 from collections.abc import Callable, Mapping, Sequence
@@ -20,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, NamedTuple, TypeVar
 
-from skep.cli.errors import Exit, Failure
-from skep.cli.terminal.output import note
+from skep.build.reporting import Reporter
+from skep.errors import ErrorKind, OperationError
 from skep.explain.text import printable
 from skep.rpc.registry import USER
 
@@ -158,13 +157,13 @@ def _with_login(
     return {**environ, "DOCKER_CONFIG": str(folder), "DOCKER_CERT_PATH": certificates}
 
 
-async def find() -> Engine:
-    """The engine that the user's own command has. Raises Failure."""
+async def find(reporter: Reporter) -> Engine:
+    """The engine that the user's own command has. Raises OperationError."""
     problems = []
     environ: Mapping[str, str] = dict(os.environ)
     if shutil.which(DOCKER):
         try:
-            if (found := await _docker(environ)) is not None:
+            if (found := await _docker(environ, reporter)) is not None:
                 return found
         except CommandError as error:
             problems.append(f"docker: {error}")
@@ -176,14 +175,14 @@ async def find() -> Engine:
         except CommandError as error:
             problems.append(f"podman: {error}")
     why = "; ".join(problems) or "there is neither a 'docker' nor a 'podman' command"
-    raise Failure(
+    raise OperationError(
         f"no engine here builds images: {why}. Start one, or build elsewhere, and run "
         "'skep deploy --no-build' here",
-        Exit.UNREACHABLE,
+        ErrorKind.UNREACHABLE,
     )
 
 
-async def _docker(environ: Mapping[str, str]) -> Engine | None:
+async def _docker(environ: Mapping[str, str], reporter: Reporter) -> Engine | None:
     """The engine of Docker's command; None if that is Podman's. Raises CommandError."""
     # Each of these commands takes a tenth of a second, and a release waits for them.
     is_podman, about, compose, is_near = await asyncio.gather(
@@ -193,7 +192,7 @@ async def _docker(environ: Mapping[str, str]) -> Engine | None:
         return None
     if about.get("Platform", {}).get("Name") == _SKEP:
         # It answers for the cluster, and has no builder.
-        note("building with this machine's engine: $DOCKER_HOST is that of a cluster")
+        reporter.info("building with this machine's engine: $DOCKER_HOST is that of a cluster")
         environ = {key: value for key, value in environ.items() if key not in _ADDRESS}
         environ = {**environ, "DOCKER_CONTEXT": "default"}
         about, is_near = await asyncio.gather(_about(environ), _is_near(environ))
@@ -253,15 +252,14 @@ async def _output(words: Sequence[str], environ: Mapping[str, str]) -> str:
     return output.decode(errors="replace")
 
 
-async def watched(words: Sequence[str], environ: Mapping[str, str], *, is_quiet: bool) -> int:
-    """The exit code of a program that writes to the user's terminal; if `is_quiet`, only when it
-    fails."""
-    output = asyncio.subprocess.PIPE if is_quiet else sys.stderr
+async def watched(words: Sequence[str], environ: Mapping[str, str], reporter: Reporter) -> int:
+    """Run a builder, send its output to the reporter, and return its exit code."""
+    output = reporter.builder_output
     process = await asyncio.create_subprocess_exec(
         *words,
         stdin=asyncio.subprocess.DEVNULL,
-        stdout=output,
-        stderr=asyncio.subprocess.STDOUT if is_quiet else output,
+        stdout=asyncio.subprocess.PIPE if output is None else output,
+        stderr=asyncio.subprocess.STDOUT,
         env=environ,
     )
     try:
@@ -269,7 +267,7 @@ async def watched(words: Sequence[str], environ: Mapping[str, str], *, is_quiet:
     finally:
         await _end(process)
     if process.returncode and said:
-        note(said.decode(errors="replace").rstrip())
+        reporter.build_failed(said.decode(errors="replace").rstrip())
     return process.returncode or 0
 
 

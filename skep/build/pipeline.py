@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import sys
 import time
 from collections.abc import Iterable, Mapping, Set
+from typing import NamedTuple
 
 from skep import client
 from skep.build import engine as engines
 from skep.build.building import build_all, check_folders, local_name
 from skep.build.engine import CommandError, Engine, LocalImage
 from skep.build.push import Sent, send
-from skep.cli.errors import Exit, Failure, as_failure
-from skep.cli.terminal.output import Progress, note
-from skep.client import Cluster
+from skep.build.reporting import Reporter
+from skep.client.images import Images
+from skep.client.objects import Nodes
 from skep.domain.base import SECOND_NS
 from skep.domain.options.option import with_value
 from skep.domain.rows.images import Image
 from skep.domain.rows.nodes import Node
 from skep.domain.spec.imagename import OWN_SERVER
 from skep.domain.spec.service import DOCKER
+from skep.errors import ErrorKind, OperationError
 from skep.explain.text import ago, counted, data_size, span
 from skep.rpc.registry import load_server
 from skep.stackfile import ImageBuild, ReadStack
@@ -33,38 +33,66 @@ _BUILT = "built-"
 _GO_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-async def with_built(cluster: Cluster, stack: ReadStack) -> ReadStack:
-    """The stack with the images that were built before. Raises Failure."""
-    images = await cluster.images.list() if stack.builds else ()
+class ImageName(NamedTuple):
+    """The names of an image that is being pushed."""
+
+    target: str
+    """The repository and tag in the cluster, such as "shop/web:1"."""
+    display: str
+    """The name to use in messages."""
+
+
+class PushError(OperationError):
+    """The cluster rejected an image or became unreachable during the push."""
+
+    def __init__(self, image: str, cause: client.ClientError) -> None:
+        self.summary = f"the image of {image} can't be sent"
+        """The message without its cause."""
+        self.cause = cause
+        super().__init__(f"{self.summary}: {cause}")
+
+
+async def with_built(images: Images, stack: ReadStack, reporter: Reporter) -> ReadStack:
+    """The stack with the images that were built before. Raises OperationError."""
+    stored = await images.list() if stack.builds else ()
     return _with_images(
-        stack, {build.service: _built_before(build, images) for build in stack.builds}
+        stack, {build.service: _built_before(build, stored, reporter) for build in stack.builds}
     )
 
 
-async def released(cluster: Cluster, stack: ReadStack, options: argparse.Namespace) -> ReadStack:
-    """The stack with images that the cluster has, by their digests: those of its `builds` are built
-    and sent first, or with --no-build taken from earlier ones. Raises Failure."""
-    if not stack.builds or getattr(options, "no_build", False):
-        return await with_built(cluster, stack)
+async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Reporter) -> ReadStack:
+    """Build the stack's images and push them to the cluster.
+
+    Returns:
+        The stack, with each built image referenced by its digest.
+
+    Raises:
+        OperationError: A build context is missing, no engine is available, or a build failed.
+        PushError: An image could not be pushed.
+        ClientError: The cluster is unreachable, or the caller is not allowed to push.
+    """
+    if not stack.builds:
+        return stack
     check_folders(stack.builds)
     # A missing right is reported before a long build.
-    nodes, engine, _ = await asyncio.gather(
-        cluster.nodes.list(), engines.find(), _check_right(cluster, stack.builds[0])
+    members, engine, _ = await asyncio.gather(
+        nodes.list(), engines.find(reporter), _check_right(images, stack.builds[0])
     )
-    archs = _archs(nodes)
-    builds = [for_nodes(build, engine, archs) for build in stack.builds]
-    is_quiet = bool(getattr(options, "quiet", False))
+    archs = _archs(members)
+    builds = [for_nodes(build, engine, archs, reporter) for build in stack.builds]
     name, started = stack.spec.name, time.monotonic()
-    await asyncio.gather(
-        build_all(engine, name, builds, is_quiet=is_quiet), asyncio.to_thread(load_server)
-    )
-    note(f"built {counted(len(builds), 'image')} in {_since(started)}")
-    images = [await _built(engine, build, local_name(build, name), archs) for build in builds]
+    await asyncio.gather(build_all(engine, name, builds, reporter), asyncio.to_thread(load_server))
+    reporter.info(f"built {counted(len(builds), 'image')} in {_since(started)}")
+    built = [await _built(engine, build, local_name(build, name), archs) for build in builds]
     found = {}
-    for build, image in zip(builds, images, strict=True):
+    for build, image in zip(builds, built, strict=True):
         sent, _ = await asyncio.gather(
             sent_with_progress(
-                cluster, engine, image, f"{build.repository}:{build.tag}", build.key
+                images,
+                engine,
+                image,
+                ImageName(f"{build.repository}:{build.tag}", build.key),
+                reporter,
             ),
             _keep_newest(engine, build, local_name(build, name)),
         )
@@ -72,46 +100,33 @@ async def released(cluster: Cluster, stack: ReadStack, options: argparse.Namespa
     return _with_images(stack, found)
 
 
-async def _check_right(cluster: Cluster, build: ImageBuild) -> None:
-    async with cluster.images.push(build.repository) as push:
+async def _check_right(images: Images, build: ImageBuild) -> None:
+    async with images.push(build.repository) as push:
         await push.find(())
 
 
-async def build_only(cluster: Cluster, stack: ReadStack, options: argparse.Namespace) -> None:
-    """Build and send a stack's images, and print their names. Raises Failure."""
-    if not stack.builds:
-        raise Failure("no service of the stack has 'build'; leave out --build-only", Exit.USAGE)
-    names = {build.service for build in stack.builds}
-    for service in (await released(cluster, stack, options)).spec.services:
-        if service.name in names:
-            print(service.task.run.image)
-
-
 async def sent_with_progress(
-    cluster: Cluster, engine: Engine, image: LocalImage, name: str, shown: str
+    images: Images, engine: Engine, image: LocalImage, name: ImageName, reporter: Reporter
 ) -> Sent:
-    """Send an image, and print its size and how long it took. Raises Failure."""
-    # A log needs only the result.
-    progress, started = Progress(is_quiet=not sys.stderr.isatty()), time.monotonic()
+    """Push an image, and report its size and the duration. Raises OperationError or PushError."""
+    shown, started = name.display, time.monotonic()
     try:
         sent = await send(
-            cluster, engine, image, name, lambda line: progress.say(f"image of {shown}: {line}")
+            images,
+            engine,
+            image,
+            name.target,
+            lambda line: reporter.push_progress(f"image of {shown}: {line}"),
         )
     except client.ClientError as error:
-        raise _refused(error, shown) from None
+        raise PushError(shown, error) from error
     finally:
-        progress.done()
-    note(
+        reporter.push_finished()
+    reporter.info(
         f"image of {shown}: {data_size(sent.size_bytes)}, {data_size(sent.sent_bytes)} of it sent "
         f"in {_since(started)}"
     )
     return sent
-
-
-def _refused(error: client.ClientError, shown: str) -> Failure:
-    found = as_failure(error)
-    assert found is not None
-    return Failure(f"the image of {shown} can't be sent: {found}", found.code)
 
 
 def _since(started: float) -> str:
@@ -127,19 +142,19 @@ def _with_images(stack: ReadStack, images: Mapping[str, str]) -> ReadStack:
     return stack._replace(spec=with_value(stack.spec, "services", services))
 
 
-def _built_before(build: ImageBuild, images: Iterable[Image]) -> str:
+def _built_before(build: ImageBuild, images: Iterable[Image], reporter: Reporter) -> str:
     """The newest image of a service that the cluster has; without one, that of the file."""
     for image in images:
         if image.name == build.repository and image.tag == build.tag:
             pushed = ago(image.pushed_ns / SECOND_NS)
-            note(f"image of {build.key}: {image.reference}, sent {pushed}")
+            reporter.info(f"image of {build.key}: {image.reference}, sent {pushed}")
             return image.reference
     if build.image:
         return build.image
-    raise Failure(
+    raise OperationError(
         f"{build.place}: the cluster has no image of '{build.key}' yet; 'skep deploy --build-only' "
         "builds and sends it",
-        Exit.USAGE,
+        ErrorKind.INVALID,
     )
 
 
@@ -152,33 +167,35 @@ def _archs(nodes: Iterable[Node]) -> Set[str]:
     return {_GO_NAMES.get(arch, arch) for arch in archs if arch}
 
 
-def for_nodes(build: ImageBuild, engine: Engine, archs: Set[str]) -> ImageBuild:
+def for_nodes(build: ImageBuild, engine: Engine, archs: Set[str], reporter: Reporter) -> ImageBuild:
     """The build for the nodes' platform, if the file names none and the engine's is another. Raises
-    Failure if they have several."""
+    OperationError if they have several."""
     if build.platform or "platforms" in build.options or archs <= {engine.arch}:
         return build
     if len(archs) > 1:
-        raise Failure(
+        raise OperationError(
             f"{build.place}: the nodes need {_named(archs)}; add the one to build the image for to "
             f"the service, as in 'platform: linux/{min(archs)}', and only such nodes run it",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     platform = _named(archs)
-    note(f"building the image of {build.key} for {platform}, as the nodes need it")
+    reporter.info(f"building the image of {build.key} for {platform}, as the nodes need it")
     return build._replace(platform=platform)
 
 
 async def _built(engine: Engine, build: ImageBuild, image: str, archs: Set[str]) -> LocalImage:
-    """An image that was built. Raises Failure if no node can run it."""
+    """An image that was built. Raises OperationError if no node can run it."""
     try:
         found = await engine.image(image)
     except CommandError as error:
-        raise Failure(f"{build.place}: the build has left no image {image}: {error}") from None
+        raise OperationError(
+            f"{build.place}: the build has left no image {image}: {error}"
+        ) from None
     if archs and found.arch not in archs:
-        raise Failure(
+        raise OperationError(
             f"{build.place}: the image of '{build.key}' is for {found.os}/{found.arch}, and the "
             f"nodes need {_named(archs)}; add 'platform: linux/{min(archs)}' to the service",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     return found
 

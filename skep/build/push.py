@@ -24,11 +24,10 @@ from typing import IO, NamedTuple
 from skep import client
 from skep.build import archive
 from skep.build.engine import CommandError, Engine, LocalImage
-from skep.cli.errors import Failure
-from skep.client import Cluster
-from skep.client.images import ImagePush, NoSpace, PushedImage
+from skep.client.images import ImagePush, Images, NoSpace, PushedImage
 from skep.client.pushtarget import PushTarget
 from skep.domain.rows.images import Blob
+from skep.errors import OperationError
 from skep.explain.text import data_size
 from skep.rpc.registry import RegistryEndpoint, RegistryError
 from skep.runtime.env import RandomIds
@@ -91,15 +90,15 @@ class _Target(PushTarget):
 
 
 async def send(
-    cluster: Cluster, engine: Engine, image: LocalImage, name: str, say: Callable[[str], None]
+    images: Images, engine: Engine, image: LocalImage, name: str, say: Callable[[str], None]
 ) -> Sent:
     """Send an image of the engine, which becomes `name` ("shop/web:1") in the cluster. `say` gets
-    lines of progress. Raises Failure, and ClientError."""
+    lines of progress. Raises OperationError, and ClientError."""
     repository = name.rpartition(":")[0]
     tries, full, node = 1, list[str](), ""
     while True:
         try:
-            async with cluster.images.push(repository, full, node) as push:
+            async with images.push(repository, full, node) as push:
                 try:
                     return await _Job(push, engine, image, name, say).run()
                 finally:
@@ -156,7 +155,7 @@ class _Job(NamedTuple):
         if isinstance(results[0], CommandError):
             if not target.is_reached:
                 return None
-            raise Failure(f"{self.engine.program} can't push the image: {results[0]}")
+            raise OperationError(f"{self.engine.program} can't push the image: {results[0]}")
         if isinstance(results[0], BaseException):
             raise results[0]
         pushed = target.pushed[self.name.rpartition(":")[2]]
@@ -171,7 +170,7 @@ class _Job(NamedTuple):
                 self.image.id, lambda stream: archive.read(stream, unwanted)
             )
         except (CommandError, archive.BrokenArchive) as error:
-            raise Failure(f"{self.engine.program} can't save the image: {error}") from None
+            raise OperationError(f"{self.engine.program} can't save the image: {error}") from None
         blobs, sent_bytes = dict(known), 0
         with contextlib.ExitStack() as stack:
             for file in saved.files.values():
@@ -205,11 +204,13 @@ class _Job(NamedTuple):
 
 
 def _compressed(file: IO[bytes]) -> Iterator[bytes]:
-    """A layer's content as gzip, in pieces that aren't empty. Raises Failure for a compression that
-    not all engines can read."""
+    """A layer's content as gzip, in pieces that aren't empty. Raises OperationError for a
+    compression that not all engines can read."""
     data = file.read(_PIECE_BYTES)
     if data.startswith(_ZSTD):
-        raise Failure("a layer of the image is compressed by zstd, which not all nodes can read")
+        raise OperationError(
+            "a layer of the image is compressed by zstd, which not all nodes can read"
+        )
     packer = None if data.startswith(_GZIP) else zlib.compressobj(wbits=_GZIP_WBITS)
     while data:
         if piece := data if packer is None else packer.compress(data):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import re
 
-from skep.errors import Locked, Rejected
+from skep.errors import ErrorKind, Locked, OperationError, Rejected
 
 
 class Exit(enum.IntEnum):
@@ -21,6 +21,15 @@ class Exit(enum.IntEnum):
     PAUSED = 7
     CHANGES = 8
     INTERRUPTED = 130
+
+
+_EXIT_CODES = {
+    ErrorKind.FAILED: Exit.ERROR,
+    ErrorKind.INVALID: Exit.USAGE,
+    ErrorKind.TIMED_OUT: Exit.TIMED_OUT,
+    ErrorKind.UNREACHABLE: Exit.UNREACHABLE,
+    ErrorKind.REFUSED: Exit.REFUSED,
+}
 
 
 class Failure(Exception):
@@ -49,6 +58,8 @@ def as_failure(error: BaseException) -> Failure | None:
     """The failure for an error; None for a bug in Skep."""
     if isinstance(error, Failure):
         return error
+    if isinstance(error, OperationError):
+        return Failure(str(error), _EXIT_CODES[error.kind], others=error.others)
     if isinstance(error, Rejected):
         return Failure(str(error), Exit.REFUSED if isinstance(error, Locked) else Exit.USAGE)
     if isinstance(error, OSError):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 
 FORMAT = 1
 # The name of the local cluster, which needs no context.
@@ -60,9 +60,11 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
 
 def choose(given: Given, load: Callable[[], Config]) -> Target:
     """Select a cluster: options take precedence over the environment, and that over the current
-    context. The file is loaded only if it is needed. Raises Failure."""
+    context. The file is loaded only if it is needed. Raises OperationError."""
     if given.context and given.cluster:
-        raise Failure("--context and --cluster name two clusters; use one of them", Exit.USAGE)
+        raise OperationError(
+            "--context and --cluster name two clusters; use one of them", ErrorKind.INVALID
+        )
     if given.managers_address:
         return Target(managers=addresses(given.managers_address), why="--managers-address")
     if given.context:
@@ -89,35 +91,36 @@ def _target(config: Config, name: str, why: str) -> Target:
 
 
 def find(config: Config, name: str, why: str = "") -> Context:
-    """A context. Raises Failure if there is none of that name."""
+    """A context. Raises OperationError if there is none of that name."""
     context = config.contexts.get(name)
     if context is None:
         source = f" (from {why})" if why else ""
         known = ", ".join([LOCAL, *sorted(config.contexts)])
-        raise Failure(
+        raise OperationError(
             f"there is no context '{name}'{source}; there are {known}; make one with: "
             f"skep context create {name} --managers-address HOST:PORT,...",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     return context
 
 
 def create(config: Config, name: str, managers: tuple[str, ...], identity: str = "") -> Config:
-    """Add a context. Raises Failure."""
+    """Add a context. Raises OperationError."""
     if not _NAME.fullmatch(name):
-        raise Failure(
-            f"'{name}' can't be a context's name; use letters, digits, '.', '-' and '_'", Exit.USAGE
+        raise OperationError(
+            f"'{name}' can't be a context's name; use letters, digits, '.', '-' and '_'",
+            ErrorKind.INVALID,
         )
     if name == LOCAL:
-        raise Failure(
+        raise OperationError(
             f"'{LOCAL}' is the local cluster, which is there without a context; "
             "choose another name",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     if name in config.contexts:
-        raise Failure(
+        raise OperationError(
             f"there is a context '{name}' already; remove it first: skep context rm {name}",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     contexts = {**config.contexts, name: Context(managers=managers, identity=identity)}
     return msgspec.structs.replace(config, contexts=contexts)
@@ -127,15 +130,15 @@ def imported(
     config: Config, name: str, managers: tuple[str, ...], identity: str, *, is_known: bool
 ) -> Config:
     """Add a context for a user's identity, or update the managers of one that `is_known`. It
-    becomes the current one if there was none. Raises Failure."""
+    becomes the current one if there was none. Raises OperationError."""
     if is_known and name in config.contexts:
         renewed = Context(managers=managers, identity=identity)
         config = msgspec.structs.replace(config, contexts={**config.contexts, name: renewed})
     elif name in config.contexts:
-        raise Failure(
+        raise OperationError(
             f"there is a context '{name}' already, of another cluster or user; choose another name "
             "for this one: skep context import FILE NAME",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     else:
         config = create(config, name, managers, identity)
@@ -170,27 +173,29 @@ def moved(config: Config, name: str, managers: tuple[str, ...]) -> Config:
 
 
 def use(config: Config, name: str) -> Config:
-    """Set the current context. Raises Failure."""
+    """Set the current context. Raises OperationError."""
     if name != LOCAL:
         find(config, name)
     return msgspec.structs.replace(config, current=None if name == LOCAL else name)
 
 
 def _check_removable(config: Config, name: str) -> None:
-    """Raise Failure for an unknown context, and for the current one: later commands would silently
-    use another cluster."""
+    """Raise OperationError for an unknown context, and for the current one: later commands would
+    silently use another cluster."""
     if name == LOCAL:
-        raise Failure(f"'{LOCAL}' is the local cluster, and is always there", Exit.REFUSED)
+        raise OperationError(
+            f"'{LOCAL}' is the local cluster, and is always there", ErrorKind.REFUSED
+        )
     find(config, name)
     if config.current == name:
-        raise Failure(
+        raise OperationError(
             f"context '{name}' is in use; use another one first: skep context use {LOCAL}",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
 
 
 def remove(config: Config, names: Collection[str]) -> Config:
-    """Remove all of these contexts, or none. Raises Failure."""
+    """Remove all of these contexts, or none. Raises OperationError."""
     for name in names:
         _check_removable(config, name)
     contexts = {key: value for key, value in config.contexts.items() if key not in names}
@@ -198,34 +203,36 @@ def remove(config: Config, names: Collection[str]) -> Config:
 
 
 def addresses(text: str) -> tuple[str, ...]:
-    """The addresses in "HOST:PORT,...". Raises Failure."""
+    """The addresses in "HOST:PORT,...". Raises OperationError."""
     found = tuple(part.strip() for part in text.split(",") if part.strip())
     for address in found:
         host, _, port = address.rpartition(":")
         if not host or not (port.isascii() and port.isdigit()):
-            raise Failure(f"'{address}' is not an address; write HOST:PORT", Exit.USAGE)
+            raise OperationError(
+                f"'{address}' is not an address; write HOST:PORT", ErrorKind.INVALID
+            )
     if not found:
-        raise Failure(f"'{text}' holds no address; write HOST:PORT,...", Exit.USAGE)
+        raise OperationError(f"'{text}' holds no address; write HOST:PORT,...", ErrorKind.INVALID)
     return found
 
 
 def read(data: bytes, path: str) -> Config:
-    """A file's content. Raises Failure that names the file."""
+    """A file's content. Raises OperationError that names the file."""
     try:
         version = msgspec.json.decode(data, type=_Versioned).format
         if version > FORMAT:
-            raise Failure(
+            raise OperationError(
                 f"{path}: written by a newer skep (format {version}, this one knows {FORMAT}); "
                 "use that skep, or move the file away"
             )
         config = msgspec.json.decode(data, type=Config)
     except msgspec.DecodeError as error:
-        raise Failure(
+        raise OperationError(
             f"{path}: not a file of contexts: {error}; repair it, or move it away and create "
             "them again"
         ) from None
     if config.current is not None and config.current not in config.contexts:
-        raise Failure(
+        raise OperationError(
             f"{path}: the context in use, '{config.current}', is not in it; repair it, "
             "or move it away and create them again"
         )

@@ -10,8 +10,8 @@ import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from skep.cli.errors import Exit, Failure
 from skep.discovery.local import core, home, processes, procs
+from skep.errors import ErrorKind, OperationError
 from skep.localcluster import namespaces
 from skep.runtime.env import Ids, RandomIds
 
@@ -31,10 +31,10 @@ def opened(of: home.Home, asked: core.Wanted) -> Iterator[core.LocalCluster]:
         is_down = all(state.found is None for state in processes.states(of, cluster))
         with home.reserved(cluster.block) as is_free:
             if is_down and (not is_free or home.is_listening(cluster.block, cluster.ports)):
-                raise Failure(
+                raise OperationError(
                     f"addresses 127.{cluster.block}.0.x of cluster '{of.name}' are in use by "
                     "another one; stop that one, or remove this one with 'skep down'",
-                    Exit.REFUSED,
+                    ErrorKind.REFUSED,
                 )
             save(of, cluster)
             yield cluster
@@ -70,10 +70,10 @@ def _check_same(cluster: core.LocalCluster, asked: core.Wanted) -> None:
         ("--workers", asked.workers, len(cluster.workers())),
     ):
         if given not in (None, there):
-            raise Failure(
+            raise OperationError(
                 f"cluster '{cluster.name}' runs with {flag} {there}; leave {flag} out, or stop the "
                 f"cluster first: skep down --cluster {cluster.name}",
-                Exit.REFUSED,
+                ErrorKind.REFUSED,
             )
 
 
@@ -85,13 +85,17 @@ def new_ids() -> Ids:
 
 
 def start(
-    of: home.Home, cluster: core.LocalCluster, wanted: Iterable[core.LocalProcess]
+    of: home.Home,
+    cluster: core.LocalCluster,
+    wanted: Iterable[core.LocalProcess],
+    warn: Callable[[str], None],
 ) -> list[core.LocalProcess]:
-    """Start those of `wanted` that don't run; returns them."""
+    """Start the `wanted` processes that are not running, and return them. Problems that do not
+    prevent the start are passed to `warn`."""
     running = {state.process for state in processes.states(of, cluster) if state.found}
     missing = [process for process in wanted if process not in running]
     environ = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    namespaces.make(cluster)
+    namespaces.make(cluster, warn)
     for process in missing:
         if process.kind is core.Kind.MANAGER:
             # An earlier release didn't write all that managers need to know now.
@@ -159,7 +163,9 @@ def _end_nodes(
     stop([s.found for s in found if s.found and s.process.kind is not core.Kind.AGENT])
     for node, done in clean_nodes(of, cluster, workers, "--force"):
         if done.returncode:
-            raise Failure(f"{node.name} can't be cleaned up: {reason(done)}; repeat 'skep down'")
+            raise OperationError(
+                f"{node.name} can't be cleaned up: {reason(done)}; repeat 'skep down'"
+            )
 
 
 def _purge_tasks(
@@ -189,14 +195,16 @@ def _purge_tasks(
     ended = procs.run_together(commands, timeout_s=PURGE_DEADLINE_S, on_slow=report_slow)
     for node, done in zip(left, ended, strict=True):
         if done.returncode == -signal.SIGKILL:
-            raise Failure(
+            raise OperationError(
                 f"tasks of {node.name} did not end within {PURGE_DEADLINE_S:g} s; "
                 "repeat 'skep down'",
-                Exit.TIMED_OUT,
+                ErrorKind.TIMED_OUT,
             )
         if done.returncode:
             why = procs.last_word(done)
-            raise Failure(f"tasks of {node.name} could not be ended: {why}; repeat 'skep down'")
+            raise OperationError(
+                f"tasks of {node.name} could not be ended: {why}; repeat 'skep down'"
+            )
 
 
 def _containers(of: home.Home, cluster: core.LocalCluster, node: core.LocalNode) -> tuple[str, ...]:

@@ -6,11 +6,11 @@ import http.client
 import json
 import os
 import socket
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from skep.cli.errors import Exit, Failure
-from skep.cli.terminal.output import note
+from skep.errors import ErrorKind, OperationError
 from skep.worker.engine.docker.core.capabilities import is_podman
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 from skep.worker.engine.docker.core.description import why_unfit
@@ -23,13 +23,13 @@ _UNIX = "unix://"
 
 def chosen(host: str | None) -> str:
     """The engine's address: the requested one, the one that Docker's own command uses, or Podman if
-    there is no Docker. Raises Failure for an engine on another machine."""
+    there is no Docker. Raises OperationError for an engine on another machine."""
     found = host or os.environ.get("DOCKER_HOST") or _present()
     if not found.startswith(_UNIX):
-        raise Failure(
+        raise OperationError(
             f"--docker-host {found}: nodes of a local cluster need an engine on this machine; "
             f"name its socket, as in {DEFAULT}",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     return found
 
@@ -40,33 +40,33 @@ def _present() -> str:
     return PODMAN if has_podman and not has_docker else DEFAULT
 
 
-def look(host: str, *, is_kernel: bool) -> None:
-    """Check that the engine answers, and warn about missing features. Raises Failure."""
+def look(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
+    """Check that the engine answers, and warn about missing features. Raises OperationError."""
     try:
         info, version = (_ask(host.removeprefix(_UNIX), path) for path in ("/info", "/version"))
     except (OSError, ValueError, http.client.HTTPException) as error:
         why = getattr(error, "strerror", None) or error
-        raise Failure(
+        raise OperationError(
             f"no Docker engine answers at {host} ({why}); start dockerd or podman.socket, name "
             "another one by --docker-host, or leave '--engine docker' out",
-            Exit.UNREACHABLE,
+            ErrorKind.UNREACHABLE,
         ) from None
     if unfit := why_unfit(info):
-        raise Failure(f"the engine at {host} can't be used: {unfit}", Exit.REFUSED)
+        raise OperationError(f"the engine at {host} can't be used: {unfit}", ErrorKind.REFUSED)
     if not is_kernel:
-        note(
-            "skep: warning: without '--plane kernel', containers can have no networks of Skep's: "
+        warn(
+            "without '--plane kernel', containers can have no networks of Skep's: "
             "only 'network_mode: host', 'bridge' or 'none'"
         )
     elif is_podman(version):
         if info.get("CgroupDriver") == "systemd":
-            note(
-                "skep: warning: Podman leaves control groups to systemd, which has no place for "
+            warn(
+                "Podman leaves control groups to systemd, which has no place for "
                 "containers with virtual addresses; run: skep node setup-podman"
             )
     elif RUNTIME not in info.get("Runtimes", {}):
-        note(
-            f"skep: warning: the Docker engine at {host} lacks Skep's runtime, without which "
+        warn(
+            f"the Docker engine at {host} lacks Skep's runtime, without which "
             "containers can't be on its networks; run: skep node setup-docker"
         )
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import shutil
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
 
-from skep.cli.terminal.output import note
 from skep.errors import Rejected, Retryable
 from skep.netproxy.kernel.nft.adapters.nft import Nft
 
@@ -19,7 +19,7 @@ FORWARDS = Path("/proc/sys/net/ipv4/ip_forward")
 _DOCKERS_CHAIN = "DOCKER-USER"
 
 
-def begin(interface: str, subnet: str) -> None:
+def begin(interface: str, subnet: str, warn: Callable[[str], None]) -> None:
     """Forward and translate the traffic of this subnet; idempotent. Failures are only warnings,
     since the cluster is useful without it."""
     try:
@@ -37,7 +37,7 @@ def begin(interface: str, subnet: str) -> None:
     except (Rejected, Retryable, OSError) as error:
         why = [str(error)]
     for each in why:
-        note(f"skep: warning: tasks reach nothing outside this machine: {each}")
+        warn(f"tasks reach nothing outside this machine: {each}")
 
 
 def end(interface: str) -> None:

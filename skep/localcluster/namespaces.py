@@ -14,11 +14,11 @@ import os
 import shutil
 import socket
 import subprocess
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from skep.cli.errors import Exit, Failure
 from skep.discovery.local import core, procs
+from skep.errors import ErrorKind, OperationError
 
 NAMED = Path("/run/netns")
 # This machine's own place on the bridge, above all nodes.
@@ -27,15 +27,15 @@ OWN_NUMBER = 254
 BRIDGE, MACHINE_PORT = "bridge", "machine"
 
 
-def make(cluster: core.LocalCluster) -> None:
-    """Create what is missing; the relay plane needs nothing. Raises Failure."""
+def make(cluster: core.LocalCluster, warn: Callable[[str], None]) -> None:
+    """Create what is missing; the relay plane needs nothing. Raises OperationError."""
     if cluster.plane is not core.Plane.KERNEL:
         return
     if os.geteuid() != 0:
-        raise Failure(
+        raise OperationError(
             "the kernel's data plane needs root: it makes network namespaces; use sudo, or leave "
             "--plane out",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     if not (NAMED / _underlay(cluster)).exists():
         _make_underlay(cluster)
@@ -43,20 +43,22 @@ def make(cluster: core.LocalCluster) -> None:
         _connect_machine(cluster)
     from skep.localcluster import masquerade
 
-    masquerade.begin(_cable(cluster.block), f"172.30.{cluster.block}.0/24")
+    masquerade.begin(_cable(cluster.block), f"172.30.{cluster.block}.0/24", warn)
     for node in cluster.nodes:
         if not (NAMED / cluster.namespace(node)).exists():
             _make_node(cluster, node)
 
 
 def remove(cluster: core.LocalCluster) -> None:
-    """Remove all namespaces and this machine's cable; missing ones are fine. Raises Failure."""
+    """Remove all namespaces and this machine's cable; missing ones are fine. Raises
+    OperationError."""
     if cluster.plane is core.Plane.KERNEL:
         remove_block(cluster.block)
 
 
 def remove_block(block: int) -> None:
-    """Remove all namespaces of a cluster by its block, and this machine's cable. Raises Failure."""
+    """Remove all namespaces of a cluster by its block, and this machine's cable. Raises
+    OperationError."""
     if _is_link(_cable(block)):
         from skep.localcluster import masquerade
 
@@ -81,7 +83,7 @@ def _inode(path: Path) -> int | None:
 
 
 def remove_node(cluster: core.LocalCluster, node: core.LocalNode) -> None:
-    """Remove one node's namespace; a missing one is fine. Raises Failure."""
+    """Remove one node's namespace; a missing one is fine. Raises OperationError."""
     if cluster.plane is not core.Plane.KERNEL:
         return
     # It would also disappear with its namespace, but only after a while.
@@ -187,14 +189,14 @@ def _run(*arguments: str, text: str = "") -> None:
         (_tool("ip"), *arguments), input=text, capture_output=True, text=True, check=False
     )
     if done.returncode:
-        raise Failure(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
+        raise OperationError(f"ip {' '.join(arguments)}: {done.stderr.strip()}")
 
 
 def _tool(name: str) -> str:
     found = shutil.which(name)
     if found is None:
         package = {"ip": "iproute2", "nsenter": "util-linux"}[name]
-        raise Failure(
+        raise OperationError(
             f"{name} is not there, which the kernel's data plane needs; install {package}"
         )
     return found

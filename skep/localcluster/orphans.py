@@ -14,7 +14,7 @@ ROUNDS = 3
 
 def end(folder: Path, grace_s: float) -> int:
     """End them and their tasks, which SIGKILL ends after `grace_s`, and remove their namespaces.
-    Returns how many there were. Raises Failure."""
+    Returns how many there were. Raises OperationError."""
     count, blocks = 0, set[int]()
     for _ in range(ROUNDS):
         found = _running(folder)

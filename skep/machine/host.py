@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import fcntl
 import os
@@ -11,19 +10,16 @@ import shutil
 import socket
 import struct
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from skep.cli.errors import Exit, Failure
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout
 from skep.domain.address import SavedManagers, parse_host
-from skep.domain.rows.nodes import Availability
-from skep.errors import Rejected
+from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import replace_file
 from skep.worker.session import manager_addresses
@@ -35,10 +31,10 @@ _SIOCGIFADDR = 0x8915
 
 
 def require_root(of: Layout, command: str) -> None:
-    """Raise Failure without the permission to change the machine."""
+    """Raise OperationError without the permission to change the machine."""
     if of.is_real and os.geteuid() != 0:
-        raise Failure(
-            f"'skep {command}' sets this machine up, and needs root: use sudo", Exit.USAGE
+        raise OperationError(
+            f"'skep {command}' sets this machine up, and needs root: use sudo", ErrorKind.INVALID
         )
 
 
@@ -57,13 +53,13 @@ def locked(of: Layout) -> Iterator[None]:
 
 
 def read(path: Path) -> dict[str, Any] | None:
-    """A configuration file; None if it doesn't exist. Raises Failure."""
+    """A configuration file; None if it doesn't exist. Raises OperationError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
     except FileNotFoundError:
         return None
     except msgspec.DecodeError as error:
-        raise Failure(
+        raise OperationError(
             f"{path}: {error}; repair it, or start again after: skep leave --force"
         ) from None
 
@@ -133,11 +129,11 @@ def ensure_user(name: str) -> None:
 
 
 def run(*command: str) -> None:
-    """Run a program. Raises Failure with its error."""
+    """Run a program. Raises OperationError with its error."""
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode:
         words = done.stderr.strip() or done.stdout.strip() or f"exit code {done.returncode}"
-        raise Failure(f"{' '.join(command[:3])}: {words.splitlines()[-1]}")
+        raise OperationError(f"{' '.join(command[:3])}: {words.splitlines()[-1]}")
 
 
 def has_systemd(of: Layout) -> bool:
@@ -150,7 +146,7 @@ def start(of: Layout, *units: str) -> bool:
     if not has_systemd(of):
         return False
     if missing := [unit for unit in units if not _is_known(unit)]:
-        raise Failure(
+        raise OperationError(
             f"systemd has no unit {missing[0]}; install Skep's package: apt install ./skep_*.deb"
         )
     run("systemctl", "enable", "--quiet", "--now", *units)
@@ -205,7 +201,7 @@ def setup_docker() -> None:
 
 def addresses(advertised: str, listening: str, data: str, toward: str) -> Addresses:
     """This node's addresses by the command's options; the default is the one that is used to reach
-    `toward`. Raises Failure."""
+    `toward`. Raises OperationError."""
     own = _address("--advertise-addr", advertised) if advertised else _own_address(toward)
     return Addresses(
         advertised=own,
@@ -215,13 +211,13 @@ def addresses(advertised: str, listening: str, data: str, toward: str) -> Addres
 
 
 def _address(option: str, text: str) -> str:
-    """An IP address, or that of a network interface. Raises Failure."""
+    """An IP address, or that of a network interface. Raises OperationError."""
     host, colon, port = text.rpartition(":")
     if colon and port.isdecimal() and host.count(":") == 0:
-        raise Failure(
+        raise OperationError(
             f"{option} {text}: takes no port; managers use {layout.PORTS.control} and "
             f"{layout.PORTS.raft}",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     with contextlib.suppress(Rejected):
         return parse_host(text)
@@ -230,10 +226,10 @@ def _address(option: str, text: str) -> str:
             request = struct.pack("256s", text.encode()[:15])
             found = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, request)
         except OSError:
-            raise Failure(
+            raise OperationError(
                 f"{option} {text}: neither an IP address nor a network interface that has one; "
                 "'ip -br addr' lists them",
-                Exit.USAGE,
+                ErrorKind.INVALID,
             ) from None
     return socket.inet_ntoa(found[20:24])
 
@@ -245,35 +241,8 @@ def _own_address(toward: str) -> str:
             probe.connect((toward, 9))
             return str(probe.getsockname()[0])
         except OSError as error:
-            raise Failure(
+            raise OperationError(
                 f"this machine has no route to others ({error.strerror}); name its address: "
                 "--advertise-addr IP",
-                Exit.USAGE,
+                ErrorKind.INVALID,
             ) from None
-
-
-_MODULES = {MANAGER: "skep.manager.main", AGENT: "skep.worker.main"}
-
-
-def print_programs(of: Layout, *units: str) -> None:
-    """Print the commands that start these programs, with the Python that has Skep."""
-    print(f"{of.config} is written. There is no systemd here, so start:\n")
-    for unit in units:
-        module = _MODULES.get(unit, "skep.netproxy.main")
-        print(f"  {sys.executable} -P -m {module} --config {of.file(unit)}")
-
-
-def print_settings(of: Layout, options: argparse.Namespace) -> None:
-    """Print the commands for those options of `skep init` that need a running cluster."""
-    name = (read(of.file(MANAGER)) or {}).get("name", "")
-    commands = []
-    # A backup's database has been written with the node's availability.
-    if options.availability != Availability.ACTIVE.value and options.restore is None:
-        commands.append(f"skep node update --availability {options.availability} {name}")
-    if options.storage:
-        commands.append("skep storage enable")
-    if options.autolock:
-        commands.append("skep cluster autolock on")
-    if commands:
-        print("\nWhen 'skep node ls' shows the node as ready, run:\n")
-        print("\n".join(f"  {command}" for command in commands))

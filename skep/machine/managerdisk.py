@@ -10,8 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import SystemRandom
 
-from skep.cli.errors import Exit, Failure
-from skep.errors import Rejected
+from skep.errors import ErrorKind, OperationError, Rejected
 from skep.manager.raft.offline import bootstrap
 from skep.manager.store.core.command import Database
 from skep.manager.store.core.snapshot import pieces
@@ -56,9 +55,9 @@ def _as_owner(folder: Path) -> Iterator[None]:
 
 
 def plant_database(folder: Path, database: Database) -> None:
-    """Write the database with which a new manager starts. Raises Failure."""
+    """Write the database with which a new manager starts. Raises OperationError."""
     try:
         with manager_disk(folder) as disk:
             asyncio.run(bootstrap(disk, SystemRandom(), database.version, pieces(database)))
     except (OSError, Rejected) as error:
-        raise Failure(f"nothing was restored: {error}", Exit.REFUSED) from None
+        raise OperationError(f"nothing was restored: {error}", ErrorKind.REFUSED) from None

@@ -11,7 +11,6 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from skep.cli.errors import Exit, Failure
 from skep.client.adapters.join import call, join
 from skep.client.errors import ClientError
 from skep.discovery import layout
@@ -32,7 +31,7 @@ from skep.domain.messages.joining import (
 from skep.domain.messages.session import MachineClaim
 from skep.domain.rows.nodes import Availability, Node, NodeDescription, NodeRole, NodeState
 from skep.domain.spec.service import DOCKER, PROCESS
-from skep.errors import CallError, Code, Rejected, Retryable
+from skep.errors import CallError, Code, ErrorKind, OperationError, Rejected, Retryable
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials, read_note, replace_file, write_identity
 from skep.machine import host
@@ -66,7 +65,7 @@ class Founding(NamedTuple):
 
 def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> None:
     """Write the configuration of a new cluster with this node, without starting anything.
-    manager.json is written last. Raises Failure, OSError, Rejected."""
+    manager.json is written last. Raises OperationError, OSError, Rejected."""
     plane = _plane(of)
     ids, wall_ns = RandomIds(random.SystemRandom()), time.time_ns()
     cluster_id = ClusterId(ids.new_id())
@@ -114,7 +113,7 @@ def _restore(
     of: Layout, place: NodePlace, block: int, old: Database, availability: Availability
 ) -> None:
     """Give the manager the database of a backup, with this node in it, on which services can start.
-    Raises Failure."""
+    Raises OperationError."""
     now_ns = time.time_ns()
     database = restore_database(old, ClusterId(place.cluster_id), block, now_ns)
     before = next((node for node in old.tables.all(Node) if node.name == place.name), None)
@@ -137,14 +136,14 @@ def _restore(
 
 def _plane(of: Layout) -> str:
     """The data plane of this machine's node: the relay only serves nodes that share a machine, as
-    in tests. Raises Failure if the machine can't isolate networks."""
+    in tests. Raises OperationError if the machine can't isolate networks."""
     if not of.is_real:
         return "relay"
     if problem := host.plane_problem():
-        raise Failure(
+        raise OperationError(
             f"this machine can't isolate the networks of services: {problem}; then repeat the "
             "command",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     return "kernel"
 
@@ -179,8 +178,8 @@ def join_cluster(
     availability: Availability = Availability.ACTIVE,
 ) -> bool:
     """Join as a worker, and write the configuration; returns whether the node is to be a manager as
-    well. Can be repeated with the same key until agent.json exists. Raises Failure, CallError,
-    OSError, Rejected."""
+    well. Can be repeated with the same key until agent.json exists. Raises OperationError,
+    CallError, OSError, Rejected."""
     plane = _plane(of)
     host.make_folders(of)
     key_path = of.agent_identity / "key.pem"
@@ -199,10 +198,10 @@ def join_cluster(
         advice = "is that a manager's address, and does its firewall let this machine in?"
         if invitation.port != layout.PORTS.control:
             advice = f"managers usually have it at port {layout.PORTS.control}"
-        raise Failure(
+        raise OperationError(
             f"no manager's control API answers at {invitation.host}:{invitation.port}: "
             f"{error.strerror or error}; {advice}",
-            Exit.UNREACHABLE,
+            ErrorKind.UNREACHABLE,
         ) from None
     write_identity(of.agent_identity, answer.identity)
     place = NodePlace(
@@ -220,12 +219,14 @@ def join_cluster(
 
 def become_manager(of: Layout, advertised: str = "", listening: str = "") -> None:
     """Set up this node's manager, without starting it. Does nothing if there is one. Raises
-    Failure, CallError, OSError, Rejected."""
+    OperationError, CallError, OSError, Rejected."""
     if of.file(MANAGER).exists():
         return
     agent = host.read(of.file(AGENT))
     if agent is None:
-        raise Failure("this machine is no node of a cluster; see 'skep join --help'", Exit.REFUSED)
+        raise OperationError(
+            "this machine is no node of a cluster; see 'skep join --help'", ErrorKind.REFUSED
+        )
     host.make_manager_folders(of)
     key_path = of.manager_identity / "key.pem"
     if not key_path.exists():
@@ -260,7 +261,7 @@ def become_manager(of: Layout, advertised: str = "", listening: str = "") -> Non
 
 
 def drop_manager(of: Layout) -> None:
-    """Stop this machine's manager, and delete its data. Raises Failure, OSError."""
+    """Stop this machine's manager, and delete its data. Raises OperationError, OSError."""
     host.stop(of, MANAGER)
     # The configuration is deleted last, so that an interrupted removal can be repeated.
     shutil.rmtree(of.manager_state, ignore_errors=True)
@@ -277,7 +278,7 @@ def own_node(of: Layout) -> Node:
 
 
 def until_ready(of: Layout, *, is_manager: bool) -> Node:
-    """Wait until the node is ready for tasks, and its manager runs. Raises Failure."""
+    """Wait until the node is ready for tasks, and its manager runs. Raises OperationError."""
     ends = time.monotonic() + START_DEADLINE_S
     why = ""
     while time.monotonic() < ends:
@@ -291,10 +292,10 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
                 raise
             why = error.message
         time.sleep(LOOK_PERIOD_S)
-    raise Failure(
+    raise OperationError(
         f"this node isn't ready after {START_DEADLINE_S:g} s: {why}; see 'journalctl -u {AGENT} "
         f"-u {NETPROXY} -u {MANAGER}'",
-        Exit.TIMED_OUT,
+        ErrorKind.TIMED_OUT,
     )
 
 
@@ -302,7 +303,8 @@ def until_ready(of: Layout, *, is_manager: bool) -> Node:
 
 
 def check_leaving(of: Layout) -> None:
-    """Raise Failure, before anything is changed, if content of volumes would go with this node."""
+    """Raise OperationError, before anything is changed, if content of volumes would go with this
+    node."""
     try:
         credentials = Credentials(of.agent_identity)
         request = LeaveRequest(machine=_read_claim(of))
@@ -310,12 +312,12 @@ def check_leaving(of: Layout) -> None:
     except (CallError, Rejected, OSError) as error:
         # Whatever else keeps the node from leaving is reported by the steps that follow.
         if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
-            raise Failure(error.message, Exit.REFUSED) from None
+            raise OperationError(error.message, ErrorKind.REFUSED) from None
 
 
 def leave(of: Layout, *, is_forced: bool) -> None:
     """End this node's tasks, leave the cluster, and delete all data of Skep. Can be repeated after
-    an interruption. Raises Failure, OSError."""
+    an interruption. Raises OperationError, OSError."""
     agent = host.read(of.file(AGENT)) or _former_agent(of)
     host.stop(of, AGENT)
     if agent:
@@ -328,17 +330,17 @@ def leave(of: Layout, *, is_forced: bool) -> None:
             is_refused = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
             # By force, the last manager leaves as well, whom no one can make a worker before.
             if is_refused and not is_forced:
-                raise Failure(
+                raise OperationError(
                     f"{error}. This node's tasks have ended; to start them again: "
                     f"systemctl start {AGENT}",
-                    Exit.REFUSED,
+                    ErrorKind.REFUSED,
                 ) from None
             if not is_forced and not is_removed(error):
-                raise Failure(
+                raise OperationError(
                     f"its tasks have ended, but the cluster can't be reached: {error}; try again, "
                     "or leave by --force, and then run on a manager: skep node rm "
                     f"{agent['name']}",
-                    Exit.UNREACHABLE,
+                    ErrorKind.UNREACHABLE,
                 ) from None
     _leave_storage(of, agent)
     host.stop(of, NETPROXY)
@@ -372,14 +374,14 @@ def _former_agent(of: Layout) -> dict[str, Any]:
 
 
 def _leave_storage(of: Layout, agent: dict[str, str]) -> None:
-    """End this node's part of the cluster's storage. Raises Failure."""
+    """End this node's part of the cluster's storage. Raises OperationError."""
     if (of.agent_state / "storage").exists():
         node_id = NodeId(agent["node_id"])
         folder = of.agent_state / "storage"
         try:
             Gluster(node_id, folder, MOUNTS / node_id, of.agent_identity).leave()
         except Retryable as error:
-            raise Failure(f"this node's storage can't be ended: {error}") from None
+            raise OperationError(f"this node's storage can't be ended: {error}") from None
 
 
 def is_removed(error: Exception) -> bool:
@@ -413,4 +415,4 @@ def _run_module(module: str, *arguments: str) -> None:
     )
     if done.returncode:
         last = (done.stderr.strip().splitlines() or ["no reason was given"])[-1]
-        raise Failure(f"this node can't be cleaned up: {last}; repeat the command")
+        raise OperationError(f"this node can't be cleaned up: {last}; repeat the command")

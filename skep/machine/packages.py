@@ -10,7 +10,7 @@ import tarfile
 from pathlib import Path
 from typing import NamedTuple
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 
 _MAGIC = b"!<arch>\n"
 _HEADER_BYTES = 60
@@ -25,31 +25,34 @@ class PackageFile(NamedTuple):
 
 
 def read_package(path: Path) -> PackageFile:
-    """The package in a file. Raises Failure for anything but a package of Skep, and OSError."""
+    """The package in a file. Raises OperationError for anything but a package of Skep, and
+    OSError."""
     data = path.read_bytes()
     control = _control(data)
     if control is None:
         control = _asked(path)
     fields = dict(re.findall(r"^(\w+): (.*)$", control, re.MULTILINE))
     if fields.get("Package") != "skep":
-        raise Failure(f"{path} is no Debian package of Skep; 'make package' builds one", Exit.USAGE)
+        raise OperationError(
+            f"{path} is no Debian package of Skep; 'make package' builds one", ErrorKind.INVALID
+        )
     return PackageFile(fields["Version"], fields["Architecture"], data)
 
 
 def _asked(path: Path) -> str:
-    """The control file of a package by Debian's own program. Raises Failure."""
+    """The control file of a package by Debian's own program. Raises OperationError."""
     dpkg = shutil.which("dpkg-deb")
     if dpkg is None:
-        raise Failure(
+        raise OperationError(
             f"{path} is compressed in a way that this Python can't read, as by zstd, and there is "
             "no dpkg-deb here: run the command on a Debian machine, such as a node",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     command = (dpkg, "--field", str(path.absolute()))
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         why = " ".join(done.stderr.split())
-        raise Failure(f"{path} can't be read: {why}", Exit.USAGE)
+        raise OperationError(f"{path} can't be read: {why}", ErrorKind.INVALID)
     return done.stdout
 
 

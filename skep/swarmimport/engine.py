@@ -12,7 +12,7 @@ import urllib.parse
 from pathlib import Path
 from typing import Any
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 from skep.localcluster.dockerhost import DEFAULT, UnixConnection
 
 # A busy manager of a large Swarm needs a few seconds for the list of its tasks.
@@ -28,16 +28,16 @@ class RefusedError(Exception):
 
 
 class Engine:
-    """One engine, to which there is one connection. Calls raise Failure if it doesn't answer, and
-    RefusedError for its errors."""
+    """One engine, to which there is one connection. Calls raise OperationError if it doesn't
+    answer, and RefusedError for its errors."""
 
     def __init__(self, host: str | None) -> None:
         """Choose the engine at this address, else at $DOCKER_HOST, else this machine's."""
         self.host = host or os.environ.get("DOCKER_HOST") or DEFAULT
         if not _is_address(self.host):
-            raise Failure(
+            raise OperationError(
                 f"--host {self.host}: write unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST",
-                Exit.USAGE,
+                ErrorKind.INVALID,
             )
         self._connection = self._connected()
 
@@ -69,10 +69,10 @@ class Engine:
             data = answer.read()
         except (OSError, http.client.HTTPException) as error:
             why = getattr(error, "strerror", None) or error or type(error).__name__
-            raise Failure(
+            raise OperationError(
                 f"no Docker engine answers at {self.host} ({why}); name the one of a Swarm's "
                 "manager: --host unix:///SOCKET or --host ssh://USER@HOST",
-                Exit.UNREACHABLE,
+                ErrorKind.UNREACHABLE,
             ) from None
         if answer.status >= http.client.BAD_REQUEST:
             raise RefusedError(_message(data) or answer.reason)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 from skep.swarmimport.engine import Engine, RefusedError
 
 Row = dict[str, Any]
@@ -39,7 +39,7 @@ class Swarm:
 
 
 def survey(engine: Engine) -> Swarm:
-    """Read the Swarm. Raises Failure if the engine is no manager of one."""
+    """Read the Swarm. Raises OperationError if the engine is no manager of one."""
     try:
         node_id = _manager(engine)
         services, tasks = _list(engine, "services"), _list(engine, "tasks")
@@ -53,32 +53,34 @@ def survey(engine: Engine) -> Swarm:
             secrets=_list(engine, "secrets"),
         )
     except RefusedError as error:
-        raise Failure(f"the Swarm at {engine.host} can't be read: {error}", Exit.REFUSED) from None
+        raise OperationError(
+            f"the Swarm at {engine.host} can't be read: {error}", ErrorKind.REFUSED
+        ) from None
 
 
 def _manager(engine: Engine) -> str:
-    """The id of the engine's node, which is a manager. Raises Failure for others."""
+    """The id of the engine's node, which is a manager. Raises OperationError for others."""
     if (engine.get("/version").get("Platform") or {}).get("Name") == "Skep":
-        raise Failure(
+        raise OperationError(
             f"{engine.host} is a cluster of Skep's; name the engine of a Swarm's manager by --host",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     swarm = engine.get("/info").get("Swarm") or {}
     state = swarm.get("LocalNodeState") or "inactive"
     if state != "active":
         why = {"inactive": "is in no Swarm", "locked": "is locked: run 'docker swarm unlock'"}
-        raise Failure(
+        raise OperationError(
             f"the engine at {engine.host} {why.get(state, f'has a Swarm in state {state!r}')}; "
             "--host names another one",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     if not swarm.get("ControlAvailable"):
         managers = [str(each["Addr"]) for each in swarm.get("RemoteManagers") or ()]
         hosts = ", ".join(address.rpartition(":")[0] for address in managers) or "another machine"
-        raise Failure(
+        raise OperationError(
             f"the engine at {engine.host} is a worker of its Swarm, and only managers can be asked;"
             f" run this on one of them ({hosts}), or name it: --host ssh://USER@HOST",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     return str(swarm["NodeID"])
 

@@ -6,8 +6,8 @@ import shlex
 from collections.abc import Iterator
 
 from skep import stackfile
-from skep.cli.terminal.output import to_yaml
 from skep.domain.spec.service import DOCKER, NetworkSpec, ServiceMode
+from skep.explain.yamltext import to_yaml
 from skep.stackfile import Reading, StackFileError, StackText
 from skep.stackfile.files import TEMPLATE_DRIVER, Origin
 from skep.swarmimport.convert import Found, FoundStack, references

@@ -27,7 +27,7 @@ def bring_secrets(
     engine: Engine, swarm: Swarm, found: Found, folder: Folder, *, is_wanted: bool
 ) -> list[str]:
     """Write the secrets that can be read here, if they are wanted. Returns how to get each of the
-    others. Raises Failure, OSError."""
+    others. Raises OperationError, OSError."""
     places, missing = _places(swarm), []
     for name, secret in found.secrets.items():
         path = render.path_of("secret", name)

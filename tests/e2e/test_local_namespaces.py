@@ -51,7 +51,7 @@ class Machine:
         return self._lab.command(self.namespace, *command)
 
     def make(self) -> None:
-        run_in(self.namespace, namespaces.make, self.cluster)
+        run_in(self.namespace, namespaces.make, self.cluster, print)
 
     def remove(self) -> None:
         run_in(self.namespace, namespaces.remove, self.cluster)

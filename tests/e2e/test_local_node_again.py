@@ -36,10 +36,10 @@ def test_a_node_that_is_made_again_is_reached_at_once() -> None:
             run_in(path(second), socket.create_connection, address, CONNECT_S).close()
 
     try:
-        namespaces.make(cluster)
+        namespaces.make(cluster, print)
         connect()
         namespaces.remove_node(cluster, first)
-        namespaces.make(cluster)
+        namespaces.make(cluster, print)
         connect()
     finally:
         namespaces.remove(cluster)

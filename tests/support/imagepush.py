@@ -42,7 +42,7 @@ def push_all(docker: Dockerd, cluster: LocalCluster, *images: tuple[str, str]) -
         managers, identity = cluster.sdk.info().managers, cluster.identity
         async with connect(managers, identity=identity, deadline_s=CALL_DEADLINE_S) as client:
             sending = [
-                send(client, engine, await engine.image(image), name, _ignore)
+                send(client.images, engine, await engine.image(image), name, _ignore)
                 for image, name in images
             ]
             return await asyncio.gather(*sending)

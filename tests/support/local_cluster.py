@@ -160,7 +160,7 @@ class LocalCluster(Commands):
             return
         of, plan = self._plan()
         with mock.patch.dict(os.environ, self.environ, clear=True), forked.forking():
-            local.start(of, plan, processes.choose(plan, [*names]))
+            local.start(of, plan, processes.choose(plan, [*names]), print)
 
     def down(self) -> None:
         """Run `skep down`. An error is only printed."""

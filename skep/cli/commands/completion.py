@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 from skep.cli.cluster import fastpath
 from skep.cli.context import connection_cache
-from skep.cli.errors import Exit, Failure
 from skep.cli.options import NameQueryOptions
 from skep.cli.parser.command_line import CompleteOptions
 from skep.cli.parser.people import CompletionOptions
+from skep.errors import ErrorKind, OperationError
 
 # Names that were found before are offered after this time, and others are waited for.
 PATIENCE_S = 0.7
@@ -136,8 +136,8 @@ def _ask(options: NameQueryOptions, kind: str, of: str) -> list[str]:
 
     try:
         where = session.access(options)
-    except Failure as failure:
-        if failure.code is Exit.UNREACHABLE:
+    except OperationError as error:
+        if error.kind is ErrorKind.UNREACHABLE:
             raise
         return []  # There is no such cluster any more.
 

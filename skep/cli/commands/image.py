@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from skep import client
 from skep.build import engine
-from skep.build.pipeline import sent_with_progress
+from skep.build.pipeline import ImageName, sent_with_progress
 from skep.cli.cluster import session
+from skep.cli.cluster.images import reporting
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.storage import (
     ImageListOptions,
@@ -75,12 +76,13 @@ async def push(cluster: Cluster, options: ImagePushOptions) -> None:
         raise Failure(f"{options.name}: the image's content decides its digest", Exit.USAGE)
     # Names of Docker Hub's own images are written without their folder there.
     name = f"{given.repository.removeprefix('library/')}:{given.tag or DEFAULT_TAG}"
-    own = await engine.find()
-    try:
-        image = await own.image(options.image)
-    except engine.CommandError as error:
-        raise Failure(f"{own.program} has no image {options.image}: {error}") from None
-    sent = await sent_with_progress(cluster, own, image, name, name)
+    with reporting() as reporter:
+        own = await engine.find(reporter)
+        try:
+            image = await own.image(options.image)
+        except engine.CommandError as error:
+            raise Failure(f"{own.program} has no image {options.image}: {error}") from None
+        sent = await sent_with_progress(cluster.images, own, image, ImageName(name, name), reporter)
     print(sent.image)
 
 

@@ -50,7 +50,7 @@ def start(options: LocalProcessOptions) -> None:
     of, cluster = processes.find(options.cluster)
     chosen = processes.choose(cluster, options.names)
     with of.locked():
-        started = local.start(of, cluster, chosen)
+        started = local.start(of, cluster, chosen, output.warn)
     for process in chosen:
         print(process.name if process in started else f"{process.name} is running already")
 

@@ -23,6 +23,7 @@ from skep.cli.parser.machine import (
     LeaveOptions,
 )
 from skep.cli.terminal import output
+from skep.cli.views.machine import print_programs, print_settings
 from skep.client import Cluster
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Layout, this_machine
@@ -77,8 +78,8 @@ def init(options: InitOptions) -> None:
             print("The new cluster begins with what the backup holds.")
             restore.print_places(old)
         if not host.start(of, MANAGER, NETPROXY, AGENT):
-            host.print_programs(of, MANAGER, NETPROXY, AGENT)
-            host.print_settings(of, options)
+            print_programs(of, MANAGER, NETPROXY, AGENT)
+            print_settings(of, options)
             return
         output.note("waiting until this machine takes tasks")
         node = membership.until_ready(of, is_manager=True)
@@ -210,7 +211,7 @@ def join(options: JoinOptions) -> None:
                 raise _refused(error) from None
         units = (*((MANAGER,) if is_manager else ()), NETPROXY, AGENT)
         if not host.start(of, *units):
-            host.print_programs(of, *units)
+            print_programs(of, *units)
             return
         output.note("waiting until this machine takes tasks")
         node = membership.until_ready(of, is_manager=is_manager)

@@ -69,7 +69,7 @@ def _add_here(options: ManagerAddOptions, of: Home) -> None:
 
         session.run(options, admit)
         local.save(of, plan)
-        local.start(of, plan, core.named(plan, (node.name,)))
+        local.start(of, plan, core.named(plan, (node.name,)), output.warn)
     if not options.detach:
         from skep.cli.cluster.service_wait import until_voter
 

@@ -53,10 +53,10 @@ def planner(options: StackChangeOptions) -> Callable[[Cluster], Awaitable[PlanSt
         if not sources.preview:
             check_name(stack, sources.paths)
         if stack.builds:
-            from skep.build.pipeline import with_built
+            from skep.cli.cluster.images import prepare_images
 
             # Nothing is built for a plan.
-            stack = await with_built(cluster, stack)
+            stack = await prepare_images(cluster, stack, no_build=True)
         try:
             return await cluster.stacks.plan(
                 stack.spec,

@@ -68,7 +68,7 @@ def _here(options: ClusterRecoverOptions, of: Home) -> None:
                     local.remove_node(of, of.require(), node)
         finally:
             plan = of.require()
-            local.start(of, plan, core.named(plan, (survivor.name,)))
+            local.start(of, plan, core.named(plan, (survivor.name,)), output.warn)
     print(f"{survivor.name} goes on alone; add others: skep manager add{of.option}")
 
 

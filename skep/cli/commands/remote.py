@@ -35,7 +35,7 @@ def add(options: MachineAddOptions) -> None:
 
     async def script(cluster: Cluster) -> None:
         invitation = await cluster.membership.join_token(role)
-        async with ssh.log_in(address, accept, ssh.ask) as host:
+        async with ssh.log_in(address, accept, _ask_password) as host:
             found = await setup.look(host, invitation.managers)
             output.note(f"{host.name}: {facts.describe(found)}")
             setup.check(host, found, package, invitation.managers)
@@ -136,3 +136,12 @@ def cloud_init(options: MachineCloudInitOptions) -> None:
         )
 
     session.run(options, script)
+
+
+def _ask_password(question: str) -> str | None:
+    """Prompt for a password. Returns None if stdin is not a terminal."""
+    if not sys.stdin.isatty():
+        return None
+    import getpass
+
+    return getpass.getpass(question, stream=sys.stderr)

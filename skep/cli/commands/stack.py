@@ -60,9 +60,9 @@ def deploy(options: StackDeployOptions) -> None:
         elif stack.builds:
             await preview.check_name(cluster, stack.spec.name, options)
         if options.build_only:
-            from skep.build.pipeline import build_only
+            from skep.cli.cluster.images import build_only
 
-            await build_only(cluster, stack, options)
+            await build_only(cluster, stack, quiet=options.quiet)
             return
         answer = await deploy_and_wait(cluster, stack, options)
         if answer.stack.expires_ns is not None:
@@ -100,9 +100,14 @@ async def deploy_and_wait(
 ) -> DeployStackResponse:
     """Deploy, print what changed, and wait."""
     if stack.builds:
-        from skep.build.pipeline import released
+        from skep.cli.cluster.images import prepare_images
 
-        stack = await released(cluster, stack, options)
+        stack = await prepare_images(
+            cluster,
+            stack,
+            no_build=getattr(options, "no_build", False),
+            quiet=getattr(options, "quiet", False),
+        )
     spec = stack.spec
     how = ResolveImage(options.resolve_image)
     before = await _files(cluster, stack)

@@ -22,6 +22,7 @@ from skep.discovery.local import core, processes
 from skep.discovery.local.home import Home, accepts, names, root
 from skep.domain.address import own_url, page_url, parse_address
 from skep.domain.spec.service import DOCKER, PROCESS, Port, Protocol
+from skep.errors import OperationError
 from skep.explain.text import counted
 from skep.localcluster import cluster as local
 from skep.localcluster import dockerhost, orphans
@@ -86,10 +87,12 @@ def _up(of: Home, options: LocalStartOptions, plans: Plans) -> None:
     ends = time.monotonic() + options.timeout
     with of.locked(), local.opened(of, _wanted(options)) as cluster:
         if cluster.docker:
-            dockerhost.look(cluster.docker, is_kernel=cluster.plane is core.Plane.KERNEL)
+            dockerhost.look(
+                cluster.docker, output.warn, is_kernel=cluster.plane is core.Plane.KERNEL
+            )
         if plans.before_start is not None:
             plans.before_start(cluster)
-        started = local.start(of, cluster, core.processes(cluster))
+        started = local.start(of, cluster, core.processes(cluster), output.warn)
         if started:
             names = ", ".join(process.name for process in started)
             output.note(f"started {names}")
@@ -316,7 +319,7 @@ def _is_meant(of: Home) -> bool:
     """Whether commands use this cluster by default."""
     try:
         target = contextfile.target(ClusterOptions())
-    except Failure:
+    except OperationError:
         return False
     return target.managers is None and target.cluster == of.name
 

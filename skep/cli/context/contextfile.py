@@ -7,11 +7,11 @@ import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.cli.terminal.output import note
 from skep.discovery import contexts
 from skep.domain.messages.managers import ManagerView
+from skep.errors import ErrorKind, OperationError
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import replace_file
 
@@ -28,7 +28,7 @@ def identity(name: str) -> Path:
 
 
 def load() -> contexts.Config:
-    """The contexts; none without a file. Raises Failure, OSError."""
+    """The contexts; none without a file. Raises OperationError, OSError."""
     try:
         data = path().read_bytes()
     except (FileNotFoundError, NotADirectoryError):
@@ -37,7 +37,8 @@ def load() -> contexts.Config:
 
 
 def change(edit: Callable[[contexts.Config], contexts.Config]) -> None:
-    """Load, edit and write the file, while no other command does. Raises Failure, OSError."""
+    """Load, edit and write the file, while no other command does. Raises OperationError,
+    OSError."""
     target = path()
     target.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     folder = os.open(target.parent, os.O_RDONLY | os.O_CLOEXEC)
@@ -56,7 +57,7 @@ def follow(edit: Callable[[contexts.Config], contexts.Config]) -> contexts.Confi
         before = load()
         if edit(before) != before:
             change(edit)
-    except (Failure, OSError) as error:
+    except (OperationError, OSError) as error:
         note(f"skep: warning: the cluster in use is as before: {error}")
         return contexts.Config()
     return before
@@ -75,7 +76,7 @@ def keep_managers(
 
 
 def target(options: ClusterOptions) -> contexts.Target:
-    """The cluster that options and environment select. Raises Failure."""
+    """The cluster that options and environment select. Raises OperationError."""
     given = contexts.Given(
         managers_address=options.managers_address,
         context=options.context,
@@ -90,8 +91,8 @@ def target(options: ClusterOptions) -> contexts.Target:
 
 
 def _of_this_machine() -> contexts.Target | None:
-    """The cluster that this machine is a node of, where there is no local one. Raises Failure where
-    this user, or this node, isn't allowed to call it."""
+    """The cluster that this machine is a node of, where there is no local one. Raises
+    OperationError where this user, or this node, isn't allowed to call it."""
     from skep.discovery.local.home import Home
 
     if (Home(contexts.LOCAL).folder / "cluster.json").exists():
@@ -105,17 +106,17 @@ def _of_this_machine() -> contexts.Target | None:
     from skep.machine import host
 
     if of.is_real and os.geteuid() != 0:
-        raise Failure(
+        raise OperationError(
             "only root can use this machine's identity: use sudo, or name a cluster by --context",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     managers = host.managers(of)
     if not is_manager:
         at = " or ".join(address.rpartition(":")[0] for address in managers)
-        raise Failure(
+        raise OperationError(
             f"this machine is a worker, which can't do that; run the command on a manager ({at}), "
             "or name a cluster by --context",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
     manager = host.read(of.file(MANAGER)) or {}
     managers = tuple(dict.fromkeys((manager["control"], *managers)))

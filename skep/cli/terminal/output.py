@@ -13,14 +13,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-# Unicode's line separators, which PyYAML writes as they are, but doesn't read back.
-LINE_SIGNS = ("\x85", "\u2028", "\u2029")
-
 
 def write(value: Any, *, shape: str) -> None:
     """Print a value as JSON or YAML, with escapes if the terminal's encoding lacks characters."""
     shows_all = codecs.lookup(sys.stdout.encoding or "ascii").name.startswith("utf")
     if shape == "yaml":
+        from skep.explain.yamltext import to_yaml
+
         print(to_yaml(value, shows_all=shows_all), end="")
     else:
         print(json.dumps(value, indent=2, ensure_ascii=not shows_all, default=_plain))
@@ -31,16 +30,6 @@ def _plain(value: Any) -> Any:
     import msgspec
 
     return msgspec.to_builtins(value)
-
-
-def to_yaml(value: Any, *, shows_all: bool) -> str:
-    """A value as YAML, in ASCII unless `shows_all`."""
-    import yaml
-
-    text: str = yaml.safe_dump(value, sort_keys=False, allow_unicode=shows_all)
-    if any(sign in text for sign in LINE_SIGNS):
-        return to_yaml(value, shows_all=False)
-    return text
 
 
 def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -56,6 +45,11 @@ def table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def note(text: str) -> None:
     """Print a message for the user; stdout is only for results."""
     print(text, file=sys.stderr, flush=True)
+
+
+def warn(text: str) -> None:
+    """Print a warning to stderr."""
+    note(f"skep: warning: {text}")
 
 
 class Progress:

@@ -6,6 +6,7 @@ import argparse
 import importlib
 
 from skep.client.errors import Unavailable
+from skep.errors import OperationError
 
 
 def managers_here() -> tuple[tuple[str, ...], str]:
@@ -15,10 +16,9 @@ def managers_here() -> tuple[tuple[str, ...], str]:
     # The rules are the command's, which is built on this package. Only programs that give no
     # address load it.
     session = importlib.import_module("skep.cli.cluster.session")
-    errors = importlib.import_module("skep.cli.errors")
     given = argparse.Namespace(managers_address=None, context=None, cluster=None)
     try:
         managers, identity = session.access(given)
-    except errors.Failure as error:
+    except OperationError as error:
         raise Unavailable(str(error)) from None
     return managers, identity

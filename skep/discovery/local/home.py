@@ -15,9 +15,8 @@ from typing import Any
 
 import msgspec
 
-from skep.cli.errors import Exit, Failure
 from skep.discovery.local import core
-from skep.errors import Rejected
+from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.text import json_file
 
 # Each failed attempt means that another command has just ended.
@@ -44,8 +43,9 @@ class Home:
 
     def __init__(self, name: str) -> None:
         if not _NAME.fullmatch(name):
-            raise Failure(
-                f"'{name}' can't be a cluster's name; use letters, digits, '-' and '_'", Exit.USAGE
+            raise OperationError(
+                f"'{name}' can't be a cluster's name; use letters, digits, '-' and '_'",
+                ErrorKind.INVALID,
             )
         self.name = name
         self.folder = root() / name
@@ -72,25 +72,25 @@ class Home:
         return self.logs / f"{process.name}.log"
 
     def load(self) -> core.LocalCluster | None:
-        """The cluster, or None. Raises Failure."""
+        """The cluster, or None. Raises OperationError."""
         path = self.folder / "cluster.json"
         try:
             return core.read_cluster(path.read_bytes())
         except (FileNotFoundError, NotADirectoryError):
             return None
         except Rejected as error:
-            raise Failure(f"{path}: {error}") from None
+            raise OperationError(f"{path}: {error}") from None
 
     def require(self) -> core.LocalCluster:
-        """The cluster. Raises Failure when there is none."""
+        """The cluster. Raises OperationError when there is none."""
         cluster = self.load()
         if cluster is None:
             known = " or ".join(f"--cluster {name}" for name in names()[:3])
             there = f"use {known}" if known else "there is none at all"
-            raise Failure(
+            raise OperationError(
                 f"there is no cluster '{self.name}' in {root()}; {there};"
                 " start one with 'skep up', or name another's managers with --managers-address",
-                Exit.USAGE,
+                ErrorKind.INVALID,
             )
         return cluster
 
@@ -128,10 +128,10 @@ class Home:
         path = root() / f".{self.name}.lock"
         fd = _lock(path)
         if fd is None:
-            raise Failure(
+            raise OperationError(
                 f"another skep command is starting or stopping cluster '{self.name}'; "
                 "wait until it is done",
-                Exit.REFUSED,
+                ErrorKind.REFUSED,
             )
         try:
             yield

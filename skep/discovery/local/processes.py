@@ -6,9 +6,8 @@ import os
 from collections.abc import Collection
 from typing import NamedTuple
 
-from skep.cli.errors import Exit, Failure
 from skep.discovery.local import core, home, procs
-from skep.errors import Rejected
+from skep.errors import ErrorKind, OperationError, Rejected
 
 LOG_TAIL_BYTES = 4096
 
@@ -45,16 +44,17 @@ def identity_for(managers: Collection[str]) -> str:
 
 
 def check_managers(of: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise Failure if no manager runs, which calls would only find out at their deadline."""
+    """Raise OperationError if no manager runs, which calls would only find out at their
+    deadline."""
     places = [address.rpartition(":") for address in cluster.control_addresses()]
     if any(home.accepts(host, int(port)) for host, _, port in places):
         return
     managers = [each for each in states(of, cluster) if each.process.kind is core.Kind.MANAGER]
     if not any(state.found for state in managers):
         names = " ".join(state.process.name for state in managers)
-        raise Failure(
+        raise OperationError(
             f"no manager of cluster '{of.name}' is running; start them: skep local start {names}",
-            Exit.UNREACHABLE,
+            ErrorKind.UNREACHABLE,
         )
 
 
@@ -71,25 +71,26 @@ def last_words(of: home.Home, process: core.LocalProcess) -> str:
 
 
 def check_alive(of: home.Home, cluster: core.LocalCluster) -> None:
-    """Raise Failure, with a dead process's last words, if one of the cluster's is not running."""
+    """Raise OperationError, with a dead process's last words, if one of the cluster's is not
+    running."""
     for state in states(of, cluster):
         if state.found is None:
             words = last_words(of, state.process)
-            raise Failure(
+            raise OperationError(
                 f"{state.process.name} has ended{f': {words}' if words else ''}; "
                 f"see {of.log(state.process)}"
             )
 
 
 def find(name: str) -> tuple[home.Home, core.LocalCluster]:
-    """A cluster that must exist. Raises Failure."""
+    """A cluster that must exist. Raises OperationError."""
     of = home.Home(name)
     return of, of.require()
 
 
 def choose(cluster: core.LocalCluster, names: list[str]) -> tuple[core.LocalProcess, ...]:
-    """The processes of these names. Raises Failure."""
+    """The processes of these names. Raises OperationError."""
     try:
         return core.named(cluster, names)
     except Rejected as error:
-        raise Failure(str(error), Exit.USAGE) from None
+        raise OperationError(str(error), ErrorKind.INVALID) from None

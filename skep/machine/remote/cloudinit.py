@@ -12,7 +12,7 @@ import urllib.parse
 from textwrap import indent
 from typing import NamedTuple
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 
 _FOLDER = "/etc/skep"
 _HEAD = """\
@@ -73,22 +73,24 @@ class Source(NamedTuple):
 
 
 def parse_source(text: str) -> Source:
-    """The parts of URL#sha256=DIGEST. Raises Failure."""
+    """The parts of URL#sha256=DIGEST. Raises OperationError."""
     url, _, fragment = text.partition("#")
     parts = urllib.parse.urlsplit(url)
     if parts.scheme not in ("https", "http") or not parts.netloc or not url.isprintable():
-        raise Failure(f"--package-url {text}: write https://HOST/FILE.deb", Exit.USAGE)
+        raise OperationError(
+            f"--package-url {text}: write https://HOST/FILE.deb", ErrorKind.INVALID
+        )
     digest = fragment.removeprefix("sha256=")
     if "#" in text and not re.fullmatch("[0-9a-f]{64}", digest):
-        raise Failure(
+        raise OperationError(
             f"--package-url {text}: after # comes sha256= with 64 digits, as sha256sum prints them",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     if parts.scheme == "http" and not digest:
-        raise Failure(
+        raise OperationError(
             "--package-url: http can't protect the package from changes; use https, or add "
             "#sha256=DIGEST, which sha256sum prints",
-            Exit.USAGE,
+            ErrorKind.INVALID,
         )
     return Source(url, digest)
 

@@ -6,7 +6,7 @@ import json
 import time
 from typing import Protocol
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 from skep.machine.packages import PackageFile
 from skep.machine.remote import facts
 from skep.machine.remote.facts import Facts
@@ -54,21 +54,25 @@ class Host(Protocol):
     name: str
 
     async def look(self, script: str, *words: str, within_s: float) -> str:
-        """Run a shell script as the user who has logged in; returns its output. Raises Failure."""
+        """Run a shell script as the user who has logged in; returns its output. Raises
+        OperationError."""
 
     async def run(self, script: str, *words: str, data: bytes = b"", within_s: float) -> str:
-        """Run a shell script as root, with `data` as input; returns its output. Raises Failure."""
+        """Run a shell script as root, with `data` as input; returns its output. Raises
+        OperationError."""
 
 
 async def look(host: Host, managers: tuple[str, ...]) -> Facts:
     """Read the facts about a machine. `managers` are addresses such as 10.0.0.1:7410. Raises
-    Failure."""
+    OperationError."""
     began_s = time.time()
     places = {_place(each): each for each in managers}
     text = await host.look(facts.LOOK, *places, within_s=LOOK_DEADLINE_S)
     found = facts.read(text, began_s, time.time())
     if found is None:
-        raise Failure(f"{host.name} has no shell that can say what it is; is it a Linux machine?")
+        raise OperationError(
+            f"{host.name} has no shell that can say what it is; is it a Linux machine?"
+        )
     return found._replace(manager=places.get(found.manager, ""))
 
 
@@ -79,27 +83,27 @@ def _place(address: str) -> str:
 
 
 async def own_id(host: Host) -> tuple[str, str]:
-    """The name and id of the node that the machine is. Raises Failure."""
+    """The name and id of the node that the machine is. Raises OperationError."""
     config = json.loads(await host.run(OWN, within_s=LOOK_DEADLINE_S))
     return str(config["name"]), str(config["node_id"])
 
 
 async def install(host: Host, package: PackageFile) -> None:
-    """Install a package. Raises Failure."""
+    """Install a package. Raises OperationError."""
     size = str(len(package.data))
     await host.run(INSTALL, size, data=package.data, within_s=INSTALL_DEADLINE_S)
 
 
 async def join(host: Host, token: str, manager: str, name: str | None) -> None:
     """Join the machine unless it has joined, and wait until it is ready for tasks. Raises
-    Failure."""
+    OperationError."""
     words = (manager, *(("--name", name) if name else ()))
     await host.run(JOIN, *words, data=f"{token}\n".encode(), within_s=JOIN_DEADLINE_S)
 
 
 def check(host: Host, found: Facts, package: PackageFile | None, managers: tuple[str, ...]) -> None:
-    """Raise Failure with all problems, before anything is changed."""
+    """Raise OperationError with all problems, before anything is changed."""
     problems = facts.problems(found, package, managers)
     if problems:
         first, *others = (f"{host.name}: {problem}" for problem in problems)
-        raise Failure(first, Exit.REFUSED, others=tuple(others))
+        raise OperationError(first, ErrorKind.REFUSED, others=tuple(others))

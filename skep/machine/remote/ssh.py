@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 import warnings
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from skep.cli.errors import Exit, Failure
+from skep.errors import ErrorKind, OperationError
 
 with warnings.catch_warnings():
     # It still has DSA, which cryptography is about to drop.
@@ -47,18 +46,20 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, port: int | None, key: str | None) -> Address:
-    """The parts of USER@HOST. Raises Failure."""
+    """The parts of USER@HOST. Raises OperationError."""
     user, at, host = text.rpartition("@")
     if host.count(":") == 1:
         name, _, number = host.partition(":")
-        raise Failure(
-            f"'{text}': the port goes apart: {user}{at}{name} --port {number}", Exit.USAGE
+        raise OperationError(
+            f"'{text}': the port goes apart: {user}{at}{name} --port {number}", ErrorKind.INVALID
         )
     host = host.removeprefix("[").removesuffix("]")
     if not host or (at and not user) or host.startswith("-") or any(map(str.isspace, text)):
-        raise Failure(f"'{text}' is no machine to log in to; write USER@HOST", Exit.USAGE)
+        raise OperationError(
+            f"'{text}' is no machine to log in to; write USER@HOST", ErrorKind.INVALID
+        )
     if key is not None and not Path(key).expanduser().is_file():
-        raise Failure(f"--identity-file {key}: there is no such file", Exit.USAGE)
+        raise OperationError(f"--identity-file {key}: there is no such file", ErrorKind.INVALID)
     return Address(host, user or None, port, key)
 
 
@@ -93,7 +94,7 @@ async def log_in(
     to: Address, accept: Callable[[str], bool], ask: Callable[[str], str | None]
 ) -> AsyncIterator[Host]:
     """Log in. `accept` asks the user about an unknown host key, and `ask` for passwords; it returns
-    None without a terminal. Raises Failure."""
+    None without a terminal. Raises OperationError."""
     arguments = _arguments(to)
     accepted: HostKey | None = None
     tries = 0
@@ -110,22 +111,24 @@ async def log_in(
                 arguments["server_host_key_algs"] = "^ssh-ed25519"
                 continue
             if client.shown is None or accepted is not None:
-                raise Failure(
-                    f"{to.host}: {error.reason}; log in by 'ssh' once", Exit.REFUSED
+                raise OperationError(
+                    f"{to.host}: {error.reason}; log in by 'ssh' once", ErrorKind.REFUSED
                 ) from None
             accepted = client.shown
             if not accept(f"{to.host} has this {_kind(accepted.key)} key: {_print(accepted)}"):
-                raise Failure(f"{to.host}: its key was not accepted", Exit.REFUSED) from None
+                raise OperationError(
+                    f"{to.host}: its key was not accepted", ErrorKind.REFUSED
+                ) from None
         except asyncssh.PermissionDenied:
             # Typing may take longer than the deadline of a connection, so connect again after it.
             password = None if tries == PASSWORD_TRIES else ask(f"Password of {to}: ")
             if password is None:
                 refused = "every password" if tries else "every key"
                 without = "" if tries else ", and there is no terminal to ask for a password here"
-                raise Failure(
+                raise OperationError(
                     f"{to.host} refused {refused} for {to.user or 'you'}{without}; name a key by "
                     "--identity-file, and add one with a passphrase to your agent: ssh-add FILE",
-                    Exit.REFUSED,
+                    ErrorKind.REFUSED,
                 ) from None
             tries += 1
             arguments["password"] = password
@@ -150,16 +153,16 @@ def _arguments(to: Address) -> dict[str, Any]:
 async def _connect(
     to: Address, arguments: dict[str, Any], client: _Client
 ) -> asyncssh.SSHClientConnection:
-    """Raises Failure, HostKeyNotVerifiable, PermissionDenied."""
+    """Raises OperationError, HostKeyNotVerifiable, PermissionDenied."""
     try:
         return await asyncssh.connect(**arguments, client_factory=lambda: client)
     except (asyncssh.HostKeyNotVerifiable, asyncssh.PermissionDenied):
         raise
     except (asyncssh.KeyImportError, asyncssh.ConfigParseError) as error:
-        raise Failure(f"{to.key or '~/.ssh/config'}: {error}", Exit.USAGE) from None
+        raise OperationError(f"{to.key or '~/.ssh/config'}: {error}", ErrorKind.INVALID) from None
     except (asyncssh.Error, OSError, TimeoutError) as error:
         why = getattr(error, "strerror", None) or str(error) or "it doesn't answer"
-        raise Failure(f"no SSH with {to.host}: {why}", Exit.UNREACHABLE) from None
+        raise OperationError(f"no SSH with {to.host}: {why}", ErrorKind.UNREACHABLE) from None
 
 
 # ------------------------------------------------------------------------------------ host keys
@@ -182,15 +185,15 @@ def _known_hosts(arguments: dict[str, Any]) -> list[str]:
 
 
 def _check_new(arguments: dict[str, Any], shown: HostKey) -> None:
-    """Raise Failure if known_hosts has another key for this machine."""
+    """Raise OperationError if known_hosts has another key for this machine."""
     files = [name for name in _known_hosts(arguments) if os.access(name, os.R_OK)]
     port = None if shown.port == asyncssh.DEFAULT_PORT else shown.port
     # Only by name: addresses may be reused for other machines.
     if files and asyncssh.match_known_hosts(files, shown.host, "", port)[0]:
-        raise Failure(
+        raise OperationError(
             f"{shown.host} has another key than in {files[0]}: this may be an attack. If it was "
             f"reinstalled, remove the old key: ssh-keygen -R '{_name(shown)}'",
-            Exit.REFUSED,
+            ErrorKind.REFUSED,
         )
 
 
@@ -230,7 +233,7 @@ class Host:
         self._password = b""
 
     async def become_root(self, uid: int) -> None:
-        """Find out how to run commands as root. Raises Failure."""
+        """Find out how to run commands as root. Raises OperationError."""
         if uid == 0:
             return
         # sudo may allow some commands without a password, so this has the same form as later ones.
@@ -242,13 +245,15 @@ class Host:
             return
         advice = "log in as root, or let this user run all commands by sudo"
         if "password" not in said:
-            raise Failure(f"{self.name}: {_last(said) or 'no sudo'}; {advice}", Exit.REFUSED)
+            raise OperationError(
+                f"{self.name}: {_last(said) or 'no sudo'}; {advice}", ErrorKind.REFUSED
+            )
         password = self._ask(f"Password for sudo on {self.name}: ")
         if password is None:
-            raise Failure(
+            raise OperationError(
                 f"{self.name}: sudo asks for a password, and there is no terminal to ask for it "
                 f"here; {advice} without one",
-                Exit.REFUSED,
+                ErrorKind.REFUSED,
             )
         # Test it without further input, which sudo would read as the next try. With -k, sudo always
         # reads the password, and never leaves it to the command.
@@ -256,14 +261,16 @@ class Host:
         self._password = f"{password}\n".encode()
         code, _, said = await self._run((*self._sudo, *nothing), self._password, SUDO_DEADLINE_S)
         if code:
-            raise Failure(f"{self.name}: {_last(said)}; {advice}", Exit.REFUSED)
+            raise OperationError(f"{self.name}: {_last(said)}; {advice}", ErrorKind.REFUSED)
 
     async def look(self, script: str, *words: str, within_s: float) -> str:
-        """Run a shell script as the user who has logged in; returns its output. Raises Failure."""
+        """Run a shell script as the user who has logged in; returns its output. Raises
+        OperationError."""
         return await self._script((), script, words, b"", within_s)
 
     async def run(self, script: str, *words: str, data: bytes = b"", within_s: float) -> str:
-        """Run a shell script as root, with `data` as input; returns its output. Raises Failure."""
+        """Run a shell script as root, with `data` as input; returns its output. Raises
+        OperationError."""
         return await self._script(self._sudo, script, words, self._password + data, within_s)
 
     async def _script(
@@ -278,7 +285,7 @@ class Host:
         code, out, said = await self._run(command, data, within_s)
         if code:
             why = _last(said, LINES_SHOWN) or _last(out, LINES_SHOWN) or f"exit code {code}"
-            raise Failure(f"{self.name}: {why}")
+            raise OperationError(f"{self.name}: {why}")
         return out
 
     async def _run(
@@ -290,13 +297,14 @@ class Host:
                 shlex.join(command), encoding=None, timeout=within_s, **source
             )
         except asyncssh.TimeoutError:
-            raise Failure(
+            raise OperationError(
                 f"{self.name} has not done it within {within_s:g} s; look there, then repeat this",
-                Exit.TIMED_OUT,
+                ErrorKind.TIMED_OUT,
             ) from None
         except (asyncssh.Error, OSError) as error:
-            raise Failure(
-                f"the connection to {self.name} was lost ({error}); repeat this", Exit.UNREACHABLE
+            raise OperationError(
+                f"the connection to {self.name} was lost ({error}); repeat this",
+                ErrorKind.UNREACHABLE,
             ) from None
         out, said = (
             each.decode(errors="replace") if isinstance(each, bytes) else ""
@@ -309,12 +317,3 @@ def _last(text: str, count: int = 1) -> str:
     """The last lines, joined."""
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return " ".join(lines[-count:]).removeprefix("skep: error: ")
-
-
-def ask(question: str) -> str | None:
-    """A password from the terminal; None without one."""
-    if not sys.stdin.isatty():
-        return None
-    import getpass
-
-    return getpass.getpass(question, stream=sys.stderr)

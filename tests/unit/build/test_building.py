@@ -12,7 +12,8 @@ import pytest
 
 from skep.build.building import build_all, check_folders, local_name
 from skep.build.engine import Engine
-from skep.cli.errors import Failure
+from skep.build.reporting import Reporter
+from skep.errors import OperationError
 from skep.stackfile import ImageBuild, Reading, StackText, read
 
 
@@ -43,7 +44,7 @@ class Programs:
         engine = Engine(str(self.folder / program), compose, self.environ | more)
         if program == "podman":
             engine = Engine(program, (), self.environ | more)
-        asyncio.run(build_all(engine, "shop", found, is_quiet=True))
+        asyncio.run(build_all(engine, "shop", found, Reporter()))
         return (self.folder / f"{program}.words").read_text().splitlines()
 
     def file(self) -> Any:
@@ -107,21 +108,21 @@ def test_without_compose_the_engine_builds(programs: Programs, tmp_path: Path) -
         f"--platform linux/arm64 --file {tmp_path}/web/D {tmp_path}/web"
     )
     found = builds("services: {web: {build: {context: ., sbom: true}}}", tmp_path)
-    with pytest.raises(Failure, match=r"a.yml:1:25: 'sbom' needs Docker Compose"):
+    with pytest.raises(OperationError, match=r"a.yml:1:25: 'sbom' needs Docker Compose"):
         programs.build("podman", found)
 
 
 def test_a_failed_build_has_its_output_and_its_code(
-    programs: Programs, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    programs: Programs, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(Failure, match=r"a.yml:3:16: .* 'web', 'db' .*exit code 17"):
+    with pytest.raises(OperationError, match=r"a.yml:3:16: .* 'web', 'db' .*exit code 17"):
         programs.build("docker", builds(TEXT, tmp_path), CODE="17")
-    assert "no space" in capsys.readouterr().err
+    assert "no space" in caplog.text
 
 
 def test_a_folder_without_a_dockerfile_is_reported_before_anything(tmp_path: Path) -> None:
     text = "services: {a: {build: gone}, b: {build: .}, c: {build: 'https://example.com/x.git'}}"
-    with pytest.raises(Failure) as caught:
+    with pytest.raises(OperationError) as caught:
         check_folders(builds(text, tmp_path))
     assert str(caught.value) == f"a.yml:1:23: there is no folder {tmp_path}/gone"
     assert "there is no Dockerfile in" in caught.value.others[0]

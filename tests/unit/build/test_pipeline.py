@@ -6,20 +6,23 @@ import pytest
 
 from skep.build.engine import Engine
 from skep.build.pipeline import KEPT, for_nodes, outdated
-from skep.cli.errors import Failure
+from skep.build.reporting import Reporter
+from skep.errors import OperationError
 from skep.stackfile import ImageBuild
 
 WEB = ImageBuild("shop_web", "web", {"context": "."}, "shop/web", "a.yml:1:1")
 
 
 def platform(engine: str, *nodes: str, build: ImageBuild = WEB) -> str:
-    return for_nodes(build, Engine("docker", (), {}, engine), set(nodes)).platform
+    return for_nodes(build, Engine("docker", (), {}, engine), set(nodes), Reporter()).platform
 
 
 def test_an_image_is_built_for_the_nodes() -> None:
     assert platform("amd64", "amd64") == platform("amd64") == ""
     assert platform("arm64", "amd64") == "linux/amd64"
-    with pytest.raises(Failure, match=r"linux/amd64 or linux/arm64; .*'platform: linux/amd64'"):
+    with pytest.raises(
+        OperationError, match=r"linux/amd64 or linux/arm64; .*'platform: linux/amd64'"
+    ):
         platform("amd64", "amd64", "arm64")
     given = WEB._replace(platform="linux/arm64")
     assert platform("amd64", "amd64", "arm64", build=given) == "linux/arm64"

@@ -38,11 +38,10 @@ CONFIG = json.dumps({"rootfs": {"diff_ids": [digest(each) for each in CONTENT]}}
 
 
 class FakeCluster:
-    """Stands for a cluster, and for its `images` and their pushes. `breaks_at` is how many blobs it
+    """Stands for a cluster's `images` and their pushes. `breaks_at` is how many blobs it
     takes before it loses the connection once. So many of its three nodes are full."""
 
     def __init__(self, breaks_at: int | None = None, *, full_count: int = 0) -> None:
-        self.images = self
         self.blobs: dict[str, bytes] = {}
         self.parts: dict[str, bytes] = {}
         self.breaks_at, self.node = breaks_at, ""

@@ -17,10 +17,10 @@ from skep.cli.cluster import session
 from skep.cli.commands import completion
 from skep.cli.completion.candidates import candidates
 from skep.cli.completion.scripts import SCRIPTS
-from skep.cli.errors import Failure
 from skep.cli.main import main
 from skep.cli.options import NameQueryOptions
 from skep.cli.parser import command_line
+from skep.errors import OperationError
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import STACK, Shell
 
@@ -311,7 +311,7 @@ def test_names_of_a_cluster_that_is_gone_are_not_offered(
     assert names(shell, "nodes") != []
 
     def gone(_: NameQueryOptions) -> None:
-        raise Failure("there is no cluster 'default'")
+        raise OperationError("there is no cluster 'default'")
 
     monkeypatch.setattr(session, "access", gone)
     assert names(shell, "nodes") == []

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from skep.cli.context import contextfile
-from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions
 from skep.discovery.contexts import Config, Context, Given, Target, addresses, choose, read
+from skep.errors import ErrorKind, OperationError
 from skep.explain.text import json_file
 from tests.support.inprocess import ADDRESSES
 from tests.support.inprocess.shell import Shell, columns
@@ -71,16 +71,16 @@ def test_without_anything_it_is_the_local_cluster() -> None:
 
 def test_the_file_is_not_read_where_it_does_not_matter() -> None:
     def broken() -> Config:
-        raise Failure("broken")
+        raise OperationError("broken")
 
     for given in (Given(managers_address="a:1"), Given(cluster="x"), Given(env_address="a:1")):
         choose(given, broken)
-    with pytest.raises(Failure, match="broken"):
+    with pytest.raises(OperationError, match="broken"):
         choose(Given(), broken)
 
 
 def test_two_clusters_at_once_are_refused() -> None:
-    with pytest.raises(Failure, match="name two clusters"):
+    with pytest.raises(OperationError, match="name two clusters"):
         choose(Given(context="lab", cluster="tools"), lambda: CONFIG)
 
 
@@ -100,7 +100,7 @@ def test_the_file_survives_the_way_to_the_disk() -> None:
     ],
 )
 def test_a_broken_file_is_one_clear_error(data: bytes, says: str) -> None:
-    with pytest.raises(Failure) as error:
+    with pytest.raises(OperationError) as error:
         read(data, "/c.json")
     assert says in str(error.value)
     assert str(error.value).startswith("/c.json: ")
@@ -109,9 +109,9 @@ def test_a_broken_file_is_one_clear_error(data: bytes, says: str) -> None:
 def test_addresses() -> None:
     assert addresses("a:1, b:2,") == ("a:1", "b:2")
     for wrong in ("a", "a:", ":1", "a:x", "a:\u0661", ","):
-        with pytest.raises(Failure) as error:
+        with pytest.raises(OperationError) as error:
             addresses(wrong)
-        assert error.value.code is Exit.USAGE
+        assert error.value.kind is ErrorKind.INVALID
 
 
 @pytest.mark.parametrize(

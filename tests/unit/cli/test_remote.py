@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from skep.cli.commands import remote
 from skep.domain.base import NodeId, replace
 from skep.domain.messages import joining as j
 from skep.domain.messages.managers import ListManagersResponse, ManagerRole
 from skep.domain.rows.nodes import NodeRole
-from skep.machine.remote import facts, ssh
+from skep.machine.remote import facts
 from tests.support.inprocess.shell import Shell
 from tests.support.sshd import PASSWORD, USER, Machine, new_key, package
 
@@ -94,7 +95,7 @@ def test_passwords_go_to_ssh_and_sudo_and_not_into_the_input_of_commands(
     assert "refused every key for ada, and there is no terminal to ask" in shell.err
 
     answers: list[str] = []
-    monkeypatch.setattr(ssh, "ask", lambda question: answers.pop(0))
+    monkeypatch.setattr(remote, "_ask_password", lambda question: answers.pop(0))
     answers[:] = ["wrong", "wrong", "wrong"]
     assert add(shell, machine, "--yes", user=USER, by_key=False) == 5
     assert "refused every password for ada" in shell.err

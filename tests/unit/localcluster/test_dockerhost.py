@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from skep.cli.errors import Failure
+from skep.errors import OperationError
 from skep.localcluster import dockerhost
 
 PODMAN = {"Components": [{"Name": "Podman Engine"}], "Version": "5.8.6"}
@@ -45,15 +45,15 @@ def test_podman_is_taken_where_there_is_no_docker(
 )
 def test_what_an_engine_lacks_is_said(
     monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
     version: dict[str, Any],
     info: dict[str, Any],
     said: str,
 ) -> None:
     answers = {"/version": version, "/info": info}
     monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
-    dockerhost.look("unix:///run/engine.sock", is_kernel=True)
-    output = capsys.readouterr().err
+    warnings: list[str] = []
+    dockerhost.look("unix:///run/engine.sock", warnings.append, is_kernel=True)
+    output = "".join(warnings)
     assert said in output
     assert bool(output) is bool(said)
 
@@ -61,5 +61,5 @@ def test_what_an_engine_lacks_is_said(
 def test_a_users_own_podman_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = {"/version": PODMAN, "/info": {"Rootless": True}}
     monkeypatch.setattr(dockerhost, "_ask", lambda _, path: answers[path])
-    with pytest.raises(Failure, match="use rootful Podman"):
-        dockerhost.look("unix:///run/user/1000/podman/podman.sock", is_kernel=True)
+    with pytest.raises(OperationError, match="use rootful Podman"):
+        dockerhost.look("unix:///run/user/1000/podman/podman.sock", pytest.fail, is_kernel=True)

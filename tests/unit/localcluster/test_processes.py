@@ -13,9 +13,8 @@ from typing import Any
 
 import pytest
 
-from skep.cli.errors import Failure
 from skep.discovery.local import core, home, processes, procs
-from skep.errors import Rejected
+from skep.errors import OperationError, Rejected
 from skep.localcluster import cluster as local
 from skep.localcluster import orphans
 
@@ -110,7 +109,7 @@ def test_a_cluster_is_planned_once(of: home.Home) -> None:
     assert [state.found for state in processes.states(of, first)] == [None] * 5
     assert (of.folder / "nodes/w2/agent.json").stat().st_mode & 0o777 == 0o600
     with (
-        pytest.raises(Failure, match=r"runs with --managers 1; leave --managers out"),
+        pytest.raises(OperationError, match=r"runs with --managers 1; leave --managers out"),
         local.opened(of, core.Wanted(3, None)),
     ):
         pass
@@ -132,21 +131,21 @@ def test_a_block_that_another_command_is_about_to_use_is_passed_over(of: home.Ho
         with home.reserved(cluster.block) as is_free_too:
             assert not is_free_too
         with (
-            pytest.raises(Failure, match=r"are in use by another one"),
+            pytest.raises(OperationError, match=r"are in use by another one"),
             local.opened(of, core.Wanted(1, 0)),
         ):
             pass
 
 
 def test_one_command_at_a_time(of: home.Home) -> None:
-    with of.locked(), pytest.raises(Failure, match="another skep command"), of.locked():
+    with of.locked(), pytest.raises(OperationError, match="another skep command"), of.locked():
         pass
 
 
 def test_a_lock_leaves_nothing_behind(of: home.Home, tmp_path: Path) -> None:
     with of.locked():
         assert [path.name for path in tmp_path.iterdir()] == [".demo.lock"]
-        with pytest.raises(Failure, match="another skep command"), of.locked():
+        with pytest.raises(OperationError, match="another skep command"), of.locked():
             pass
         # Who is refused removes nothing.
         assert (tmp_path / ".demo.lock").exists()
@@ -171,19 +170,19 @@ def test_a_lock_on_a_file_that_was_removed_meanwhile_is_none(
         real(fd, how)
 
     monkeypatch.setattr(fcntl, "flock", flock)
-    with of.locked(), pytest.raises(Failure, match="another skep command"), of.locked():
+    with of.locked(), pytest.raises(OperationError, match="another skep command"), of.locked():
         pass
     assert late
 
 
 def test_what_is_not_there(of: home.Home) -> None:
-    with pytest.raises(Failure, match="there is no cluster 'demo'"):
+    with pytest.raises(OperationError, match="there is no cluster 'demo'"):
         of.require()
     of.folder.mkdir()
     (of.folder / "cluster.json").write_text("{}")
-    with pytest.raises(Failure, match=r"cluster\.json: not a cluster file"):
+    with pytest.raises(OperationError, match=r"cluster\.json: not a cluster file"):
         of.require()
-    with pytest.raises(Failure, match="can't be a cluster's name"):
+    with pytest.raises(OperationError, match="can't be a cluster's name"):
         home.Home("../x")
 
 
@@ -194,7 +193,7 @@ def test_the_last_words_of_a_process(of: home.Home) -> None:
     of.logs.mkdir()
     of.log(process).write_text("x" * 9000 + "\nlast one \n\n")
     assert processes.last_words(of, process) == "last one"
-    with pytest.raises(Failure, match=r"m1 has ended: last one; see .*m1\.log"):
+    with pytest.raises(OperationError, match=r"m1 has ended: last one; see .*m1\.log"):
         processes.check_alive(of, cluster)
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from skep.cli.terminal.output import to_yaml
 from skep.domain.base import SECOND_NS
 from skep.domain.spec.order import Condition, Dependency
 from skep.domain.spec.service import RestartCondition, ServiceMode, ServiceSpec, UpdatePolicy
+from skep.explain.yamltext import to_yaml
 from skep.stackfile import stack_values
 from tests.unit.stackfile.files import Loaded, load, refused
 

@@ -10,11 +10,11 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from skep.cli.terminal.output import to_yaml
 from skep.domain.base import SECOND_NS, pairs, replace
 from skep.domain.spec import service as spec
 from skep.domain.spec.jobs import Overlap, Schedule
 from skep.domain.spec.service import StackSpec
+from skep.explain.yamltext import to_yaml
 from skep.stackfile import Reading, StackText, raw_values, read, stack_values
 from skep.stackfile.nodes import compose
 from skep.stackfile.writer import tree_values

@@ -7,12 +7,12 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from skep.cli.terminal.output import to_yaml
 from skep.domain.base import pairs, replace
 from skep.domain.spec import container, storage
 from skep.domain.spec import service as spec
 from skep.domain.spec.service import ServiceSpec, StackSpec
 from skep.domain.spec.storage import MountKind
+from skep.explain.yamltext import to_yaml
 from skep.stackfile import Reading, ReadStack, StackText, read, stack_values
 from tests.unit.stackfile.files import BESIDE, load, whole_files
 from tests.unit.stackfile.files import container as a_container

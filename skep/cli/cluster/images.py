@@ -1,0 +1,66 @@
+"""Runs image builds and pushes, and displays their progress on the terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+
+from skep.build import pipeline
+from skep.build.reporting import Reporter
+from skep.cli.errors import Exit, Failure, as_failure
+from skep.cli.terminal.output import Progress, note
+from skep.client import Cluster
+from skep.stackfile import ReadStack
+
+
+class _TerminalReporter(Reporter):
+    def __init__(self, *, quiet: bool) -> None:
+        self.builder_output = None if quiet else sys.stderr
+        # A log file needs only the result of a push.
+        self._progress = Progress(is_quiet=not sys.stderr.isatty())
+
+    def info(self, message: str) -> None:
+        note(message)
+
+    def build_failed(self, output: str) -> None:
+        note(output)
+
+    def push_progress(self, message: str) -> None:
+        self._progress.say(message)
+
+    def push_finished(self) -> None:
+        self._progress.done()
+
+
+@contextlib.contextmanager
+def reporting(*, quiet: bool = False) -> Iterator[Reporter]:
+    """Provide a reporter that prints to stderr, and convert a failed push to a `Failure` with the
+    exit code and advice of its cause. With `quiet`, builder output is shown only on failure."""
+    try:
+        yield _TerminalReporter(quiet=quiet)
+    except pipeline.PushError as error:
+        failure = as_failure(error.cause)
+        assert failure is not None
+        raise Failure(f"{error.summary}: {failure}", failure.code) from None
+
+
+async def prepare_images(
+    cluster: Cluster, stack: ReadStack, *, no_build: bool = False, quiet: bool = False
+) -> ReadStack:
+    """Build and push the stack's images, and return the stack with their digests. With
+    `no_build`, use the images that were pushed last."""
+    with reporting(quiet=quiet) as reporter:
+        if no_build:
+            return await pipeline.with_built(cluster.images, stack, reporter)
+        return await pipeline.released(cluster.images, cluster.nodes, stack, reporter)
+
+
+async def build_only(cluster: Cluster, stack: ReadStack, *, quiet: bool) -> None:
+    """Build and push the stack's images, and print their references."""
+    if not stack.builds:
+        raise Failure("no service of the stack has 'build'; leave out --build-only", Exit.USAGE)
+    names = {build.service for build in stack.builds}
+    for service in (await prepare_images(cluster, stack, quiet=quiet)).spec.services:
+        if service.name in names:
+            print(service.task.run.image)
