@@ -5,13 +5,17 @@ The units of deploy/systemd use the same paths.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from skep.discovery.local.core import Ports
-from skep.domain.address import show_address
+from skep.domain.address import MANAGERS_FILE, SavedManagers, show_address
+from skep.errors import OperationError
 
 PORTS = Ports()
 MANAGER, AGENT, NETPROXY = "skep-manager", "skep-agent", "skep-netproxy"
@@ -153,3 +157,27 @@ def manager_config(
         "block": block,
         **more,
     }
+
+
+def read(path: Path) -> dict[str, Any] | None:
+    """A configuration file; None if it doesn't exist. Raises OperationError."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
+    except FileNotFoundError:
+        return None
+    except msgspec.DecodeError as error:
+        raise OperationError(
+            f"{path}: {error}; repair it, or start again after: skep leave --force"
+        ) from None
+
+
+def managers(of: Layout) -> tuple[str, ...]:
+    """The managers' addresses: the last ones that the cluster sent to this node, then the
+    configured ones."""
+    configured = (read(of.file(AGENT)) or {}).get("managers", ())
+    sent: tuple[str, ...] = ()
+    # There is no file before the node's first session.
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        saved = (of.agent_state / "agent" / MANAGERS_FILE).read_bytes()
+        sent = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
+    return tuple(dict.fromkeys((*sent, *configured)))

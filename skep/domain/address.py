@@ -123,6 +123,8 @@ def relay_dns(block: int, node_number: int, index: int) -> str:
 # operator may have corrected the configuration.
 
 MANAGERS_FORMAT = 1
+# The name of the file in the agent's data directory that holds `SavedManagers`.
+MANAGERS_FILE = "managers"
 
 
 class SavedManagers(Struct, frozen=True, kw_only=True):

@@ -20,8 +20,6 @@ from skep.domain.identity import Identity, Role
 from skep.domain.messages.attach import router_folder
 from skep.domain.messages.joining import (
     REMOVED,
-    BecomeManagerRequest,
-    BecomeManagerResponse,
     GetOwnNodeRequest,
     JoinRequest,
     JoinToken,
@@ -34,12 +32,13 @@ from skep.domain.spec.service import DOCKER, PROCESS
 from skep.errors import CallError, Code, ErrorKind, OperationError, Rejected, Retryable
 from skep.identity import authority, certificates
 from skep.identity.adapters.credentials import Credentials, read_note, replace_file, write_identity
-from skep.machine import host
 from skep.machine.managerdisk import plant_database
 from skep.manager.adapters.authority import write_founding_authority
 from skep.manager.identity.core.joining import node_id_of, raft_id_of
 from skep.manager.resources.core.losses import restore_database
 from skep.manager.store.core.command import Database
+from skep.nodesetup import host
+from skep.nodesetup.manager import drop_manager, write_manager
 from skep.runtime.env import RandomIds
 from skep.worker.adapters.fingerprint import read_claim
 from skep.worker.storage.adapters.gluster import MOUNTS, Gluster
@@ -106,7 +105,7 @@ def found(of: Layout, name: str, addresses: Addresses, founding: Founding) -> No
     block = layout.block_of(addresses.advertised)
     if founding.backup is not None:
         _restore(of, place, block, founding.backup, founding.availability)
-    _write_manager(of, layout.manager_config(of, place, raft_id, more, block))
+    write_manager(of, layout.manager_config(of, place, raft_id, more, block))
 
 
 def _restore(
@@ -148,15 +147,22 @@ def _plane(of: Layout) -> str:
     return "kernel"
 
 
+def setup_docker() -> None:
+    """Configure Docker to run Skep's containers."""
+    from skep.worker.engine.docker.adapters import setup
+
+    setup.install(setup.FOLDER)
+    if setup.configure(setup.DAEMON_FILE, setup.FOLDER / setup.PROGRAM):
+        pid = setup.running_dockerd(setup.PID_FILE)
+        if pid is not None:
+            setup.reload_dockerd(pid)
+
+
 def _write_worker(of: Layout, place: NodePlace) -> None:
     if place.docker:
-        host.setup_docker()
+        setup_docker()
     host.write(of.file(NETPROXY), layout.netproxy_config(of, place))
     host.write(of.file(AGENT), layout.agent_config(of, place))
-
-
-def _write_manager(of: Layout, config: dict[str, object]) -> None:
-    host.write(of.file(MANAGER), config, layout.MANAGER_USER if of.is_real else "")
 
 
 # -------------------------------------------------------------------------------------- joining
@@ -217,64 +223,13 @@ def join_cluster(
     return answer.is_manager
 
 
-def become_manager(of: Layout, advertised: str = "", listening: str = "") -> None:
-    """Set up this node's manager, without starting it. Does nothing if there is one. Raises
-    OperationError, CallError, OSError, Rejected."""
-    if of.file(MANAGER).exists():
-        return
-    agent = host.read(of.file(AGENT))
-    if agent is None:
-        raise OperationError(
-            "this machine is no node of a cluster; see 'skep join --help'", ErrorKind.REFUSED
-        )
-    host.make_manager_folders(of)
-    key_path = of.manager_identity / "key.pem"
-    if not key_path.exists():
-        replace_file(key_path, certificates.new_key())
-    key = key_path.read_bytes()
-    own = advertised or agent["address"]
-    request = BecomeManagerRequest(
-        public_key=certificates.public_key(key),
-        control_address=layout.control_address(own),
-        raft_address=layout.raft_address(own),
-    )
-    answer = asyncio.run(
-        call(
-            host.managers(of),
-            Credentials(of.agent_identity),
-            "BecomeManager",
-            request,
-            BecomeManagerResponse,
-        )
-    )
-    write_identity(of.manager_identity, answer.identity)
-    place = NodePlace(
-        name=answer.name,
-        node_id=answer.node_id,
-        cluster_id=answer.cluster_id,
-        addresses=Addresses(own, listening or own, agent["address"]),
-        managers=(),
-        plane=agent["plane"],
-    )
-    config = layout.manager_config(of, place, answer.raft_id, {"joins": True}, answer.block)
-    _write_manager(of, config)
-
-
-def drop_manager(of: Layout) -> None:
-    """Stop this machine's manager, and delete its data. Raises OperationError, OSError."""
-    host.stop(of, MANAGER)
-    # The configuration is deleted last, so that an interrupted removal can be repeated.
-    shutil.rmtree(of.manager_state, ignore_errors=True)
-    of.file(MANAGER).unlink(missing_ok=True)
-
-
 # -------------------------------------------------------------------------------------- waiting
 
 
 def own_node(of: Layout) -> Node:
     """This node in the cluster's database. Raises CallError."""
     credentials, request = Credentials(of.agent_identity), GetOwnNodeRequest()
-    return asyncio.run(call(host.managers(of), credentials, "GetOwnNode", request, Node))
+    return asyncio.run(call(layout.managers(of), credentials, "GetOwnNode", request, Node))
 
 
 def until_ready(of: Layout, *, is_manager: bool) -> Node:
@@ -308,7 +263,7 @@ def check_leaving(of: Layout) -> None:
     try:
         credentials = Credentials(of.agent_identity)
         request = LeaveRequest(machine=_read_claim(of))
-        asyncio.run(call(host.managers(of), credentials, "CheckLeave", request, LeaveResponse))
+        asyncio.run(call(layout.managers(of), credentials, "CheckLeave", request, LeaveResponse))
     except (CallError, Rejected, OSError) as error:
         # Whatever else keeps the node from leaving is reported by the steps that follow.
         if isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION:
@@ -318,14 +273,14 @@ def check_leaving(of: Layout) -> None:
 def leave(of: Layout, *, is_forced: bool) -> None:
     """End this node's tasks, leave the cluster, and delete all data of Skep. Can be repeated after
     an interruption. Raises OperationError, OSError."""
-    agent = host.read(of.file(AGENT)) or _former_agent(of)
+    agent = layout.read(of.file(AGENT)) or _former_agent(of)
     host.stop(of, AGENT)
     if agent:
         _end_tasks(of, agent)
         try:
             credentials = Credentials(of.agent_identity)
             request = LeaveRequest(is_forced=is_forced, machine=_read_claim(of))
-            asyncio.run(call(host.managers(of), credentials, "Leave", request, LeaveResponse))
+            asyncio.run(call(layout.managers(of), credentials, "Leave", request, LeaveResponse))
         except (CallError, Rejected, OSError) as error:
             is_refused = isinstance(error, CallError) and error.code is Code.FAILED_PRECONDITION
             # By force, the last manager leaves as well, whom no one can make a worker before.
@@ -353,9 +308,9 @@ def leave(of: Layout, *, is_forced: bool) -> None:
         of.file(unit).unlink(missing_ok=True)
 
 
-def _read_claim(layout: Layout) -> MachineClaim | None:
+def _read_claim(machine: Layout) -> MachineClaim | None:
     """Identify this machine, so that a copy of a node cannot remove the original."""
-    agent = host.read(layout.file(AGENT))
+    agent = layout.read(machine.file(AGENT))
     return None if agent is None else read_claim(Path(agent["data_dir"]), agent["address"])
 
 

@@ -117,7 +117,7 @@ async def _set_role(role: NodeRole) -> str:
         sys.executable,
         "-P",
         "-m",
-        "skep.cli.machine.main",
+        "skep.worker.role",
         role.value,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,

@@ -19,7 +19,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from skep.cli.cluster.session import Access
+    from skep.discovery.resolve import Access
 
 FILE = "clusters.json"
 URL = "/skep.v1.Control/Show"
@@ -110,8 +110,8 @@ def remember(options: ClusterOptions, access: Access) -> None:
     ends soon, of which the client warns."""
     from pathlib import Path
 
-    from skep.cli.context import contextfile, expiry
-    from skep.discovery import layout
+    from skep.cli.context import expiry
+    from skep.discovery import context_store, layout
     from skep.discovery.local import home
     from skep.domain.identity import manager_host
     from skep.errors import Rejected
@@ -130,7 +130,7 @@ def remember(options: ClusterOptions, access: Access) -> None:
         return
     machine = layout.this_machine()
     paths = (
-        contextfile.path(),
+        context_store.path(),
         home.root() / "default/cluster.json",
         Path(folder).parent / "cluster.json",
         *(machine.file(unit) for unit in (layout.MANAGER, layout.AGENT)),

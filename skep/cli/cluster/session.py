@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import os
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from skep import client
 from skep.cli.cluster import fastpath
@@ -15,7 +14,7 @@ from skep.cli.errors import Exit, Failure
 from skep.cli.options import ClusterOptions, StaleOptions
 from skep.cli.terminal.output import note
 from skep.client import Cluster
-from skep.discovery.contexts import Target
+from skep.discovery.resolve import Access, resolve_access
 from skep.domain.base import NodeId
 from skep.domain.messages.managers import ManagerView
 
@@ -27,36 +26,16 @@ Script = Callable[[Cluster], Coroutine[Any, Any, None]]
 OptionsT = TypeVar("OptionsT", bound=ClusterOptions)
 
 
-class Access(NamedTuple):
-    """How to reach a cluster: its managers' control addresses, and the folder of the identity to
-    use there; "" if none is known."""
-
-    managers: tuple[str, ...]
-    identity: str
-
-
 def access(options: ClusterOptions) -> Access:
-    """How to reach the cluster that the options mean. Raises Failure."""
-    return _resolve_access(contextfile.target(options))
-
-
-def _resolve_access(target: Target) -> Access:
-    if target.managers is not None and target.identity:
-        return Access(target.managers, target.identity)
-    from skep.discovery.local import processes
-
-    if target.managers is not None:
-        named = os.environ.get("SKEP_IDENTITY", "")
-        return Access(target.managers, named or processes.identity_for(target.managers))
-    of, plan = processes.find(target.cluster)
-    processes.check_managers(of, plan)
-    return Access(plan.control_addresses(), str(of.identity))
+    """How to reach the cluster that the options mean. Raises OperationError."""
+    target = contextfile.target(options)
+    return resolve_access(target)
 
 
 def run(options: ClusterOptions, script: Script) -> None:
     """Run a script against the cluster."""
     target = contextfile.target(options)
-    where, identity = _resolve_access(target)
+    where, identity = resolve_access(target)
     stale = isinstance(options, StaleOptions) and options.stale
     user = expiry.read(identity)
     if user is not None:

@@ -65,10 +65,9 @@ def names(kind: str, options: NameQueryOptions) -> list[str]:
 
 
 def _contexts(options: NameQueryOptions) -> list[str]:
-    from skep.cli.context import contextfile
-    from skep.discovery import contexts
+    from skep.discovery import context_store, contexts
 
-    return [contexts.LOCAL, *sorted(contextfile.load().contexts)]
+    return [contexts.LOCAL, *sorted(context_store.load().contexts)]
 
 
 def _clusters(options: NameQueryOptions) -> list[str]:

@@ -25,7 +25,7 @@ from skep.cli.parser.people import (
 )
 from skep.cli.terminal import output
 from skep.cli.views.table import show as show_list
-from skep.discovery import contexts
+from skep.discovery import context_store, contexts
 from skep.discovery.layout import this_machine
 from skep.discovery.local import core
 from skep.discovery.local.home import Home
@@ -50,7 +50,7 @@ _Named = tuple[str, tuple[str, ...]]
 
 def ls(options: ContextListOptions) -> None:
     """List contexts, the local cluster's first."""
-    config = contextfile.load()
+    config = context_store.load()
     current = config.current or contexts.LOCAL
     fields: Fields[_Named] = (
         Field("", "NAME", lambda of: f"{of[0]} *" if of[0] == current else of[0]),
@@ -69,7 +69,7 @@ def _managers_text(managers: list[str]) -> str:
 def create(options: ContextCreateOptions) -> None:
     """Add a context."""
     managers = contexts.addresses(options.managers_address)
-    contextfile.change(lambda config: contexts.create(config, options.name, managers))
+    context_store.change(lambda config: contexts.create(config, options.name, managers))
     print(options.name)
 
 
@@ -79,7 +79,7 @@ def bring(options: ContextImportOptions) -> None:
     of = userfile.read(source)
     expiry.check(of)
     name = options.name or source.name.removesuffix(userfile.SUFFIX)
-    folder = contextfile.identity(name)
+    folder = context_store.identity(name)
     is_known = _identity_in(folder) == of.identity
 
     def edit(config: contexts.Config) -> contexts.Config:
@@ -88,9 +88,9 @@ def bring(options: ContextImportOptions) -> None:
         userfile.put(folder, of)
         return changed
 
-    contextfile.change(edit)
+    context_store.change(edit)
     print(name)
-    if contextfile.load().current == name:
+    if context_store.load().current == name:
         output.note(f"skep: note: commands mean this cluster now, as {of.who}")
     else:
         output.note(f"skep: note: as {of.who}; to use it: skep context use {name}")
@@ -98,7 +98,7 @@ def bring(options: ContextImportOptions) -> None:
 
 def give(options: ContextExportOptions) -> None:
     """Write a file with which another machine gets the same context."""
-    config = contextfile.load()
+    config = context_store.load()
     of = contexts.find(config, options.name)
     if not of.identity:
         raise Failure(
@@ -121,7 +121,7 @@ def _identity_in(folder: Path) -> Identity | None:
 
 def use(options: ContextUseOptions) -> None:
     """Set the current context."""
-    contextfile.change(lambda config: contexts.use(config, options.name))
+    context_store.change(lambda config: contexts.use(config, options.name))
     print(options.name)
     for name in ("SKEP_ADDRESS", "SKEP_CONTEXT"):
         if os.environ.get(name):
@@ -196,7 +196,7 @@ def _answers(address: Path | Address) -> bool:
 def rm(options: ContextRemoveOptions) -> None:
     """Remove contexts, all or none."""
 
-    contextfile.change(lambda config: contexts.remove(config, options.names))
+    context_store.change(lambda config: contexts.remove(config, options.names))
     for name in options.names:
-        shutil.rmtree(contextfile.identity(name), ignore_errors=True)
+        shutil.rmtree(context_store.identity(name), ignore_errors=True)
     print("\n".join(options.names))

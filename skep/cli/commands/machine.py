@@ -34,9 +34,11 @@ from skep.domain.messages.joining import AuthorityView, parse_token
 from skep.domain.rows.nodes import Availability, Node, NodeRole
 from skep.domain.rows.objects import DEFAULT_ADDRESS_POOLS, DEFAULT_SUBNET_PREFIX
 from skep.errors import CallError, Code, Rejected
-from skep.machine import host, membership
+from skep.machine import membership
 from skep.machine.pools import free_pools, overlaps, used_networks
 from skep.manager.store.core.command import Database
+from skep.nodesetup import host
+from skep.nodesetup.manager import become_manager
 
 # Any address outside of this machine: its route shows which interface leads to other nodes.
 ELSEWHERE = "192.0.2.1"
@@ -129,7 +131,7 @@ def _backup(options: InitOptions) -> Database | None:
 
 def _check_free(of: Layout, command: str) -> None:
     """Raise Failure if the machine is a node already, unless `command` was interrupted."""
-    manager, agent = host.read(of.file(MANAGER)), host.read(of.file(AGENT))
+    manager, agent = layout.read(of.file(MANAGER)), layout.read(of.file(AGENT))
     is_founder = manager is not None and not manager.get("joins")
     if manager is None and agent is None:
         _check_no_former_node(of)
@@ -164,12 +166,12 @@ def _ip(node: Node) -> str:
 
 def _as_manager(of: Layout, script: session.Script) -> None:
     """Run a script as this machine's manager."""
-    config = host.read(of.file(MANAGER))
+    config = layout.read(of.file(MANAGER))
     assert config is not None
 
     async def go() -> None:
         async with client.connect(
-            tuple(dict.fromkeys((config["control"], *host.managers(of)))),
+            tuple(dict.fromkeys((config["control"], *layout.managers(of)))),
             identity=str(of.manager_identity),
             deadline_s=CALL_DEADLINE_S,
         ) as cluster:
@@ -188,7 +190,7 @@ def join(options: JoinOptions) -> None:
     token = parse_token(sys.stdin.readline() if options.token == "-" else options.token)
     where, port = _host_and_port(options.address)
     with host.locked(of):
-        agent = host.read(of.file(AGENT))
+        agent = layout.read(of.file(AGENT))
         if agent is not None:
             _check_same(of, agent, token.root)
             is_manager = of.file(MANAGER).exists()
@@ -206,7 +208,7 @@ def join(options: JoinOptions) -> None:
                     Availability(options.availability),
                 )
                 if is_manager:
-                    membership.become_manager(of, addresses.advertised, addresses.listening)
+                    become_manager(of, addresses.advertised, addresses.listening)
             except CallError as error:
                 raise _refused(error) from None
         units = (*((MANAGER,) if is_manager else ()), NETPROXY, AGENT)
@@ -279,7 +281,7 @@ def leave(options: LeaveOptions) -> None:
     of = this_machine()
     host.require_root(of, "leave")
     with host.locked(of):
-        manager, agent = host.read(of.file(MANAGER)), host.read(of.file(AGENT))
+        manager, agent = layout.read(of.file(MANAGER)), layout.read(of.file(AGENT))
         if manager is None and agent is None and not (of.has_database or of.has_tasks):
             print("this machine is in no cluster")
             return

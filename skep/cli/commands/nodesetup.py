@@ -10,10 +10,11 @@ from pathlib import Path
 from skep.cli.errors import Exit, Failure
 from skep.cli.parser.cluster import LocalCleanOptions
 from skep.cli.parser.machine import NodeSetupDockerOptions, NodeSetupPodmanOptions
+from skep.discovery import layout
 from skep.discovery.layout import AGENT, Layout, this_machine
 from skep.discovery.local import core, processes
 from skep.localcluster import cluster as local
-from skep.machine import host
+from skep.nodesetup import host
 from skep.worker.engine.docker.adapters import setup as docker
 from skep.worker.engine.docker.core.daemonfile import RUNTIME
 
@@ -44,7 +45,7 @@ def setup(options: NodeSetupDockerOptions) -> None:
 
 def _offer_containers(of: Layout) -> None:
     """Have this machine's agent use Docker, if it is a node that was set up without it."""
-    agent = host.read(of.file(AGENT))
+    agent = layout.read(of.file(AGENT))
     if agent is None or agent["docker"]:
         return
     address = host.docker_address()

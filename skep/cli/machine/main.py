@@ -1,32 +1,14 @@
-"""Adds or removes this machine's manager: `python -m skep.cli.machine.main manager|worker`.
+"""Forwards to `skep.worker.role`.
 
-The agent runs it when the node's role changes.
+After the package is upgraded, a 0.2.0 agent that has not restarted yet still runs
+`python -m skep.cli.machine.main` when its node's role changes.
 """
 
 from __future__ import annotations
 
 import sys
 
-from skep.cli.errors import as_failure
-from skep.discovery.layout import MANAGER, this_machine
-from skep.machine import host, membership
-
-
-def main(role: str) -> int:
-    """Returns the exit status."""
-    of = this_machine()
-    try:
-        with host.locked(of):
-            if role == "manager":
-                membership.become_manager(of)
-                host.start(of, MANAGER)
-            elif of.file(MANAGER).exists():
-                membership.drop_manager(of)
-    except Exception as error:
-        print(as_failure(error) or error, file=sys.stderr)
-        return 1
-    return 0
-
+from skep.worker.role import main
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1]))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import sys
 
+from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, Layout
 from skep.domain.rows.nodes import Availability
-from skep.machine import host
 
 _MODULES = {MANAGER: "skep.manager.main", AGENT: "skep.worker.main"}
 
@@ -22,7 +22,7 @@ def print_programs(of: Layout, *units: str) -> None:
 
 def print_settings(of: Layout, options: argparse.Namespace) -> None:
     """Print the commands for those options of `skep init` that need a running cluster."""
-    name = (host.read(of.file(MANAGER)) or {}).get("name", "")
+    name = (layout.read(of.file(MANAGER)) or {}).get("name", "")
     commands = []
     # A backup's database has been written with the node's availability.
     if options.availability != Availability.ACTIVE.value and options.restore is None:

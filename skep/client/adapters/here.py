@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import argparse
-import importlib
-
 from skep.client.errors import Unavailable
+from skep.discovery.resolve import Access, resolve_access, select_target
 from skep.errors import OperationError
 
 
-def managers_here() -> tuple[tuple[str, ...], str]:
-    """The managers' addresses and the folder of the identity: those of the context in use, of the
-    local cluster, or of this machine's. Raises Unavailable if there is no cluster, or this user
-    can't call it."""
-    # The rules are the command's, which is built on this package. Only programs that give no
-    # address load it.
-    session = importlib.import_module("skep.cli.cluster.session")
-    given = argparse.Namespace(managers_address=None, context=None, cluster=None)
+def managers_here() -> Access:
+    """Return the managers and the identity of the current context, the local cluster, or this
+    machine's cluster.
+
+    Raises:
+        Unavailable: No cluster was found, or this user is not allowed to access it.
+    """
     try:
-        managers, identity = session.access(given)
+        return resolve_access(select_target())
     except OperationError as error:
         raise Unavailable(str(error)) from None
-    return managers, identity

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from skep.cli.context import contextfile
-from skep.discovery import contexts
+from skep.discovery import context_store, contexts
 from skep.domain.base import replace
 from skep.domain.identity import Role
 from skep.domain.rows.people import AuditEntry
@@ -137,7 +136,7 @@ def known_as(desk: Shell, monkeypatch: pytest.MonkeyPatch, days: float) -> Path:
     folder = Identities(desk.folder / "made").make(Role.VIEWER, "vera", life_s=days * DAY_S)
     monkeypatch.delenv("SKEP_ADDRESS")
     context = contexts.Context(managers=("127.32.0.1:4000",), identity=str(folder))
-    contextfile.change(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
+    context_store.change(lambda _: contexts.Config(current="lab", contexts={"lab": context}))
     return folder
 
 

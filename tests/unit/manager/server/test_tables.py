@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from skep.cli.cluster import fastpath
-from skep.cli.cluster.session import Access
 from skep.cli.options import ClusterOptions
 from skep.cli.parser import options
+from skep.discovery.resolve import Access
 from skep.domain.base import NodeId, replace
 from skep.domain.messages.control import CreateServiceRequest
 from skep.domain.rows.nodes import Node

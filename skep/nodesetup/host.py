@@ -14,15 +14,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Addresses, Layout
-from skep.domain.address import SavedManagers, parse_host
+from skep.domain.address import parse_host
 from skep.errors import ErrorKind, OperationError, Rejected
 from skep.explain.text import json_file
 from skep.identity.adapters.credentials import replace_file
-from skep.worker.session import manager_addresses
 
 DOCKER_SOCKET = Path("/var/run/docker.sock")
 SYSTEMD = Path("/run/systemd/system")
@@ -50,30 +47,6 @@ def locked(of: Layout) -> Iterator[None]:
 
 
 # --------------------------------------------------------------------------------------- files
-
-
-def read(path: Path) -> dict[str, Any] | None:
-    """A configuration file; None if it doesn't exist. Raises OperationError."""
-    try:
-        return msgspec.json.decode(path.read_bytes(), type=dict[str, Any])
-    except FileNotFoundError:
-        return None
-    except msgspec.DecodeError as error:
-        raise OperationError(
-            f"{path}: {error}; repair it, or start again after: skep leave --force"
-        ) from None
-
-
-def managers(of: Layout) -> tuple[str, ...]:
-    """The managers' addresses: the last ones that the cluster sent to this node, then the
-    configured ones."""
-    configured = (read(of.file(AGENT)) or {}).get("managers", ())
-    sent: tuple[str, ...] = ()
-    # There is no file before the node's first session.
-    with contextlib.suppress(OSError, msgspec.DecodeError):
-        saved = (of.agent_state / "agent" / manager_addresses.PATH).read_bytes()
-        sent = msgspec.msgpack.decode(saved, type=SavedManagers).addresses
-    return tuple(dict.fromkeys((*sent, *configured)))
 
 
 def write(path: Path, config: dict[str, Any], user: str = "") -> None:
@@ -183,17 +156,6 @@ def plane_problem() -> str:
 def docker_address() -> str:
     """The address of this machine's Docker engine; "" without one."""
     return f"unix://{DOCKER_SOCKET}" if DOCKER_SOCKET.is_socket() else ""
-
-
-def setup_docker() -> None:
-    """Configure Docker to run Skep's containers."""
-    from skep.worker.engine.docker.adapters import setup
-
-    setup.install(setup.FOLDER)
-    if setup.configure(setup.DAEMON_FILE, setup.FOLDER / setup.PROGRAM):
-        pid = setup.running_dockerd(setup.PID_FILE)
-        if pid is not None:
-            setup.reload_dockerd(pid)
 
 
 # ------------------------------------------------------------------------------------ addresses

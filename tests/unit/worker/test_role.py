@@ -1,0 +1,43 @@
+"""The process that applies a role change, under its current name and its 0.2.0 name."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from skep.discovery.layout import MANAGER, Layout
+from skep.domain.rows.nodes import NodeRole
+from skep.worker.adapters.membership import _set_role
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
+    """A machine that has a manager's files but no agent configuration."""
+    monkeypatch.setenv("SKEP_ROOT", str(tmp_path))
+    layout = Layout(str(tmp_path))
+    layout.config.mkdir(parents=True)
+    layout.manager_state.mkdir(parents=True)
+    layout.file(MANAGER).write_text("{}")
+    return layout
+
+
+def test_agent_removes_the_manager_and_reports_a_failed_promotion(machine: Layout) -> None:
+    assert asyncio.run(_set_role(NodeRole.WORKER)) == ""
+    assert not machine.file(MANAGER).exists()
+    assert not machine.manager_state.exists()
+    assert "skep join --help" in asyncio.run(_set_role(NodeRole.MANAGER))
+
+
+def test_command_of_a_0_2_0_agent_still_works(machine: Layout) -> None:
+    command = (sys.executable, "-P", "-m", "skep.cli.machine.main")
+    subprocess.run((*command, "worker"), check=True)
+    assert not machine.file(MANAGER).exists()
+    failed = subprocess.run((*command, "manager"), capture_output=True, text=True, check=False)
+    assert failed.returncode == 1
+    assert "skep join --help" in failed.stderr.splitlines()[-1]
