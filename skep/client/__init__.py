@@ -14,6 +14,7 @@ loop take `skep.client.sync`. docs/client.md is its guide.
 from skep.client.cluster import Cluster, connect
 from skep.client.errors import (
     AlreadyExists,
+    BuildFailed,
     ClientError,
     Conflict,
     GivenUp,
@@ -34,6 +35,7 @@ from skep.client.errors import (
 
 __all__ = [
     "AlreadyExists",
+    "BuildFailed",
     "ClientError",
     "Cluster",
     "Conflict",

@@ -73,6 +73,10 @@ class ServerError(ClientError):
     """A bug in the managers; their logs say more."""
 
 
+class BuildFailed(ClientError):
+    """An image could not be built or exported on this machine. Nothing was deployed."""
+
+
 class WaitError(ClientError):
     """A wait for convergence that failed. `views` are the services as last seen, and `failed` those
     of them that it is about."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from skep.client.calls import Part
 from skep.client.errors import (
+    BuildFailed,
     ClientError,
     InvalidArgument,
     NotFound,
@@ -18,6 +19,7 @@ from skep.client.errors import (
     Unavailable,
     Unsupported,
 )
+from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.storage import write_files
 from skep.client.wait import StackWaiting
@@ -45,10 +47,11 @@ from skep.domain.rows.stacks import Stack, StackRevision, default_rollback_targe
 from skep.domain.spec.preview import PreviewSpec, identify_preview
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
 from skep.domain.spec.storage import ConfigSpec, SecretSpec
-from skep.errors import Rejected
+from skep.errors import ErrorKind, OperationError, Rejected
 
 if TYPE_CHECKING:
     from skep.explain.stack_diagnosis import StackStory
+    from skep.stackfile import ReadStack
 
 log = logging.getLogger(__name__)
 
@@ -154,6 +157,7 @@ class Stacks(Part):
         preview: str = "",
         lifetime_s: float = PREVIEW_S,
         allow: Sequence[str] = (),
+        build: bool = True,
     ) -> DeployStackResponse:
         """Deploy the stack in these files, of which later ones are merged over earlier ones, as
         `skep stack deploy` does. `env` has variables for them, before those of the environment and
@@ -166,7 +170,12 @@ class Stacks(Part):
         preview's files can read only the first file's directory, and get `env` instead of the
         environment.
 
-        Raises as `deploy`; errors about the files name the line."""
+        Services that have a `build` section are built with this machine's Docker or Podman and
+        pushed to the cluster first; progress is logged. With `build=False`, they use the image
+        that was pushed last, like `skep deploy --no-build`.
+
+        Raises as `deploy`, and BuildFailed if an image cannot be built. Errors about the files
+        name the line."""
         # Few programs need what reads them.
         from skep import stackfile
         from skep.client.adapters.stackfiles import Sources, load
@@ -182,12 +191,15 @@ class Stacks(Part):
         try:
             files, reading = load(sources, log.warning)
             how = dataclasses.replace(
-                reading, default_engine=default, has_containers=has_containers
+                reading, default_engine=default, has_containers=has_containers, can_build=True
             )
             read = read_loaded(files, how, sources)
         except Rejected as error:
             others = error.others if isinstance(error, stackfile.StackFileError) else ()
             raise InvalidArgument("; ".join((str(error), *others))) from None
+        preview_spec = identify_preview(read.spec.name, preview, allow, is_stack_inferred=not name)
+        if read.builds:
+            read = await self._prepare_images(read, preview_spec, build=build)
         try:
             response = await self.deploy(
                 read.spec,
@@ -195,15 +207,42 @@ class Stacks(Part):
                 secrets=read.secrets,
                 is_prune=is_prune,
                 lifetime_s=lifetime_s if preview else None,
-                preview=identify_preview(
-                    read.spec.name, preview, allow, is_stack_inferred=not name
-                ),
+                preview=preview_spec,
             )
         except ClientError as error:
             raise type(error)(placed(error.message, read), error.details) from None
         for note in response.preview_notes:
             log.warning("preview: %s", note)
         return response
+
+    async def _prepare_images(
+        self, stack: ReadStack, preview: PreviewSpec | None, *, build: bool
+    ) -> ReadStack:
+        """Return the stack with the digests of its images, building and pushing them if `build`."""
+        from skep.build import pipeline
+        from skep.build.reporting import Reporter
+
+        if preview is not None:
+            await self._check_preview_name(stack.spec.name, preview)
+        images = Images(self._caller)
+        try:
+            if not build:
+                return await pipeline.with_built(images, stack, Reporter())
+            return await pipeline.released(images, Nodes(self._caller), stack, Reporter())
+        except pipeline.PushError as error:
+            raise error.cause from None
+        except OperationError as error:
+            error_type = InvalidArgument if error.kind is ErrorKind.INVALID else BuildFailed
+            raise error_type("; ".join((str(error), *error.others))) from None
+
+    async def _check_preview_name(self, name: str, preview: PreviewSpec) -> None:
+        """Reject a preview that has another stack's name, before it pushes images under it."""
+        try:
+            existing = await self.get(name)
+        except NotFound:
+            return
+        if existing.name == name and (conflict := existing.find_preview_conflict(preview)):
+            raise InvalidArgument(f"{conflict}; choose another name for the preview")
 
     async def release(
         self, ref: str, spec: ServiceSpec, resolve_image: ResolveImage = ResolveImage.CHANGED
