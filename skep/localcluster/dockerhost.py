@@ -71,7 +71,7 @@ def look(host: str, warn: Callable[[str], None], *, is_kernel: bool) -> None:
         )
 
 
-class UnixConnection(http.client.HTTPConnection):
+class _UnixConnection(http.client.HTTPConnection):
     """HTTP over a unix socket."""
 
     def __init__(self, path: str, timeout_s: float) -> None:
@@ -86,7 +86,7 @@ class UnixConnection(http.client.HTTPConnection):
 
 
 def _ask(socket_path: str, path: str) -> dict[str, Any]:
-    connection = UnixConnection(socket_path, LOOK_DEADLINE_S)
+    connection = _UnixConnection(socket_path, LOOK_DEADLINE_S)
     try:
         connection.request("GET", path)
         answer = connection.getresponse()

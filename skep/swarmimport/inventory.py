@@ -60,12 +60,12 @@ def survey(engine: Engine) -> Swarm:
 
 def _manager(engine: Engine) -> str:
     """The id of the engine's node, which is a manager. Raises OperationError for others."""
-    if (engine.get("/version").get("Platform") or {}).get("Name") == "Skep":
+    if (engine.version().get("Platform") or {}).get("Name") == "Skep":
         raise OperationError(
             f"{engine.host} is a cluster of Skep's; name the engine of a Swarm's manager by --host",
             ErrorKind.REFUSED,
         )
-    swarm = engine.get("/info").get("Swarm") or {}
+    swarm = engine.info().get("Swarm") or {}
     state = swarm.get("LocalNodeState") or "inactive"
     if state != "active":
         why = {"inactive": "is in no Swarm", "locked": "is locked: run 'docker swarm unlock'"}
@@ -86,7 +86,7 @@ def _manager(engine: Engine) -> str:
 
 
 def _list(engine: Engine, kind: str) -> list[Row]:
-    return engine.get(f"/{kind}") or []
+    return engine.list(kind) or []
 
 
 def _networks(engine: Engine, services: Iterable[Row]) -> Iterator[Row]:
@@ -97,7 +97,7 @@ def _networks(engine: Engine, services: Iterable[Row]) -> Iterator[Row]:
     known = {row["Id"] for row in listed}
     used = {use["Target"] for row in services for use in networks_of(row["Spec"])}
     for network_id in sorted(used - known):
-        yield engine.get(f"/networks/{network_id}")
+        yield engine.network(network_id)
 
 
 def networks_of(spec: Row) -> list[Row]:

@@ -10,12 +10,14 @@ import copy
 import json
 import os
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingUnixStreamServer
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -54,7 +56,7 @@ class Swarm:
     def answer(self, method: str, path: str, body: Any) -> tuple[int, bytes]:
         """The answer to a call."""
         self.asked.append(f"{method} {path}")
-        kind, _, ref = path.strip("/").partition("/")
+        kind, _, ref = urlsplit(path).path.removeprefix("/v1.41").strip("/").partition("/")
         if method == "GET" and not ref:
             return 200, json.dumps(self.rows[kind]).encode()
         if kind == "networks":
@@ -67,8 +69,10 @@ class Swarm:
             return 201, json.dumps({"Id": f"{ref[0]}{body['Cmd'][1].replace('/', '+')}"}).encode()
         content = self.secrets.get(ref.replace("+", "/"))
         if verb == "json":
-            return 200, json.dumps({"ExitCode": int(content is None)}).encode()
-        return 200, _frame(2, b"a warning") + _frame(1, content or b"")
+            return 200, json.dumps(
+                {"ExitCode": int(content is None), "ProcessConfig": {"tty": False}}
+            ).encode()
+        return 101, _frame(2, b"a warning") + _frame(1, content or b"")
 
 
 def _frame(stream: int, data: bytes) -> bytes:
@@ -89,8 +93,11 @@ def swarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Swarm]:
             self.send_response(status)
             if "/start" in self.path:
                 # Docker's streams end with the connection.
+                self.send_header("Connection", "Upgrade")
+                self.send_header("Upgrade", "tcp")
                 self.close_connection = True
             else:
+                self.send_header("Content-Type", "application/json")
                 self.send_header("Content-Length", str(len(data)))
             self.end_headers()
             self.wfile.write(data)
@@ -371,3 +378,32 @@ def test_engines_that_cant_be_reached(shell: Shell) -> None:
         assert "write unix:///SOCKET, tcp://HOST:PORT or ssh://USER@HOST" in shell.err
     assert shell.skep("import swarm --host", f"unix://{shell.folder}/none") == 4
     assert "no Docker engine answers at unix://" in shell.err
+
+
+FAKE_SSH = """\
+import os, select, socket, sys
+with open(sys.argv[0] + ".args", "w") as file:
+    file.write(" ".join(sys.argv[1:]))
+with socket.socket(socket.AF_UNIX) as engine:
+    engine.connect(os.environ["DOCKER_HOST"].removeprefix("unix://"))
+    targets = {0: engine.fileno(), engine.fileno(): 1}
+    while data := os.read(source := select.select(targets, (), ())[0][0], 4096):
+        os.write(targets[source], data)
+"""
+
+
+def test_ssh_address_is_tunneled_through_ssh(
+    shell: Shell, swarm: Swarm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(shell.folder))
+    line = "import swarm --host ssh://anna@srv1:2222"
+    assert shell.skep(line) == 4
+    assert "ssh://anna@srv1:2222 (No such file or directory)" in shell.err
+    ssh = shell.folder / "ssh"
+    ssh.write_text(f"#!{sys.executable}\n{FAKE_SSH}")
+    ssh.chmod(0o755)
+    assert shell.skep(line, "--secrets", str(shell.folder / "out")) == 0, shell.err
+    assert (shell.folder / "out/shop.yaml").exists()
+    assert any(call.endswith("/start") for call in swarm.asked)
+    arguments = (shell.folder / "ssh.args").read_text()
+    assert arguments == "-p 2222 -- anna@srv1 docker system dial-stdio"
