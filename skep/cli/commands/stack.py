@@ -102,12 +102,7 @@ async def deploy_and_wait(
     if stack.builds:
         from skep.cli.cluster.images import prepare_images
 
-        stack = await prepare_images(
-            cluster,
-            stack,
-            no_build=getattr(options, "no_build", False),
-            quiet=getattr(options, "quiet", False),
-        )
+        stack = await prepare_images(cluster, stack, no_build=options.no_build, quiet=options.quiet)
     spec = stack.spec
     how = ResolveImage(options.resolve_image)
     before = await _files(cluster, stack)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import argparse
 import sys
 
+from skep.cli.parser.machine import InitOptions
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, Layout
 from skep.domain.rows.nodes import Availability
@@ -20,7 +20,7 @@ def print_programs(of: Layout, *units: str) -> None:
         print(f"  {sys.executable} -P -m {module} --config {of.file(unit)}")
 
 
-def print_settings(of: Layout, options: argparse.Namespace) -> None:
+def print_settings(of: Layout, options: InitOptions) -> None:
     """Print the commands for those options of `skep init` that need a running cluster."""
     name = (layout.read(of.file(MANAGER)) or {}).get("name", "")
     commands = []
