@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable, Mapping, Set
-from typing import NamedTuple
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Set
+from typing import Any, NamedTuple, TypeVar
 
 from skep import client
 from skep.build import engine as engines
@@ -26,6 +26,8 @@ from skep.errors import ErrorKind, OperationError
 from skep.explain.text import ago, counted, data_size, span
 from skep.rpc.registry import load_server
 from skep.stackfile import ImageBuild, ReadStack
+
+T = TypeVar("T")
 
 # On the machine that builds, of each service. The cluster has its own, for rollbacks.
 KEPT = 5
@@ -75,9 +77,9 @@ async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Rep
         return stack
     check_folders(stack.builds)
     # A missing right is reported before a long build.
-    members, engine, _ = await asyncio.gather(
-        nodes.list(), engines.find(reporter), _check_right(images, stack.builds[0])
-    )
+    async with _in_background(engines.find(reporter)) as finding:
+        members, _ = await asyncio.gather(nodes.list(), _check_right(images, stack.builds[0]))
+    engine = finding.result()
     archs = _archs(members)
     builds = [for_nodes(build, engine, archs, reporter) for build in stack.builds]
     name, started = stack.spec.name, time.monotonic()
@@ -86,18 +88,24 @@ async def released(images: Images, nodes: Nodes, stack: ReadStack, reporter: Rep
     built = [await _built(engine, build, local_name(build, name), archs) for build in builds]
     found = {}
     for build, image in zip(builds, built, strict=True):
-        sent, _ = await asyncio.gather(
-            sent_with_progress(
-                images,
-                engine,
-                image,
-                ImageName(f"{build.repository}:{build.tag}", build.key),
-                reporter,
-            ),
-            _keep_newest(engine, build, local_name(build, name)),
-        )
+        target = ImageName(f"{build.repository}:{build.tag}", build.key)
+        async with _in_background(_keep_newest(engine, build, local_name(build, name))):
+            sent = await sent_with_progress(images, engine, image, target, reporter)
         found[build.service] = sent.image
     return _with_images(stack, found)
+
+
+@contextlib.asynccontextmanager
+async def _in_background(work: Coroutine[Any, Any, T]) -> AsyncIterator[asyncio.Task[T]]:
+    """Run `work` concurrently with the block, and wait for it even if the block fails. An event
+    loop can hang if it shuts down while a task is starting a subprocess."""
+    task = asyncio.create_task(work)
+    try:
+        yield task
+    except BaseException:
+        await asyncio.gather(task, return_exceptions=True)
+        raise
+    await task
 
 
 async def _check_right(images: Images, build: ImageBuild) -> None:

@@ -20,7 +20,7 @@ from skep.client.images import Images
 from skep.client.objects import Nodes
 from skep.client.stacks import Stacks
 from skep.domain.rows.stacks import Stack
-from skep.domain.spec.service import DOCKER
+from skep.domain.spec.service import DOCKER, StackSpec
 
 IMAGE = f"skep.internal/shop/web:latest@sha256:{'1' * 64}"
 INSPECTED = json.dumps([{"Id": "1", "RootFS": {}}])
@@ -120,7 +120,9 @@ def test_without_build_the_last_pushed_image_is_used(project: Project) -> None:
 
 
 def test_preview_does_not_push_under_the_name_of_another_stack(project: Project) -> None:
-    project.get.side_effect = lambda name: Stack(id=cast("Any", "1"), name=name)
+    project.get.side_effect = lambda name: Stack(
+        id=cast("Any", "1"), name=name, spec=StackSpec(name=name)
+    )
     with pytest.raises(InvalidArgument, match="another name for the preview"):
         project.deploy_file(preview="pr-1")
     assert project.builds() == []
