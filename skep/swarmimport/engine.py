@@ -75,7 +75,7 @@ class Engine:
 
     def network(self, network_id: str) -> Any:
         """Inspect a network."""
-        return self._call(aiodocker.networks.DockerNetwork(self._docker, network_id).show())
+        return self._call(self._call(self._docker.networks.get(network_id)).show())
 
     def run(self, container: str, *command: str) -> bytes:
         """Run a command as root in a running container, and return its stdout."""

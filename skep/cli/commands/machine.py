@@ -11,6 +11,7 @@ from skep import client
 from skep.cli.cluster import session
 from skep.cli.commands import backup, restore, user
 from skep.cli.commands.autolock import explained
+from skep.cli.commands.manual_steps import print_programs, print_settings
 from skep.cli.commands.volume import SHARED_TRUST
 from skep.cli.context import contextfile
 from skep.cli.errors import Exit, Failure
@@ -23,7 +24,6 @@ from skep.cli.parser.machine import (
     LeaveOptions,
 )
 from skep.cli.terminal import output
-from skep.cli.views.machine import print_programs, print_settings
 from skep.client import Cluster
 from skep.discovery import layout
 from skep.discovery.layout import AGENT, MANAGER, NETPROXY, Layout, this_machine
