@@ -6,31 +6,33 @@ import errno
 import posixpath
 import re
 from base64 import b64decode
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 import msgspec
 import yaml
 
 from skep import client, stackfile
 from skep.client import Cluster
-from skep.domain.base import Struct, replace
+from skep.domain.base import Struct
 from skep.domain.checks.service import check_stack
-from skep.domain.fencing import with_default_fencing
-from skep.domain.releases import with_kept
+from skep.domain.messages.control import ResolveImage
+from skep.domain.messages.planning import PlannedChange, PlannedService, PlanStackResponse
 from skep.domain.rows.nodes import Node
 from skep.domain.rows.objects import Volume
 from skep.domain.rows.stacks import default_rollback_target
 from skep.domain.spec.service import DOCKER, ServiceSpec, StackSpec
-from skep.domain.spec.storage import FileReference
 from skep.errors import Rejected
 from skep.explain import diff as differ
 from skep.explain.stackerrors import placed
 from skep.explain.stacks import downgrade_warning
 from skep.explain.storage import anonymous_volume_notes, placement_notes
-from skep.explain.text import counted, listed
+from skep.explain.text import listed
 from skep.stackfile import Reading, ReadStack, StackFileError, StackText
 from skep.ui.accounts import compute, parse
 from skep.ui.calls import Given, Plan, Problem, Wrong, number, text
+
+T = TypeVar("T")
 
 FILE = "stack.yml"
 VARIABLES = ".env"
@@ -39,20 +41,33 @@ FOLDER = "/the-page"
 _PLACE = re.compile(rf" ?\(?{re.escape(FILE)}:([0-9]+):([0-9]+)\)?:?")
 
 
+_KINDS = {
+    PlannedChange.NONE: "unchanged",
+    PlannedChange.CREATE: "new",
+    PlannedChange.REPLACE: "changed",
+    PlannedChange.ADJUST: "changed",
+    PlannedChange.RESTART: "restarted",
+    PlannedChange.RUN: "run",
+    PlannedChange.REMOVE: "removed",
+}
+_EFFECTS = {
+    PlannedChange.CREATE: "{} will be created",
+    PlannedChange.RUN: "{} will run",
+    PlannedChange.REPLACE: "{} will be updated: its tasks are replaced",
+    PlannedChange.ADJUST: "{} will be updated without replacing tasks",
+    PlannedChange.RESTART: "{} will be restarted because a dependency is updated",
+    PlannedChange.REMOVE: "{} will be removed, with all tasks",
+}
+
+
 class ServiceChange(Struct, frozen=True, kw_only=True):
-    """A deployment's change of a service: `what` is "new", "changed", "unchanged", "kept" or
-    "removed", and `lines` are the settings that differ, with "-" and "+"."""
+    """One service in the manager's plan, as the web UI displays it."""
 
     name: str
     what: str
+    """One of "new", "changed", "restarted", "run", "unchanged", "kept" and "removed"."""
     lines: tuple[str, ...] = ()
-
-
-class Difference(Struct, frozen=True, kw_only=True):
-    """The changes that a deployment would make."""
-
-    effects: tuple[str, ...]
-    services: tuple[ServiceChange, ...]
+    """The settings that differ, prefixed with "-" or "+"."""
 
 
 def read(
@@ -170,141 +185,58 @@ def _relative(spec: ServiceSpec) -> bytes:
     return b"." + (found[1] or b"") if found else b""
 
 
-async def difference(cluster: Cluster, stack: ReadStack, *, is_prune: bool) -> Difference:
-    """Compare a stack with what the cluster has. Raises ClientError."""
-    name = stack.spec.name
-    try:
-        views = await cluster.services.list(stack=name)
-        networks = {view.network.name for view in await cluster.networks.list(stack=name)}
-    except client.NotFound:
-        views, networks = (), set()
-    present = {view.service.name: view.service.spec for view in views}
-    renewed = await _renewed_configs(cluster, stack, present.values()) if present else frozenset()
-    specs, notes = await _with_storage(cluster, stack, present)
-    services = await compute(_compare_all, stack.spec, renewed, present, specs)
-    gone = sorted(present.keys() - {spec.name for spec in stack.spec.services})
-    services += [ServiceChange(name=at, what="removed" if is_prune else "kept") for at in gone]
-    return Difference(
-        effects=(*_effects(stack, services, networks), *notes),
-        services=tuple(services),
+def _describe_services(plan: PlanStackResponse) -> tuple[ServiceChange, ...]:
+    changes = (
+        ServiceChange(name=service.name, what=_KINDS[service.change], lines=_diff_lines(service))
+        for service in plan.services
     )
+    return (*changes, *(ServiceChange(name=name, what="kept") for name in plan.kept))
 
 
-async def _with_storage(
-    cluster: Cluster, stack: ReadStack, present: Mapping[str, ServiceSpec]
-) -> tuple[Sequence[ServiceSpec], list[str]]:
-    """The stack's services with the default fencing that managers will add, and notes on what the
-    deploy means for their data."""
-    if not any(spec.task.run.mounts for spec in stack.spec.services):
-        return stack.spec.services, []
-    nodes = await cluster.nodes.list()
-    volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
-    return await compute(_plan_storage, stack.spec, present, nodes, volumes)
+def _diff_lines(service: PlannedService) -> tuple[str, ...]:
+    if service.old is None or service.new is None:
+        return ()
+    return tuple(differ.lines(differ.changes(service.old, service.new)))
 
 
-def _plan_storage(
-    stack: StackSpec,
-    present: Mapping[str, ServiceSpec],
-    nodes: Sequence[Node],
-    volumes: Sequence[Volume],
-) -> tuple[Sequence[ServiceSpec], list[str]]:
-    kept = stack.replicas_kept
-    scaled = (with_kept(new, present.get(new.name, new), kept) for new in stack.services)
-    specs = [with_default_fencing(spec, nodes) for spec in scaled]
-    return specs, [
-        *placement_notes(specs, specs, volumes, nodes),
-        *anonymous_volume_notes(specs, ()),
-    ]
-
-
-def _effects(
-    stack: ReadStack, services: Iterable[ServiceChange], networks: set[str]
-) -> Iterator[str]:
-    by_what: dict[str, list[str]] = {}
-    for each in services:
-        by_what.setdefault(each.what, []).append(each.name)
-    for what, sentence in (
-        ("new", "{} will be created"),
-        ("changed", "{} will be updated: tasks are replaced where their settings change"),
-        ("removed", "{} will be removed, with all tasks"),
-        ("kept", "{} would no longer be in the file, but goes on running"),
-    ):
-        if found := by_what.get(what):
-            yield sentence.format(", ".join(found))
-    for network in stack.spec.networks:
-        if network.name not in networks:
-            yield f"network {network.name} will be created"
-    if stack.secrets:
-        yield f"{counted(len(stack.secrets), 'secret')} will be replaced if the content is new"
-    if not by_what.keys() - {"unchanged"}:
+def _describe_effects(plan: PlanStackResponse) -> Iterator[str]:
+    for change, sentence in _EFFECTS.items():
+        if names := [service.name for service in plan.services if service.change is change]:
+            yield sentence.format(", ".join(names))
+    if plan.kept:
+        yield f"{', '.join(plan.kept)} would no longer be in the file, but goes on running"
+    for name in plan.networks_created:
+        yield f"network {name} will be created"
+    for name in plan.files_created:
+        yield f"{name} will be created"
+    for new, old in plan.renamed:
+        yield f"{new} will replace {old} and take over its data"
+    for service in plan.services:
+        if service.unplaced:
+            count = f"{service.unplaced} of {service.tasks} tasks"
+            yield f"{count} of {service.name} cannot be placed: {service.problem}"
+    if not plan.kept and all(service.change is PlannedChange.NONE for service in plan.services):
         yield "no service will change"
 
 
-async def _renewed_configs(
-    cluster: Cluster, stack: ReadStack, present: Iterable[ServiceSpec]
-) -> frozenset[str]:
-    """The stack's own configs whose content is another than that of the present ones."""
-    used = {use.name for spec in present for use in spec.task.run.configs}
-    families = {
-        view.config.family or view.config.name: view.config.name
-        for view in await cluster.configs.list(stack=stack.spec.name)
-        if view.config.name in used
-    }
-    found = set()
-    for config in stack.configs:
-        if config.name in families:
-            before = await cluster.configs.get(families[config.name])
-            if before.config.spec.data != config.data:
-                found.add(config.name)
-    return frozenset(found)
+def _removes_services(plan: PlanStackResponse) -> bool:
+    return any(service.change is PlannedChange.REMOVE for service in plan.services)
 
 
-def _compare_all(
-    stack: StackSpec,
-    renewed: frozenset[str],
-    present: Mapping[str, ServiceSpec],
-    specs: Sequence[ServiceSpec],
-) -> list[ServiceChange]:
-    return [_compare(stack, renewed, present.get(spec.name), spec) for spec in specs]
+async def _read_storage_notes(cluster: Cluster, plan: PlanStackResponse) -> list[str]:
+    """Return notes on what a deploy means for the data of its services."""
+    specs = [service.new for service in plan.services if service.new is not None]
+    if not any(spec.task.run.mounts for spec in specs):
+        return []
+    nodes = await cluster.nodes.list()
+    volumes = [view.volume for view in await cluster.volumes.list(bind_mounts=True)]
+    return await compute(_describe_storage, specs, nodes, volumes)
 
 
-def _compare(
-    stack: StackSpec, renewed: frozenset[str], old: ServiceSpec | None, new: ServiceSpec
-) -> ServiceChange:
-    if old is None:
-        return ServiceChange(name=new.name, what="new")
-    lines = differ.lines(differ.changes(old, _completed(stack, renewed, old, new)))
-    found = tuple(lines)
-    return ServiceChange(name=new.name, what="changed" if found else "unchanged", lines=found)
-
-
-def _completed(
-    stack: StackSpec, renewed: frozenset[str], old: ServiceSpec, new: ServiceSpec
-) -> ServiceSpec:
-    """The new spec with what managers will add to it, as far as that is known."""
-    run, before = new.task.run, old.task.run
-    run = replace(
-        run,
-        image_digest=run.image_digest or (before.image_digest if run.image == before.image else ""),
-        configs=tuple(_known(use, before.configs, renewed) for use in run.configs),
-        secrets=tuple(_known(use, before.secrets, frozenset()) for use in run.secrets),
-    )
-    new = replace(new, task=replace(new.task, run=run))
-    return with_kept(new, old, stack.replicas_kept)
-
-
-def _known(
-    use: FileReference, before: Iterable[FileReference], renewed: frozenset[str]
-) -> FileReference:
-    """A reference by the name and id that its config or secret has already."""
-    if use.name in renewed:
-        return replace(use, name=f"{use.name}, with new content")
-    target = use.target or use.name
-    same = (
-        at for at in before if (at.target or at.name) == target and at.name.startswith(use.name)
-    )
-    found = next(same, None)
-    return use if found is None else replace(use, name=found.name, id=found.id, target=found.target)
+def _describe_storage(
+    specs: Sequence[ServiceSpec], nodes: Sequence[Node], volumes: Sequence[Volume]
+) -> list[str]:
+    return [*placement_notes(specs, specs, volumes, nodes), *anonymous_volume_notes(specs, ())]
 
 
 async def _check_permission(cluster: Cluster, stack: str) -> None:
@@ -322,23 +254,24 @@ async def deploy(cluster: Cluster, given: Given) -> Plan:
     stack, warnings = await parse(read, given, engine, has_containers)
     await _check_permission(cluster, stack.spec.name)
     is_prune = bool(given.get("is_prune"))
-    found = await difference(cluster, stack, is_prune=is_prune)
 
-    async def act() -> None:
+    async def send(method: Callable[..., Awaitable[T]]) -> T:
         try:
-            await cluster.stacks.deploy(
+            return await method(
                 stack.spec, configs=stack.configs, secrets=stack.secrets, is_prune=is_prune
             )
         except (client.InvalidArgument, client.AlreadyExists) as error:
             raise refused(str(error), stack) from None
 
+    plan = await send(cluster.stacks.plan)
+    services = await compute(_describe_services, plan)
     prune = " --prune" if is_prune else ""
     return Plan(
-        effects=found.effects,
+        effects=(*_describe_effects(plan), *await _read_storage_notes(cluster, plan)),
         command=f"skep stack deploy{prune} -c {FILE} {stack.spec.name}",
-        is_dangerous=any(each.what == "removed" for each in found.services),
-        details={"stack": stack.spec.name, "services": found.services, "warnings": warnings},
-        act=act,
+        is_dangerous=_removes_services(plan),
+        details={"stack": stack.spec.name, "services": services, "warnings": warnings},
+        act=lambda: send(cluster.stacks.deploy),
     )
 
 
@@ -352,22 +285,20 @@ async def rollback(cluster: Cluster, given: Given) -> Plan:
     spec = kept.get(revision)
     if spec is None:
         raise Wrong(f"revision {revision} isn't kept; there are {', '.join(map(str, kept))}")
-    present = {view.service.name: view.service.spec for view in await cluster.services.list()}
-    own = {each.name for each in stack.spec.services}
-    services = await compute(_return_all, spec, present)
-    gone = sorted((own & present.keys()) - {each.name for each in spec.services})
-    services += [ServiceChange(name=at, what="removed") for at in gone]
-    networks = {view.network.name for view in await cluster.networks.list()}
+    plan = await cluster.stacks.plan(
+        spec, is_prune=True, resolve_image=ResolveImage.NEVER, is_rollback=True
+    )
+    services = await compute(_describe_services, plan)
     downgrades = await cluster.stacks.list_downgrades(stack.id, revision)
     return Plan(
         effects=(
             *([downgrade_warning(downgrades)] if downgrades else []),
             f"{stack.name} will be as revision {revision} was; data in volumes stays as it is",
-            *_effects(ReadStack(spec, {}), services, networks),
+            *_describe_effects(plan),
             *(line for each in services if each.lines for line in (f"{each.name}:", *each.lines)),
         ),
         command=f"skep stack rollback {stack.name} --to {revision}",
-        is_dangerous=bool(gone or downgrades),
+        is_dangerous=_removes_services(plan) or bool(downgrades),
         # The user confirms the effects above, including the warning.
         act=lambda: cluster.stacks.rollback(stack.id, revision, force=bool(downgrades)),
     )
@@ -387,16 +318,3 @@ async def remove(cluster: Cluster, given: Given) -> Plan:
         is_dangerous=True,
         act=lambda: cluster.stacks.remove(stack.id),
     )
-
-
-def _return_all(stack: StackSpec, present: Mapping[str, ServiceSpec]) -> list[ServiceChange]:
-    return [_return(stack, present.get(spec.name), spec) for spec in stack.services]
-
-
-def _return(stack: StackSpec, old: ServiceSpec | None, new: ServiceSpec) -> ServiceChange:
-    """The change that brings a service's earlier spec back."""
-    if old is None:
-        return ServiceChange(name=new.name, what="new")
-    found = with_kept(new, old, stack.replicas_kept)
-    lines = tuple(differ.lines(differ.changes(old, found)))
-    return ServiceChange(name=new.name, what="changed" if lines else "unchanged", lines=lines)

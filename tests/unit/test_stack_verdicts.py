@@ -23,6 +23,7 @@ from skep.domain.messages.control import (
     StackWarningCode,
 )
 from skep.explain.stacks import status_line, warning_lines
+from skep.ui.changes import change
 from skep.ui.follower import Follower
 from tests.support.inprocess import InProcessCluster
 from tests.support.inprocess.agents import Exit, Hold
@@ -255,3 +256,14 @@ def test_replaced_revision_is_superseded_unless_it_completed(
     else:
         with pytest.raises(client.Superseded):
             with_client(cluster, wait)
+
+
+def test_web_ui_shows_the_managers_plan(shell: Shell, cluster: InProcessCluster) -> None:
+    web = service(
+        "web", "serve", more=depends_on("db", "condition: service_started, restart: true")
+    )
+    assert deploy(shell, web + service("db", "store")) == 0, shell.err
+    request = {"file": stack_file(web + service("db", "store2"))}
+    plan: Any = with_client(cluster, lambda api: change(api, "deploy", request))
+    changes = [(entry.name, entry.what) for entry in plan["details"]["services"]]
+    assert changes == [("shop_db", "changed"), ("shop_web", "restarted")]

@@ -6,7 +6,15 @@ import { editor } from "./editor.js";
 import { examples, serviceForm } from "./writing.js";
 
 const CHECK_DELAY_MS = 400;
-const WORDS = { new: "new", changed: "changes", unchanged: "stays as it is", kept: "isn't in the file, and stays", removed: "is removed" };
+const WORDS = {
+  new: "new",
+  changed: "changes",
+  restarted: "is restarted",
+  run: "runs",
+  unchanged: "stays as it is",
+  kept: "isn't in the file, and stays",
+  removed: "is removed",
+};
 
 export function deploy(main, live, ref) {
   const file = editor("Stack file", changed);

@@ -134,7 +134,7 @@ def test_a_deployment_is_compared_with_what_runs(cluster: InProcessCluster) -> N
         assert what == "changed"
         assert "- command: serve --port 80" in lines
         assert "+ deploy.replicas: 3" in lines
-        assert any("with new content" in line for line in lines)
+        assert any(line.startswith("+ configs") for line in lines)
 
     run(cluster, script)
 
@@ -194,7 +194,7 @@ configs: {note: {content: a}}
         assert found["effects"] == (
             "shop will be as revision 1 was; data in volumes stays as it is",
             "shop_db will be created",
-            "shop_web will be updated: tasks are replaced where their settings change",
+            "shop_web will be updated: its tasks are replaced",
             "shop_api will be removed, with all tasks",
             "shop_web:",
             "- command: crash",
