@@ -5,8 +5,8 @@ the manager is from Skep 0.2.0, which does not send views.
 
 The stored update decides the verdict while it is active and after it has failed. Once it has
 completed, whatever the updater tolerated is a warning, so that a command never reports a failure
-for a revision that the manager has recorded as complete. Only an outage of a required service
-keeps such a stack from succeeding.
+for a revision that the manager has recorded as complete. Such a stack is still pending, with its
+revision reported as complete, while a required service is down or has tasks that cannot be placed.
 """
 
 from __future__ import annotations
@@ -200,8 +200,8 @@ def _find_tolerated_problem(view: ServiceView, *, is_complete: bool) -> StackWar
     codes = {problem.cause.code for problem in view.problems} - {ProblemCode.PROCESSES_KILLED}
     if view.phase not in (Phase.STARTING, Phase.GAVE_UP) or not view.running or not codes:
         return None
-    if codes == {ProblemCode.NO_NODE}:
-        return StackWarningCode.UNPLACED
+    if ProblemCode.NO_NODE in codes:
+        return None
     is_within_ratio = (
         update is not None
         and update.state is UpdateState.COMPLETED

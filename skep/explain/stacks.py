@@ -40,7 +40,6 @@ _WARNINGS = {
     StackWarningCode.OPTIONAL_FAILED: "optional dependency {} has failed",
     StackWarningCode.ORPHAN_FAILED: "{} is no longer in the stack file and has failed",
     StackWarningCode.JOB_FAILED: "the last run of job {} has failed",
-    StackWarningCode.UNPLACED: "some tasks of {} cannot be placed",
     StackWarningCode.TASKS_FAILED: "some tasks of {} have failed, within its max_failure_ratio",
 }
 

@@ -66,6 +66,8 @@ class Situation:
     verdict: StackVerdict
     before: str = ""
     warning: StackWarningCode | None = None
+    completes: bool = False
+    """Whether the revision completes although the stack does not succeed."""
 
 
 SITUATIONS = {
@@ -94,9 +96,9 @@ SITUATIONS = {
     ),
     "complete with unplaced tasks": Situation(
         service("web", "serve", "replicas: 9, placement: {max_replicas_per_node: 1}"),
-        StackStatus.DEGRADED,
-        StackVerdict.SUCCEEDED,
-        warning=StackWarningCode.UNPLACED,
+        StackStatus.CONVERGING,
+        StackVerdict.PENDING,
+        completes=True,
     ),
     "no task can be placed": Situation(
         service("web", "serve", f"{ROLL_BACK}, {NOWHERE}"), StackStatus.PAUSED, StackVerdict.FAILED
@@ -194,7 +196,9 @@ def test_front_ends_agree(shell: Shell, cluster: InProcessCluster, situation: Si
 
     assert deploy(shell, situation.services) == exit_code, shell.err
     deploy_output = shell.err
-    assert (cluster.stack("shop").complete_revision == revision) == (exit_code == 0)
+    is_complete = cluster.stack("shop").complete_revision == revision
+    assert is_complete == (exit_code == 0 or situation.completes)
+    assert (f"revision {revision} had already completed" in deploy_output) == situation.completes
 
     assert shell.skep("stack wait shop --timeout 3s") == exit_code, shell.err
     wait_output = shell.err

@@ -260,14 +260,13 @@ class StackWarningCode(enum.Enum):
     """A kind of problem that does not fail a stack.
 
     OPTIONAL_FAILED is for a `required: false` dependency, and ORPHAN_FAILED for a service that is
-    no longer in the stack's spec. JOB_FAILED is for a run that no deploy waited for. With UNPLACED
-    and TASKS_FAILED, other tasks of the service are running.
+    no longer in the stack's spec. JOB_FAILED is for a run that no deploy waited for. With
+    TASKS_FAILED, other tasks of the service are running.
     """
 
     OPTIONAL_FAILED = "optional_failed"
     ORPHAN_FAILED = "orphan_failed"
     JOB_FAILED = "job_failed"
-    UNPLACED = "unplaced"
     TASKS_FAILED = "tasks_failed"
 
 
