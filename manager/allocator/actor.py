@@ -1,5 +1,6 @@
-"""The allocator: gives addresses to networks, services, nodes and new tasks, and dynamic ports to
-services."""
+"""The allocator, which assigns addresses to networks, services, nodes and new tasks, and dynamic
+ports to services.
+"""
 
 from __future__ import annotations
 
@@ -46,15 +47,18 @@ log = logging.getLogger(__name__)
 
 _ADDRESSES = ("addresses",)
 _USERS = ("users",)
-# Thousands of tasks may wait for a full network. A pass looks at so many, and the next one soon at
-# others.
+# Thousands of tasks may be waiting on a full network. Each pass retries at most this many, and the
+# next pass continues with the rest after a short delay.
 EXPLAINED_AT_ONCE = 2_000
 REST_S = 0.1
 
 
 class Allocator(Reconciler):
-    """Fills in what rows lack. Keys are services' ids, for their ports, `_ADDRESSES` for everything
-    that comes from shared ranges, and `_USERS` for user ids that aren't needed any more."""
+    """Reconciler that allocates missing addresses, ports and user IDs.
+
+    A key is a service ID (for that service's ports), `_ADDRESSES` (for everything allocated from a
+    shared range), or `_USERS` (for releasing unused user IDs).
+    """
 
     kinds = frozenset((Cluster, Network, Node, Service, Task, TaskUser, Volume))
     has_trigger = True
@@ -66,36 +70,36 @@ class Allocator(Reconciler):
         self.indexes = (self._taken,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """Every service, and the shared ranges."""
-        every = self.store.tables.all(Service)
-        return (*(service.id for service in every), *_ADDRESSES, *_USERS)
+        """Return a key for every service, plus the address and user keys."""
+        services = self.store.tables.all(Service)
+        return (*(service.id for service in services), *_ADDRESSES, *_USERS)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Rows that may lack something, or have given something back."""
-        # Called for each change of the database. `match` would take several times as long.
+        """Return the keys to reconcile when a row may need or may have released an allocation."""
+        # This runs for every change to the store, and `match` would be several times slower.
         row = change.row
-        is_gone = change.action is WatchAction.REMOVE
+        is_removed = change.action is WatchAction.REMOVE
         if type(row) is Task:
-            has_ended = row.address and not holds_addresses(row)
-            return _ADDRESSES if is_gone or is_new(row) or has_ended else ()
+            has_released_address = row.address and not holds_addresses(row)
+            return _ADDRESSES if is_removed or is_new(row) or has_released_address else ()
         if type(row) is Service:
             is_on_networks = _is_on_networks(row) or _is_on_networks(change.old)
-            found: tuple[str, ...] = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
+            keys: tuple[str, ...] = (row.id, *_ADDRESSES) if is_on_networks else (row.id,)
             if row.successors:
                 successors = (self.store.tables.named(Service, name) for name in row.successors)
-                found += tuple(new.id for new in successors if new is not None)
-            return (*found, *_USERS) if is_gone else found
+                keys += tuple(new.id for new in successors if new is not None)
+            return (*keys, *_USERS) if is_removed else keys
         if type(row) is Volume:
-            return _USERS if is_gone else ()
+            return _USERS if is_removed else ()
         if type(row) is TaskUser:
-            # Its service may have been of another stack before.
-            return () if is_gone else _USERS
+            # The service may previously have belonged to another stack.
+            return () if is_removed else _USERS
         if type(row) is Node:
-            return _ADDRESSES if is_gone or needs_ingress_address(row) else ()
+            return _ADDRESSES if is_removed or needs_ingress_address(row) else ()
         return _ADDRESSES
 
     async def reconcile(self, key: Hashable) -> None:
-        """Fill in what is missing for one key."""
+        """Perform the pending allocations for one key."""
         if key == _ADDRESSES[0]:
             if is_anything_due(self.store.tables, self._taken.now()):
                 with self._taken.forgotten_on_error():
@@ -111,7 +115,7 @@ class Allocator(Reconciler):
             await self.update_if_due(lambda tx: self._fill_ports(tx, service_id))
 
     def trigger(self, tx: Transaction) -> None:
-        """Give ports to services and addresses to tasks that are only being created."""
+        """Allocate ports and addresses in the transaction that creates the services and tasks."""
         for row in tuple(tx.base_writes.values()):
             if type(row) is Service and row.ports is None:
                 self._fill_ports(tx, row.id)
@@ -120,11 +124,14 @@ class Allocator(Reconciler):
                 self._give(tx)
 
     def _give(self, tx: Transaction) -> int:
-        """Returns how many rows were written. With `CHANGES_LIMIT` there may be more."""
+        """Allocate from the shared ranges and return the weighted number of rows written.
+
+        A result of `CHANGES_LIMIT` or more means that work may remain.
+        """
         cluster = next(iter(tx.all(Cluster)), None)
         if cluster is None:
             return 0
-        taken = self._taken.at(tx)
+        index = self._taken.at(tx)
         if ingress_of(tx) is None:
             new_id = NetworkId(self.env.ids.new_id())
             self._taken.write(tx, new_ingress(tx, cluster, new_id))
@@ -132,7 +139,7 @@ class Allocator(Reconciler):
             tx.remove(Network, network.id)
             self._cursors.hosts.pop(network.id, None)
         written = 0
-        for row in self._filled(tx, cluster, taken):
+        for row in self._filled(tx, cluster, index):
             if type(row) is TaskUser:
                 is_new_row = tx.get(TaskUser, row.id) is None
                 (tx.create if is_new_row else tx.update)(row)
@@ -144,8 +151,11 @@ class Allocator(Reconciler):
         return written
 
     def _filled(self, tx: Transaction, cluster: Cluster, taken: Taken) -> Iterator[Object]:
-        """Rows with what they lacked. Each step sees the writes of those before: first networks,
-        then services and nodes, then tasks."""
+        """Yield rows with their missing allocations filled in.
+
+        Networks come first, then services and nodes, then tasks. Each step sees the writes of the
+        previous steps.
+        """
         yield from filled_networks(tx, cluster, self._cursors)
         hosts = Hosts(tx, self._cursors, taken, lambda row: self._taken.write(tx, row))
         yield from self._services(tx, taken, hosts)
@@ -159,14 +169,14 @@ class Allocator(Reconciler):
                 self._cursors.task = next_number(cluster.block, tx.all(Task))
             blocks = blocks_for(tx.all(Node))
             pool = relay_pool(cluster.block, self._cursors.task, taken.relay, blocks)
-            equipment, users = Equipment(tx, pool, hosts), Users(tx)
-            # Those that have waited longest come first. While no address is free, they are skipped:
-            # there may be thousands.
-            first = tuple(itertools.islice(taken.explained, EXPLAINED_AT_ONCE))
-            waiting = itertools.takewhile(lambda _: not pool.is_full, first)
+            allocator, users = Equipment(tx, pool, hosts), Users(tx)
+            # Retry the longest-waiting tasks first. There may be thousands, so skip them while no
+            # address is free.
+            batch = tuple(itertools.islice(taken.explained, EXPLAINED_AT_ONCE))
+            waiting = itertools.takewhile(lambda _: not pool.is_full, batch)
             for task_id in itertools.chain(waiting, tuple(taken.new)):
                 task = tx.get(Task, task_id)
-                changed = None if task is None else equipment.equipped(task, tx.now_ns)
+                changed = None if task is None else allocator.equipped(task, tx.now_ns)
                 self._cursors.task = pool.cursor
                 if changed is not None:
                     yield from users.given(changed)
@@ -174,7 +184,7 @@ class Allocator(Reconciler):
                     taken.explained[task_id] = taken.explained.pop(task_id)
 
     def _services(self, tx: Transaction, taken: Taken, hosts: Hosts) -> Iterator[Service]:
-        """Services whose virtual addresses have to change, and can; the oldest first."""
+        """Yield the services with changed virtual IPs, oldest first."""
         unchecked = [tx.get(Service, service_id) for service_id in taken.unchecked]
         due = [service for service in unchecked if service is not None and is_vip_due(tx, service)]
         taken.unchecked = {service.id: None for service in due}
@@ -209,10 +219,10 @@ def _remove_users(tx: Transaction) -> None:
 
 
 def _keeps_ports_from(old: Service, new: Service) -> bool:
-    """Whether a renamed service still publishes a port that its successor takes over."""
+    """Return whether a renamed service still publishes a port that its successor needs."""
     is_predecessor = new.name in old.successors and not old.is_removing
     return is_predecessor and any(
-        collide(theirs, ours) for theirs in old.shown_ports for ours in new.spec.ports
+        collide(old_port, new_port) for old_port in old.shown_ports for new_port in new.spec.ports
     )
 
 

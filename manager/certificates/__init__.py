@@ -1,1 +1,1 @@
-"""Certificates for the hosts of the ingress router, ordered by the leader."""
+"""TLS certificates for the ingress router's hosts, ordered by the leader."""

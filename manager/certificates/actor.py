@@ -1,7 +1,7 @@
-"""Orders certificates for the ingress router, and renews them. Runs on the leader.
+"""Orders and renews certificates for the ingress router. Runs on the leader.
 
-An order takes some seconds: the authority names a text, each router has to serve it, and the
-authority asks one of them for it. A new leader begins unfinished orders again.
+An order takes a few seconds: the CA issues a challenge, every router starts serving the response,
+and the CA fetches it from one of them. A new leader restarts unfinished orders.
 """
 
 from __future__ import annotations
@@ -31,49 +31,57 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Authorities limit requests, and no cluster gets many new hosts at a time.
+# Maximum concurrent orders. CAs rate-limit requests, and clusters rarely add many hosts at once.
 ORDERS_LIMIT = 4
-# Routers have new texts after a second, or a little more. Those that can't be asked from here don't
-# delay an order for longer.
+# Routers pick up a new challenge in about a second. A router that is unreachable from this node
+# delays an order by at most this long.
 SERVED_S = 15.0
 _KEY = "certificates"
 
 
 @dataclass(frozen=True)
 class Challenge:
-    """An order: the authority asks the host for `token`, and wants `answer`. `key` is the private
-    key of the certificate, and `order` the authority's own state of it."""
+    """A pending order and its HTTP-01 challenge."""
 
     token: str
+    """Token that the CA requests from the host."""
     answer: str = field(repr=False)
+    """Response that the CA expects."""
     key: str = field(repr=False)
+    """Private key of the certificate."""
     order: Any = field(default=None, repr=False)
+    """The CA client's state for the order."""
 
 
 class CertificateAuthority(Protocol):
-    """All methods raise Retryable, with the reason for users."""
+    """Client for a certificate authority (CA).
+
+    All methods raise Retryable with a user-facing message on failure.
+    """
 
     async def register(self, settings: Settings) -> bytes:
-        """Create an account, and return what the other methods need of it."""
+        """Create an account and return the account data that the other methods take."""
 
     async def begin(self, settings: Settings, account: bytes, host: str) -> Challenge:
-        """Order a certificate."""
+        """Start a certificate order and return its challenge."""
 
     async def complete(self, settings: Settings, account: bytes, order: Challenge) -> Certificate:
-        """Have the challenge checked, and return the certificate."""
+        """Request validation of the challenge and return the issued certificate."""
 
     async def check(self, settings: Settings, account: bytes, chain: str, key: str) -> Certificate:
-        """A certificate with the time at which it is to be replaced."""
+        """Return an existing certificate with its validity period and suggested renewal time."""
 
     async def served(self, routers: tuple[Address, ...], order: Challenge, within_s: float) -> None:
-        """Wait until these routers serve the answer, but not for longer than this."""
+        """Wait until the routers serve the challenge response, or until the timeout expires."""
 
     async def why_unreachable(self, host: str, order: Challenge) -> str:
-        """Why the host doesn't serve the answer, as seen from here; "" if it does."""
+        """Return why this node cannot fetch the challenge response from the host, or "" if it
+        can.
+        """
 
 
 class Certificates(Reconciler):
-    """See the module. Its only key stands for all hosts."""
+    """Reconciler that orders and renews certificates. A single key covers all hosts."""
 
     kinds = frozenset((Service, Secret, Task))
 
@@ -92,52 +100,58 @@ class Certificates(Reconciler):
         self._registering = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Services have hosts, secrets may be removed to try again, and routers must run."""
+        """Return the key for any change to a service, a secret or a router task.
+
+        Services define the hosts, removing a secret triggers a retry, and orders need a running
+        router.
+        """
         row = change.row
         return (_KEY,) if type(row) is not Task or row.service_name == ingress.SERVICE_NAME else ()
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """The one key."""
+        """Return the single key."""
         return (_KEY,)
 
     async def started(self) -> None:
-        """Forget the challenges of an earlier leader."""
+        """Remove the challenges left by a previous leader."""
         await self.update_if_due(plan.remove_challenges)
         await super().started()
 
     async def stopped(self) -> None:
-        """Give up all orders."""
+        """Cancel all orders in progress."""
         await super().stopped()
         for order in self._orders.values():
             order.cancel()
 
     async def reconcile(self, key: Hashable) -> None:
-        """Begin what is due."""
+        """Start the orders and renewal checks that are due."""
         tables, now_ns = self.store.tables, self.env.wall()
         settings = plan.settings_of(tables)
         if settings is None:
             return
         await self.update_if_due(partial(plan.remove_obsolete, now_ns=now_ns))
-        found = plan.plan(tables, settings, now_ns)
-        if found.next_ns is not None:
-            self.requeue_after(key, (found.next_ns - now_ns) / SECOND_NS)
-        for host, secret in found.due.items():
+        current_plan = plan.plan(tables, settings, now_ns)
+        if current_plan.next_ns is not None:
+            self.requeue_after(key, (current_plan.next_ns - now_ns) / SECOND_NS)
+        for host, secret in current_plan.due.items():
             if host in self._orders or len(self._orders) >= ORDERS_LIMIT:
                 continue
-            owner, now = found.owners[host], self.env.now()
+            owner, now = current_plan.owners[host], self.env.now()
             if owner and plan.is_first(secret):
-                # The limits of authorities are for the whole cluster.
-                theirs = sum(found.owners.get(each) == owner for each in self._orders)
+                # CA rate limits apply to the whole cluster, so limit each deployer's share.
+                owner_orders = sum(
+                    current_plan.owners.get(pending_host) == owner for pending_host in self._orders
+                )
                 if (wait_s := self._turns.wait_s(owner, now)) > 0:
                     self.requeue_after(key, wait_s)
-                if wait_s > 0 or theirs >= ORDERS_LIMIT // 2:
+                if wait_s > 0 or owner_orders >= ORDERS_LIMIT // 2:
                     continue
                 self._turns.began(owner, now)
             order = self._serve(host, secret, settings)
             self._orders[host] = self.env.spawn(f"certificates/{host}", order)
 
     async def _serve(self, host: str, secret: Secret | None, settings: Settings) -> None:
-        """Get a certificate, or check the present one, and store the outcome."""
+        """Order a certificate or check the current one, and store the result."""
         try:
             try:
                 certificate = await self._checked(secret, settings)
@@ -160,7 +174,7 @@ class Certificates(Reconciler):
             self.mailbox.send(_KEY)
 
     async def _checked(self, secret: Secret | None, settings: Settings) -> Certificate | None:
-        """The present certificate, if it needn't be replaced yet."""
+        """Return the current certificate, or None if it is missing or due for renewal."""
         account = plan.account(self.store.tables, settings)
         if secret is None or account is None or not plan.is_of(secret, settings):
             return None
@@ -174,8 +188,8 @@ class Certificates(Reconciler):
     async def _ordered(self, host: str, settings: Settings) -> Certificate:
         if host.startswith("*."):
             raise Retryable(
-                "authorities check no wildcard names by HTTP; store your own certificate: see "
-                "docs/ingress.md"
+                "wildcard domains cannot be validated over HTTP and require your own certificate: "
+                "see docs/ingress.md"
             )
         account = await self._account(settings)
         order = await self._authority.begin(settings, account, host)
@@ -188,11 +202,11 @@ class Certificates(Reconciler):
             try:
                 return await self._authority.complete(settings, account, order)
             except Retryable as error:
-                # The name may lead elsewhere from here: the authority's own reason counts.
-                hindrance = await self._authority.why_unreachable(host, order)
-                raise Retryable(f"{error}; {hindrance}" if hindrance else str(error)) from None
+                # The name may resolve differently on this node, so the CA's error comes first.
+                diagnosis = await self._authority.why_unreachable(host, order)
+                raise Retryable(f"{error}; {diagnosis}" if diagnosis else str(error)) from None
         finally:
-            # What remains is removed by the next leader.
+            # If this fails, the next leader removes the challenge.
             with contextlib.suppress(Retryable, OutcomeUnknown):
                 await self._write(partial(plan.remove_challenges, tokens=(order.token,)))
 

@@ -1,2 +1,4 @@
-"""The leader's sessions with workers: sends assignments, receives task statuses, and detects
-lost nodes."""
+"""The leader's sessions with workers.
+
+The dispatcher sends assignments, receives task statuses, and detects lost nodes.
+"""

@@ -1,7 +1,8 @@
-"""The dispatcher: the leader's side of all workers' sessions, which also detects lost nodes.
+"""The dispatcher, which is the leader's side of all worker sessions and detects lost nodes.
 
-It runs for one term. Its state in memory (sessions, when each node was last active, which versions
-netproxies have applied) is rebuilt when workers and managers connect to the next leader.
+A dispatcher runs for one term. Its in-memory state (sessions, the last activity of each node, and
+the versions that netproxies have applied) is rebuilt when workers and managers connect to the next
+leader.
 """
 
 from __future__ import annotations
@@ -64,25 +65,28 @@ from skep.runtime.env import Answer, Env, Stream, Timer
 
 log = logging.getLogger(__name__)
 
-# How often to check for silent nodes and drained tasks.
+# How often to check for unresponsive nodes and drained tasks.
 TICK_S = 0.5
-# When a check is later than this, the leader wasn't able to receive heartbeats either.
+# If a tick is later than this, the leader was too busy to receive heartbeats.
 PAUSE_S = 0.5
-# The rows that concern sessions.
+# The kinds of rows that affect sessions.
 _FOLLOWED = (Authority, Image, Node, Registry, Service, StoragePool, Task)
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Triggers the check for silent nodes."""
+    """Message that triggers the periodic check for unresponsive nodes."""
 
 
 class Dispatcher(Actor[Tick]):
-    """Sessions, liveness and drains during one term. `on_scheduled_s` receives the time that
-    each task took from creation to running. With `takes_datagrams`, workers may send their
-    heartbeats to `receive_datagram`."""
+    """Actor that manages sessions, liveness and draining for one term.
 
-    def __init__(  # noqa: PLR0913 - built once, in one place
+    `on_scheduled_s` is called with the seconds that each task took from creation to running. If
+    `accept_datagrams` is true, workers may send their heartbeats as datagrams, which are passed to
+    `receive_datagram`.
+    """
+
+    def __init__(  # noqa: PLR0913 - only one caller
         self,
         env: Env,
         mailbox: Mailbox[Tick],
@@ -115,7 +119,7 @@ class Dispatcher(Actor[Tick]):
         self._tick_at = 0.0
         self._unsubscribe: Callable[[], object] = lambda: None
 
-    # ------------------------------------------------------------------------- life cycle
+    # ------------------------------------------------------------------------- lifecycle
 
     async def started(self) -> None:
         """Record the managers, and start a full grace period for every node."""
@@ -134,12 +138,12 @@ class Dispatcher(Actor[Tick]):
         return HeartbeatServer(self.env, secret, self._nodes.liveness, self.session_of, active)
 
     async def stopped(self) -> None:
-        """End all sessions, so that the workers look for the next leader."""
+        """Close all sessions, so that the workers connect to the next leader."""
         self._unsubscribe()
         if self._timer is not None:
             self._timer.cancel()
         for session in tuple(self._sessions.values()):
-            session.end(CallError(Code.UNAVAILABLE, "this manager no longer leads"))
+            session.end(CallError(Code.UNAVAILABLE, "this manager is no longer the leader"))
 
     @property
     def session_count(self) -> int:
@@ -147,7 +151,7 @@ class Dispatcher(Actor[Tick]):
         return len(self._sessions)
 
     async def handle(self, message: Tick) -> None:
-        """Record what has changed merely because time has passed."""
+        """Record the state changes that are caused by elapsed time."""
         self._nodes.manager_active(self._me)
         await self._nodes.record_all()
         if self._recorded != self._managers:
@@ -161,39 +165,46 @@ class Dispatcher(Actor[Tick]):
     def _tick(self) -> None:
         late_s = self.env.now() - self._tick_at
         if late_s > PAUSE_S:
-            log.warning("heartbeats were not received for %.1f s: this manager was busy", late_s)
+            log.warning("this manager was too busy to receive heartbeats for %.1f s", late_s)
             self._nodes.liveness.paused(late_s)
         self._set_timer()
         if not len(self.mailbox):
             self.mailbox.send(Tick())
 
-    # --------------------------------------------------------------------- managers' reports
+    # --------------------------------------------------------------------- manager reports
 
     async def manager_reported(self, report: ManagerReport) -> CopyVerdict:
-        """Process another manager's status report. Returns the same as `netproxies_reported`."""
-        copies = self.netproxies_reported(report.node_id, report.netproxies)
+        """Process another manager's status report and return the verdict on duplicate
+        netproxies.
+        """
+        verdict = self.netproxies_reported(report.node_id, report.netproxies)
         self._nodes.manager_active(report.node_id)
         await self._nodes.record(report.node_id)
-        return copies
+        return verdict
 
     def netproxies_reported(
         self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
     ) -> CopyVerdict:
-        """Process what the netproxies connected to one manager have applied. Returns how
-        managers should treat duplicate netproxies."""
+        """Process the progress of the netproxies connected to one manager.
+
+        Returns:
+            How managers should treat duplicate netproxies.
+        """
         self._draining.reported(manager_id, netproxies)
         self._drain()
         return self._netproxies.reported(self.env.now(), manager_id, netproxies)
 
     def _drain(self) -> None:
-        """Send workers whose tasks wait for it that they are drained, if they are."""
+        """Wake the sessions that have draining tasks, so that they report any that have drained."""
         for session in self._sessions.values():
             if session.is_draining:
                 session.changed()
 
     def managers_changed(self, managers: tuple[ManagerRow, ...]) -> None:
-        """Set the current managers. Workers receive them immediately; the rows of nodes are
-        updated by the next tick."""
+        """Set the current managers.
+
+        Workers are notified immediately, and node rows are updated on the next tick.
+        """
         if managers == self._managers:
             return
         self._managers = managers
@@ -206,12 +217,12 @@ class Dispatcher(Actor[Tick]):
             session.send(LeaderMessage(managers=ManagerAddresses(addresses=addresses)))
 
     def _send_directive(self, node_id: NodeId) -> None:
-        """Send a node its directive (role, authority), if it has one."""
+        """Send a node its directive (such as its role and CA serial), if it has one."""
         if (directive := directive_for(self._store.tables, node_id)) is not None:
             self.send(node_id, LeaderMessage(directive=directive))
 
     def _send_members(self, changes: list[Change]) -> None:
-        """Send storing nodes the cluster's other nodes, if these have changed."""
+        """Send the updated list of cluster nodes to the storage nodes, if it has changed."""
         pool = self._store.tables.get(StoragePool, POOL_ID)
         if pool is not None and changes_members(changes):
             for brick in pool.bricks:
@@ -219,7 +230,8 @@ class Dispatcher(Actor[Tick]):
 
     async def _record_managers(self) -> None:
         def write(tx: Transaction) -> tuple[ManagerRow, ...]:
-            # Those of this moment: one may have been removed since this transaction was requested.
+            # Read the managers now, because one may have been removed since the transaction was
+            # requested.
             record_managers(tx, self._managers)
             return self._managers
 
@@ -233,10 +245,10 @@ class Dispatcher(Actor[Tick]):
         node_id, now = request.node_id, self.env.now()
         old = self._sessions.get(node_id)
         is_live = old is not None and now - old.active_at < SUSPICIOUS_S
-        # A node that is refused isn't active: it gets no tasks, and reports nothing.
+        # A rejected node does not count as active, since it gets no tasks and reports nothing.
         checked = await self._admission.check(request, is_live=is_live)
         session_id = SessionId(self.env.ids.new_id())
-        # Before the write, so that the node isn't considered silent if the write takes long.
+        # Do this before the write, so that a slow write does not make the node look unresponsive.
         self._active(node_id)
         caller = current_caller.get()
 
@@ -264,7 +276,7 @@ class Dispatcher(Actor[Tick]):
         session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())
         old = self._sessions.get(node_id)
         if old is not None:
-            old.end(CallError(Code.ABORTED, "another session of this node took over"))
+            old.end(CallError(Code.ABORTED, "replaced by a newer session from this node"))
         self._sessions[node_id] = session
         log.info("node=%s session=%s opened", node_id, session_id)
         try:
@@ -275,7 +287,7 @@ class Dispatcher(Actor[Tick]):
             session.changed()
             await session.run()
         except StreamBroken as error:
-            log.info("node=%s session=%s broke why=%s", node_id, session_id, error)
+            log.info("node=%s session=%s failed why=%s", node_id, session_id, error)
         finally:
             if self._sessions.get(node_id) is session:
                 del self._sessions[node_id]
@@ -305,35 +317,41 @@ class Dispatcher(Actor[Tick]):
         )
         if request.highest_term > self._term:
             raise CallError(
-                Code.UNAVAILABLE, f"term {self._term} is over; {request.highest_term} was seen"
+                Code.UNAVAILABLE,
+                f"stale term {self._term}: the worker has seen term {request.highest_term}",
             )
         return request
 
     def session_of(self, node_id: NodeId) -> SessionId | None:
-        """The id of a node's session; None if it isn't connected."""
+        """Return the ID of a node's session, or None if the node is not connected."""
         session = self._sessions.get(node_id)
         return None if session is None else session.session_id
 
     def send(self, node_id: NodeId, message: LeaderMessage) -> None:
-        """Send a message to a node; it is dropped if the node isn't connected."""
+        """Send a message to a node, or drop it if the node is not connected."""
         if (session := self._sessions.get(node_id)) is not None:
             session.send(message)
 
     async def ask_image(self, node_id: NodeId, question: ImageRequest) -> ImageResponse:
-        """Ask a node to query a registry; see `Session.ask`. Raises Retryable if the node isn't
-        connected."""
+        """Query an image registry through a node.
+
+        The node may never respond, so the caller must set a deadline.
+
+        Raises:
+            Retryable: The node is not connected, or its session closes before it responds.
+        """
         session = self._sessions.get(node_id)
         if session is None:
             raise Retryable(f"node {node_id} is not connected")
         return await session.ask(question)
 
     def receive_datagram(self, data: bytes, answer: Answer) -> None:
-        """Process what may be a worker's heartbeat."""
+        """Process a datagram that may be a worker's heartbeat."""
         if self._datagrams is not None:
             self._datagrams.receive(data, answer)
 
     def _active(self, node_id: NodeId, *, is_session: bool = False) -> None:
-        """Record that a node has sent something; `is_session`: in its current session."""
+        """Record activity from a node. `in_session` means that it came from the current session."""
         now = self.env.now()
         if is_session:
             self._admission.rivals.session_active(now, node_id)
@@ -345,12 +363,12 @@ class Dispatcher(Actor[Tick]):
         self._nodes.liveness.active(now, node_id)
         node = self._store.tables.get(Node, node_id)
         if node is not None and node.is_changing_machine and session is not None:
-            session.end(CallError(Code.ABORTED, "another machine is now this node"))
+            session.end(CallError(Code.ABORTED, "this node has been taken over by another machine"))
         if node is not None and node.state is not NodeState.READY:
             self.env.spawn(f"node-up/{node_id}", self._nodes.record(node_id))
 
     def suspicious_nodes(self) -> frozenset[NodeId]:
-        """The nodes that may be lost."""
+        """Return the nodes that have missed a heartbeat and may be lost."""
         return frozenset(self._nodes.liveness.suspicious(self.env.now()))
 
     def is_applied_everywhere(self, service_id: ServiceId) -> bool:
@@ -379,7 +397,7 @@ class Dispatcher(Actor[Tick]):
                 case Node() as node:
                     self._node_changed(node, change.old)
                 case Registry():
-                    # A task may be waiting for this login.
+                    # A task may be waiting for these credentials.
                     for session in self._sessions.values():
                         session.changed()
 
@@ -392,5 +410,5 @@ class Dispatcher(Actor[Tick]):
         else:
             self._nodes.forget(node.id)
             if node.id in self._sessions:
-                why = CallError(Code.PERMISSION_DENIED, "this node was removed")
-                self._sessions[node.id].end(why)
+                error = CallError(Code.PERMISSION_DENIED, "this node was removed from the cluster")
+                self._sessions[node.id].end(error)

@@ -1,4 +1,4 @@
-"""Decides whether a registering agent gets its node's session, and records duplicates."""
+"""Admission of registering agents, and recording of duplicate nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ log = logging.getLogger(__name__)
 
 
 class Admission:
-    """Admits agents during one term. See `skep.manager.dispatcher.core.machines` for the rules."""
+    """Admission control for agents during one term.
+
+    The rules are in `skep.manager.dispatcher.core.machines`.
+    """
 
     def __init__(self, env: Env, store: Store, term: int) -> None:
         self._env = env
@@ -30,17 +33,17 @@ class Admission:
         self.rivals = WorkerDuplicates()
 
     async def check(self, request: RegisterRequest, *, is_live: bool) -> Node | None:
-        """Check a registration, and record the machine if it is a duplicate.
+        """Validate a registration, and record the machine if it is a duplicate.
 
         Args:
             request: The agent's first message.
             is_live: Whether the node has a session that was active recently.
 
         Returns:
-            The node's row on which the decision is based, for `admit`.
+            The node row that the decision was based on, to be passed to `admit`.
 
         Raises:
-            CallError: The machine is a duplicate, has to wait, or its node was removed.
+            CallError: The machine is a duplicate or must wait, or its node was removed.
             Rejected: The request is invalid.
         """
         tables, now = self._store.tables, self._env.now()
@@ -64,7 +67,7 @@ class Admission:
             raise _must_wait(f"node {node.name} has moved to another machine or address")
         # A record that cannot be distinguished from the node would lock out the node.
         is_rival = self.rivals.has_run_alongside(*rival) and claim.machine != node.current_machine
-        # No message of a dead agent outlasts both a reboot and a change of disk or hardware.
+        # A dead agent's messages cannot outlive both a reboot and a change of disk or hardware.
         if machines.is_other_computer(claim, node.current_machine) and not node.is_changing_machine:
             is_rival = self.rivals.has_overlapped(*rival)
         if verdict is Verdict.DUPLICATE or is_rival:
@@ -73,11 +76,11 @@ class Admission:
         if is_live and not node.is_changing_machine:
             self.rivals.rejected(now, *rival)
             raise already_exists(
-                f"node {node.id} has a live session; if its directory was copied to this machine, "
-                "see 'skep node ls'"
+                f"node {node.id} already has a live session; if its state directory was copied to "
+                "this machine, see 'skep node ls'"
             )
-        if why := machines.why_must_wait(tables, node, claim, verdict):
-            raise _must_wait(why)
+        if reason := machines.why_must_wait(tables, node, claim, verdict):
+            raise _must_wait(reason)
         self.rivals.admitted(*rival)
         return node
 
@@ -121,7 +124,7 @@ def _require_unchanged(tx: Transaction, checked: Node) -> Node:
     """Return the node's row. Raises CallError if a concurrent write has changed its machines."""
     node = tx.get(Node, checked.id)
     if node is None or (node.machine, node.duplicates) != (checked.machine, checked.duplicates):
-        raise _must_wait(f"the record of node {checked.name} has just changed")
+        raise _must_wait(f"node {checked.name} was modified concurrently")
     return node
 
 

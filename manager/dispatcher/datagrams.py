@@ -1,4 +1,4 @@
-"""Answers the heartbeats that arrive as datagrams, and invites workers that have no session."""
+"""Responds to heartbeat datagrams, and invites workers without a session to register."""
 
 from __future__ import annotations
 
@@ -12,8 +12,13 @@ from skep.runtime.env import Answer, Env
 
 
 class HeartbeatServer:
-    """The datagrams of one term. `secret` is known to managers only. `session_of` returns the id of
-    a node's session, if it has one, and `active` is called for each heartbeat in a session."""
+    """Handler for heartbeat datagrams during one term.
+
+    Args:
+        secret: Secret from which session keys are derived. Only managers know it.
+        session_of: Returns the ID of a node's session, if it has one.
+        active: Called for each heartbeat in a current session.
+    """
 
     def __init__(
         self,
@@ -31,24 +36,24 @@ class HeartbeatServer:
         self._invitations = Invitations[tuple[HeartbeatDatagram, Answer]]()
 
     def receive(self, data: bytes, answer: Answer) -> None:
-        """Process what may be a worker's heartbeat."""
+        """Process a datagram that may be a worker's heartbeat."""
         heartbeat = self.heartbeats.read(data)
         if heartbeat is None:
             return
         session_id = self._session_of(heartbeat.node_id)
         if heartbeat.sender is Sender.SEEKER:
-            if session_id is None:  # Otherwise it was late.
+            if session_id is None:  # Otherwise this is a delayed datagram.
                 self._seeking(heartbeat, answer)
         elif session_id == heartbeat.session_id:
             self._active(heartbeat.node_id)
             answer(self.heartbeats.answer(heartbeat))
 
     def registered(self, node_id: NodeId) -> None:
-        """A worker has registered, so that there is time for the next one."""
+        """Record that a worker has registered, and invite the next one."""
         self._invitations.registered(node_id)
-        if way := self._invitations.invite_next(self._env.now()):
-            heartbeat, answer = way
-            answer(self.heartbeats.answer(heartbeat))
+        if invited := self._invitations.invite_next(self._env.now()):
+            heartbeat, respond = invited
+            respond(self.heartbeats.answer(heartbeat))
 
     def _seeking(self, heartbeat: HeartbeatDatagram, answer: Answer) -> None:
         now, node_id = self._env.now(), heartbeat.node_id

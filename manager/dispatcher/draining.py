@@ -1,4 +1,4 @@
-"""Decides which tasks may be stopped, by what the netproxies of all nodes have applied."""
+"""Decides which tasks may be stopped, based on the endpoints that the netproxies have applied."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from skep.manager.store.store import Store
 
 @dataclass(frozen=True, slots=True)
 class DrainedTasks:
-    """The tasks of a node that get no new connections any more, and whether others still do."""
+    """A node's tasks that no longer receive new connections, and whether any are still draining."""
 
     ready: tuple[TaskId, ...] = ()
     is_waiting: bool = False
 
 
 class Draining:
-    """The netproxies' reports beside the database. `now` is the clock's."""
+    """Drain state, derived from netproxy reports and the store. `now` returns the current time."""
 
     def __init__(self, now: Callable[[], float], store: Store, feed: EndpointFeed) -> None:
         self._now = now
@@ -34,20 +34,20 @@ class Draining:
         self._nodes: tuple[NodeId, ...] | None = None
 
     def reported(self, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]) -> None:
-        """Process what the netproxies connected to one manager have applied."""
+        """Process the progress of the netproxies connected to one manager."""
         self._watch.reported(self._now(), manager_id, netproxies)
 
     def nodes_changed(self) -> None:
-        """Read again which nodes have a netproxy."""
+        """Invalidate the cached list of nodes that run a netproxy."""
         self._nodes = None
 
     def is_applied_everywhere(self, service_id: ServiceId) -> bool:
-        """Whether every live netproxy has applied a service's current endpoints."""
+        """Return whether every live netproxy has applied a service's current endpoints."""
         version = self._feed.changed_at(service_id)
         return self._watch.applied_everywhere(self._now(), self._netproxy_nodes(), version)
 
     def drained(self, node_id: NodeId, known: set[TaskId]) -> DrainedTasks:
-        """The tasks of a node that should stop and are drained, without those in `known`."""
+        """Return a node's stopping tasks that have drained, excluding `already_drained`."""
         stopping = [
             task
             for task in self._store.tables.tasks_of_node(node_id)
@@ -63,7 +63,7 @@ class Draining:
         return DrainedTasks(ready, is_waiting=len(ready) < len(stopping))
 
     def ingress_problems(self, service_name: str) -> tuple[Problem, ...]:
-        """Why a service's published ports don't answer on some nodes, each with the node's name."""
+        """Return the problems that make a service's published ports unreachable on some nodes."""
         tables, nodes = self._store.tables, self._netproxy_nodes()
         return port_problems(tables, self._watch, self._now(), service_name, nodes)
 

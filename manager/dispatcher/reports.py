@@ -1,4 +1,4 @@
-"""Stores what workers report of their tasks."""
+"""Stores the task status reports from workers."""
 
 from __future__ import annotations
 
@@ -16,36 +16,38 @@ from skep.manager.store.store import Store
 
 log = logging.getLogger(__name__)
 
-# The most statuses per command. With texts of the maximum length, more might not fit.
+# Maximum statuses per command. More might not fit if their messages have the maximum length.
 REPORTS_AT_ONCE = 150
 
 
 @dataclass(frozen=True)
 class Reports:
-    """The reports of one term. `on_scheduled_s` receives the time that each task took from creation
-    to running."""
+    """Writer for status reports during one term.
+
+    `on_scheduled_s` is called with the seconds that each task took from creation to running.
+    """
 
     store: Store
     term: int
     on_scheduled_s: Callable[[float], None]
 
     async def take(self, node_id: NodeId, session_id: SessionId, batch: StatusBatch) -> None:
-        """Commit a batch of statuses, and log what has changed."""
-        before: list[Task] = []
+        """Commit a batch of statuses and log the changes."""
+        previous: list[Task] = []
         for start in range(0, len(batch.reports), REPORTS_AT_ONCE):
             reports = batch.reports[start : start + REPORTS_AT_ONCE]
-            before += await self.store.update(
+            previous += await self.store.update(
                 partial(store_reports, node_id=node_id, session_id=session_id, reports=reports),
                 term=self.term,
                 can_wait=True,
             )
-        for old in before:
+        for old in previous:
             new = self.store.tables.get(Task, old.id)
             if new is None:
                 continue
             states = old.status.state.value, new.status.state.value
-            why = new.status.error or new.status.message
-            log.info("task=%s slot=%s from=%s to=%s why=%s", new.id, new.name, *states, why)
+            reason = new.status.error or new.status.message
+            log.info("task=%s slot=%s from=%s to=%s why=%s", new.id, new.name, *states, reason)
             was_running = old.status.state is TaskState.RUNNING
             if not was_running and new.status.state is TaskState.RUNNING:
                 self.on_scheduled_s((self.store.wall_ns - new.created_ns) / SECOND_NS)

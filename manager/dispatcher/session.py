@@ -1,8 +1,8 @@
-"""A worker's session on the leader: sends assignments, and receives heartbeats and task statuses.
+"""A worker's session on the leader, which sends assignments and receives heartbeats and statuses.
 
-What to send is determined only when the stream is ready, so nothing piles up for a slow worker.
-Each batch of statuses is committed before the next is read, so a worker can't report faster than
-the database can store.
+Updates are computed only when the stream is ready, so nothing accumulates for a slow worker. Each
+batch of statuses is committed before the next is read, so a worker cannot report faster than the
+store can write.
 """
 
 from __future__ import annotations
@@ -34,38 +34,40 @@ from skep.manager.dispatcher.draining import DrainedTasks
 from skep.runtime.actor import Reply
 from skep.runtime.env import Env, Stream
 
-# The most queued messages; a worker with more has stopped reading.
+# Maximum number of queued messages. A worker that exceeds it has stopped reading.
 MESSAGES_LIMIT = 256
-# How many sessions look for changes in one round of the event loop. One commit may concern a
-# thousand workers, and Raft's messages must get through meanwhile. Changes for those that wait are
-# sent together: with 16 at once, 30,000 tasks took half as long again to start.
+# Number of sessions that compute their changes in one event loop iteration. A single commit may
+# affect a thousand workers, and Raft messages must still get through. Waiting sessions also batch
+# their changes: with a limit of 16, starting 30,000 tasks took 50% longer.
 SESSIONS_AT_ONCE = 4
-# Changes within this time are sent together.
+# Changes within this interval are sent together.
 COALESCE_S = 0.005
 
 
 @dataclass
 class SessionHooks:
-    """Functions of the dispatcher that a session calls.
-
-    `active` records activity, `store` commits task statuses, `volume_deleted` what became of a
-    removed volume's files, `lacking` returns the assignments to
-    send (see `SentAssignments.update`), and `drained` returns the drained tasks besides the given
-    ones. All sessions share `turns`.
-    """
+    """Dispatcher callbacks that a session uses."""
 
     active: Callable[[], None]
+    """Records activity from the worker."""
     store: Callable[[StatusBatch], Awaitable[None]]
+    """Commits task statuses."""
     volume_deleted: Callable[[VolumeDeleted], Awaitable[None]]
+    """Commits the result of deleting a removed volume's files."""
     lacking: Callable[[SentAssignments, bool], list[AssignmentSet]]
+    """Returns the assignments to send. See `SentAssignments.update`."""
     drained: Callable[[set[TaskId]], DrainedTasks]
+    """Returns the drained tasks, excluding the given ones."""
     turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(SESSIONS_AT_ONCE))
+    """Shared by all sessions, to limit how many compute their changes at once."""
 
 
 @dataclass
 class Session:
-    """The stream of a registered worker, until it breaks or a new session replaces it. With
-    `is_draining`, some tasks that should stop still get new connections."""
+    """The stream of a registered worker, until it fails or a new session replaces it.
+
+    `is_draining` is true while some tasks that should stop still receive new connections.
+    """
 
     env: Env
     node_id: NodeId
@@ -84,24 +86,35 @@ class Session:
     _end: CallError | None = None
 
     def changed(self, *, has_new_policies: bool = False) -> None:
-        """Check what to send, because something about this worker has changed. `has_new_policies`:
-        its tasks may have to be stopped in another way."""
+        """Schedule a check for updates to send to the worker.
+
+        `has_new_policies` means that the stop policies of its tasks may have changed.
+        """
         self._is_changed = True
         self._has_new_policies |= has_new_policies
         self._wake.set()
 
     def send(self, message: LeaderMessage) -> None:
-        """Queue a message. If too many are queued, the worker isn't reading, and the session
-        ends."""
+        """Queue a message, or close the session if the worker has stopped reading its queue."""
         if len(self._messages) >= MESSAGES_LIMIT:
-            self.end(CallError(Code.RESOURCE_EXHAUSTED, "this worker does not read its messages"))
+            self.end(
+                CallError(
+                    Code.RESOURCE_EXHAUSTED,
+                    "message queue is full: the worker is not reading its messages",
+                )
+            )
             return
         self._messages.append(message)
         self._wake.set()
 
     async def ask(self, question: ImageRequest) -> ImageResponse:
-        """Ask the worker about an image. It may never answer, so the caller needs a deadline.
-        Raises Retryable if the session ends first."""
+        """Send an image query to the worker and return its response.
+
+        The worker may never respond, so the caller must set a deadline.
+
+        Raises:
+            Retryable: The session closed before the worker responded.
+        """
         reply = self._questions[question.request_id] = Reply()
         try:
             self.send(LeaderMessage(image=question))
@@ -110,12 +123,14 @@ class Session:
             del self._questions[question.request_id]
 
     def end(self, why: CallError) -> None:
-        """End the session with this error."""
+        """Close the session with an error."""
         self._end = why
         self._wake.set()
 
     async def run(self) -> None:
-        """Serve the worker until it disconnects; raises the error that ends its session."""
+        """Serve the worker until it disconnects, and raise the error that closed the session, if
+        any.
+        """
         reader = self.env.spawn(f"session/read/{self.node_id}", self._read())
         reader.add_done_callback(lambda _: self._wake.set())
         try:
@@ -130,7 +145,7 @@ class Session:
         finally:
             reader.cancel()
             for reply in self._questions.values():
-                reply.fail(Retryable(f"the session of node {self.node_id} has ended"))
+                reply.fail(Retryable(f"the session with node {self.node_id} was closed"))
         error = None if reader.cancelled() or not reader.done() else reader.exception()
         if self._end is not None or error is not None:
             raise self._end or error or AssertionError
@@ -146,10 +161,10 @@ class Session:
             self._drained &= self.sent.tasks.keys()
             drained = self.hooks.drained(self._drained)
             self.is_draining = drained.is_waiting
-            # The next session's turn is in the next round of the event loop.
+            # Hold the semaphore until the next event loop iteration.
             await self.env.clock.sleep(0)
-        for each in assignments:
-            await self._send(LeaderMessage(assignments=each))
+        for frame in assignments:
+            await self._send(LeaderMessage(assignments=frame))
         if drained.ready:
             await self._send(LeaderMessage(drained=Drained(task_ids=drained.ready)))
             self._drained |= set(drained.ready)
@@ -175,8 +190,10 @@ class Session:
 
 
 def _validated(response: ImageResponse) -> ImageResponse:
-    """Turn an invalid digest into a failure of this node, so that another node is asked. The digest
-    becomes part of a spec that all nodes use."""
+    """Convert an invalid digest into a node-local failure, so that another node is queried.
+
+    The digest becomes part of a spec that all nodes use.
+    """
     if response.digest and not is_digest(response.digest):
         error = "a node responded with an invalid digest"
         return ImageResponse(request_id=response.request_id, error=error, is_local=True)

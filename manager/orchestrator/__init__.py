@@ -1,1 +1,3 @@
-"""Creates the tasks that services need, replaces failed ones, and removes the rest."""
+"""The orchestrator, which creates tasks for services, replaces failed tasks and removes excess
+tasks.
+"""

@@ -1,8 +1,9 @@
-"""The orchestrator, which creates, replaces and stops tasks until each service matches its spec,
-and the reaper, which deletes rows that are no longer needed.
+"""The orchestrator and the reaper.
 
-Both run on the leader and handle one service at a time. A pass of the orchestrator reads a
-snapshot, lets `core/reconcile` or `core/jobs` decide, and writes the resulting plan.
+The orchestrator creates, replaces and stops tasks until each service matches its spec. The reaper
+deletes rows that are no longer needed. Both run on the leader and reconcile service by service. In
+each pass, the orchestrator reads a snapshot, computes a plan with `core/reconcile` or `core/jobs`,
+and writes it.
 """
 
 from __future__ import annotations
@@ -46,31 +47,33 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# Revisions of a service that are kept for its history, besides those that tasks use.
+# Number of revisions retained as a service's history, in addition to those that tasks use.
 REVISIONS_KEPT = 10
-# A lost node concerns all services that it ran. With a command for each, a big cluster could lose
-# nodes faster than their tasks are replaced.
+# A lost node affects every service that it ran. With one command per service, a large cluster could
+# lose nodes faster than their tasks are replaced.
 SERVICES_AT_ONCE = 8
-# Plans with more decisions are written one by one: a command must have room for the nodes and
-# addresses of all new tasks.
+# Plans with more decisions are written one at a time, because a command must be able to hold the
+# node assignments and addresses of all its new tasks.
 SMALL_PLAN = 10
 
 
 class ServiceReconciler(Reconciler):
-    """A reconciler whose keys are services."""
+    """Base class for reconcilers that are keyed by service ID."""
 
     kinds = frozenset((Service, Task, Node))
     keys_at_once = SERVICES_AT_ONCE
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """All services, including removed ones that still have tasks."""
+        """Return the IDs of all services, including removed services that still have tasks."""
         ids = dict.fromkeys(service.id for service in self.store.tables.all(Service))
         ids.update(dict.fromkeys(self.store.tables.services_with_tasks()))
         return tuple(ids)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The service that a row belongs to, or the services with tasks on a node that changed."""
-        # Called for each change of the database. `match` would take several times as long.
+        """Return the service that a row belongs to, or the services with tasks on a changed
+        node.
+        """
+        # This runs for every change to the store, and `match` would be several times slower.
         row = change.row
         if type(row) is Task:
             return (row.service_id,)
@@ -83,19 +86,25 @@ class ServiceReconciler(Reconciler):
 
 
 class Orchestrator(ServiceReconciler):
-    """Keeps services as specified, and starts runs of jobs when they are due."""
+    """Reconciler that keeps services at their desired state and starts job runs when they are
+    due.
+    """
 
     def __init__(self, env: Env, mailbox: Mailbox[Hashable], store: Store, term: int) -> None:
         super().__init__(env, mailbox, store, term)
-        # Thousands of tasks that start must not cause as many passes over their services.
+        # Starting thousands of tasks must not trigger thousands of passes over their services.
         self._settled: set[ServiceId] = set()
-        # Plans that are about to be written, and what they were made for.
+        # Plans that are about to be written, with the snapshots that they were computed from.
         self._planned: dict[ServiceId, tuple[Snapshot, Plan]] = {}
         self._alone = asyncio.Lock()
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Leaves out settled services whose tasks get on, or are created. Includes all global
-        services if a node was added or changed, since they may need a task there."""
+        """Return the services that a change affects.
+
+        Settled services are skipped when their tasks are only being created or making normal
+        progress. All global services are included when a node is added or changed, since they may
+        need a task on it.
+        """
         row, old = change.row, change.old
         if (
             type(row) is Task
@@ -106,14 +115,14 @@ class Orchestrator(ServiceReconciler):
             and not (row.status.volumes and _has_new_volumes(old, row))
         ):
             return ()
-        hints = super().keys_for(change)
+        keys = super().keys_for(change)
         if type(row) is not Node or not _fitness_changed(change):
-            return hints
-        every = self.store.tables.all(Service)
-        return (*hints, *(row.id for row in every if not row.spec.mode.is_counted))
+            return keys
+        services = self.store.tables.all(Service)
+        return (*keys, *(row.id for row in services if not row.spec.mode.is_counted))
 
     async def reconcile(self, key: Hashable) -> None:
-        """Bring one service closer to its spec."""
+        """Move one service toward its desired state."""
         service_id = ServiceId(str(key))
         self._settled.discard(service_id)
         snapshot = self._snapshot(self.store.tables, service_id, self.store.wall_ns)
@@ -124,13 +133,14 @@ class Orchestrator(ServiceReconciler):
         plan = self._plan(snapshot)
         if snapshot is not None and not plan.is_empty:
             self._planned[service_id] = snapshot, plan
-            # An update stops a task if its successor has room, which another update may take.
-            is_alone = len(plan.decisions) > SMALL_PLAN or _is_updating(
+            # An update stops a task only if its replacement fits, and a concurrent update could
+            # take that capacity.
+            needs_lock = len(plan.decisions) > SMALL_PLAN or _is_updating(
                 self.store.tables.get(Service, service_id)
             )
-            async with self._alone if is_alone else nullcontext():
+            async with self._alone if needs_lock else nullcontext():
                 plan = await self._carry_out(key, service_id)
-            notes = [note for each in plan.first(CHANGES_LIMIT) for note in each.notes]
+            notes = [note for decision in plan.first(CHANGES_LIMIT) for note in decision.notes]
             log_first(log, notes, len(notes))
             if plan.rollback_why is not None:
                 log.info("service=%s to=rollback why=%s", service_id, plan.rollback_why)
@@ -149,7 +159,9 @@ class Orchestrator(ServiceReconciler):
             self.requeue_after(key, (plan.recheck_at_ns - self.store.wall_ns) / 1e9)
 
     async def _carry_out(self, key: Hashable, service_id: ServiceId) -> Plan:
-        """Write the newest plan. If that leaves nothing to do, its own changes cause no pass."""
+        """Write the latest plan. If that settles the service, the write triggers no further
+        pass.
+        """
         self._settled.add(service_id)
         try:
             plan = await self.store.update(lambda tx: self._write(tx, service_id), term=self.term)
@@ -176,17 +188,17 @@ class Orchestrator(ServiceReconciler):
         return reconcile(snapshot)
 
     def _write(self, tx: Transaction, service_id: ServiceId) -> Plan:
-        before, plan = self._planned.pop(service_id, (None, Plan()))
+        planned_for, plan = self._planned.pop(service_id, (None, Plan()))
         snapshot = self._snapshot(tx, service_id, tx.now_ns)
-        if before is None or snapshot is None or not snapshot.allows_plan_of(before):
-            # Something has changed since.
+        if planned_for is None or snapshot is None or not snapshot.allows_plan_of(planned_for):
+            # The state has changed since the plan was computed.
             plan = self._plan(snapshot)
         for decision in plan.first(CHANGES_LIMIT):
             for task in decision.updated.values():
                 tx.update(task)
             for task in decision.created:
                 tx.create(task)
-        # This commit triggers another pass, which makes the decisions that didn't fit.
+        # This commit triggers another pass, which makes the decisions that did not fit.
         service = tx.get(Service, service_id)
         if service is not None and plan.update is not None:
             service = replace(service, update=plan.update)
@@ -199,18 +211,19 @@ class Orchestrator(ServiceReconciler):
 
 
 class Reaper(ServiceReconciler):
-    """Deletes ended tasks beyond the history limit, unused revisions, and removed services
-    without tasks."""
+    """Reconciler that deletes old tasks, unused revisions, and removed services with no tasks."""
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """Leaves out tasks that are wanted and haven't ended."""
+        """Return the services that a change affects, ignoring tasks that are desired and not
+        terminal.
+        """
         row = change.row
         if type(row) is Task and change.action is not WatchAction.REMOVE:
             return () if row.is_wanted and not row.is_terminal else (row.service_id,)
         return super().keys_for(change)
 
     async def reconcile(self, key: Hashable) -> None:
-        """Delete what one service no longer needs."""
+        """Delete the rows that one service no longer needs."""
         service_id = ServiceId(str(key))
         await self.update_if_due(lambda tx: self._reap(tx, service_id))
 
@@ -218,24 +231,26 @@ class Reaper(ServiceReconciler):
         service = tx.get(Service, service_id)
         cluster = next(iter(tx.all(Cluster)), Cluster(id=""))
         tasks = tuple(tx.tasks_of_service(service_id))
-        on = dict.fromkeys(task.node_id for task in tasks if task.node_id and not task.is_wanted)
-        nodes = {row.id: row for row in (tx.get(Node, id_) for id_ in on) if row is not None}
+        node_ids = dict.fromkeys(
+            task.node_id for task in tasks if task.node_id and not task.is_wanted
+        )
+        nodes = {row.id: row for row in (tx.get(Node, id_) for id_ in node_ids) if row is not None}
 
         def is_exclusive(task: Task) -> bool:
             spec = spec_of(tx, service_id, task.revision)
             return spec is not None and spec.task.is_exclusive
 
         limit = cluster.task_history_limit
-        gone = reapable(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
+        deleted = reapable(service, tasks, nodes, limit, is_exclusive)[:CHANGES_LIMIT]
         if service is not None:
-            service = downgrades.record_starts(tx, service, gone)
-        for task in gone:
+            service = downgrades.record_starts(tx, service, deleted)
+        for task in deleted:
             tx.remove(Task, task.id)
-        left = tuple(tx.tasks_of_service(service_id))
-        if service is not None and service.is_removing and not left:
+        remaining = tuple(tx.tasks_of_service(service_id))
+        if service is not None and service.is_removing and not remaining:
             tx.remove(Service, service_id)
             service = None
-        self._trim_revisions(tx, service_id, service, left)
+        self._trim_revisions(tx, service_id, service, remaining)
 
     def _trim_revisions(
         self,
@@ -252,16 +267,17 @@ class Reaper(ServiceReconciler):
                 needed.add(service.previous_revision)
             if service.update is not None:
                 needed.add(service.update.base_revision)
-                # Slots that an update hasn't reached get new tasks of the revision before it.
+                # Slots that the update has not reached yet get new tasks from the previous
+                # revision.
                 needed.add(base_task_revision(tx, service) or 0)
             if service.job is not None:
                 complete = service.job.last_complete
                 runs = (*service.job.active, *((complete,) if complete is not None else ()))
                 needed.update(run.revision for run in runs)
-        # The first spec of a task revision defines its tasks, the newest their placement; keep
-        # both.
-        newest = (newest_of(tx, service_id, number) for number in tuple(needed))
-        needed |= {row.number for row in newest if row is not None}
+        # Keep both the first spec of a task revision, which defines its tasks, and the latest,
+        # which defines their placement.
+        latest = (newest_of(tx, service_id, number) for number in tuple(needed))
+        needed |= {row.number for row in latest if row is not None}
         for row in tuple(tx.revisions_of(service_id)):
             if row.number not in needed:
                 tx.remove(Revision, row.id)
@@ -277,13 +293,15 @@ def _is_updating(service: Service | None) -> bool:
 
 
 def _roll_back(tx: Transaction, service: Service, why: str) -> None:
-    """Return to the spec from before the update. If that is impossible, or would downgrade the
-    service's data, pause the update."""
+    """Roll back to the spec from before the update.
+
+    Pause the update instead if a rollback is impossible or would downgrade the service's data.
+    """
     base = base_of(tx, service)
     if base is not None and not downgrades.allows_downgrade(service.spec):
         base = downgrades.protected_revision(tx, service, base) or base
     if base is None:
-        problem = "there is no earlier spec"
+        problem = "there is no previous spec"
     elif base.task_revision == service.task_revision:
         problem = "the new version has started with writable storage"
     else:
@@ -299,21 +317,21 @@ def _roll_back(tx: Transaction, service: Service, why: str) -> None:
     paused = replace(
         service.update,
         state=UpdateState.PAUSED,
-        reason=f"not rolled back, since {problem}; {service.update.reason}",
-        message=f"update paused and not rolled back, since {problem}; it is {why}",
+        reason=f"not rolled back because {problem}; {service.update.reason}",
+        message=f"update paused and not rolled back because {problem}; the policy requested: {why}",
         ended_ns=tx.now_ns,
     )
     tx.update(replace(service, update=paused))
 
 
 def _obstacle(tx: Transaction, spec: ServiceSpec) -> str:
-    """Why an earlier spec can't be restored; empty if it can."""
-    found = published_clash(tx, spec) or missing_network(tx, spec)
-    return missing_file(tx, spec) if found is None else found[1]
+    """Return why an earlier spec cannot be restored, or "" if it can."""
+    conflict = published_clash(tx, spec) or missing_network(tx, spec)
+    return missing_file(tx, spec) if conflict is None else conflict[1]
 
 
 def _fitness_changed(change: Change) -> bool:
-    """Whether a change of a node can affect which tasks may run there."""
+    """Return whether a change to a node can affect which tasks may run on it."""
     old, new = change.old, change.row
     if not isinstance(old, Node) or not isinstance(new, Node) or old is new:
         return True

@@ -1,1 +1,1 @@
-"""Chooses a node for each pending task by filters and spreading."""
+"""The scheduler, which chooses a node for each pending task by filtering and spreading."""

@@ -1,4 +1,4 @@
-"""The scheduler: assigns pending tasks to nodes."""
+"""The scheduler, which assigns pending tasks to nodes."""
 
 from __future__ import annotations
 
@@ -41,22 +41,25 @@ from skep.runtime.env import Env
 log = logging.getLogger(__name__)
 
 _EVERYTHING = ("everything",)
-# Nothing may hold up a leader, so tasks that fit nowhere are looked at in parts, with a rest after
-# each: a pass looks at so many tasks, has so many nodes explain why they refuse one, and corrects
-# so many explanations, which change for all of them whenever a node comes or goes.
+# The leader must never block, so unschedulable tasks are retried in batches with a delay in
+# between. These limit, per pass, the tasks examined, the node rejections evaluated for error
+# messages, and the error messages updated. Every message changes whenever a node joins or leaves.
 LOOKED_AT_LIMIT = 2_000
 REFUSALS_LIMIT = 20_000
 CORRECTED_LIMIT = 100
-# Where services have tasks on all suitable nodes, each ranks all nodes: so many in a pass.
+# Maximum nodes ranked per pass. A service that has tasks on every suitable node has to rank them
+# all.
 RANKED_LIMIT = 20_000
 REST_NS = SECOND_NS // 10
-# With rows of this size, a full pass leaves room in its command for the volumes of its last task.
+# At this row size, a full pass leaves enough space in its command for the volumes of its last task.
 _ROW_BYTES = 900
 
 
 class Scheduler(Reconciler):
-    """Assigns each pending task to a node, or writes to the task why no node is suitable.
-    `suspicious` returns the nodes that may be lost, which are used last."""
+    """Reconciler that assigns pending tasks to nodes, or records why no node is suitable.
+
+    `suspicious` returns the nodes that may be lost, which are used only as a last resort.
+    """
 
     kinds = frozenset((Node, Service, Task, Volume))
     has_trigger = True
@@ -75,15 +78,17 @@ class Scheduler(Reconciler):
         self.indexes = (self._usage,)
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """A single key for all pending tasks."""
+        """Return the single key, which covers all pending tasks."""
         return _EVERYTHING
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The key, unless a task changed that is neither pending nor frees capacity."""
+        """Return the key, unless the change is to a task that is not pending and frees no
+        capacity.
+        """
         row = change.row
         if type(row) is Task:
-            makes_room = row.is_terminal or not row.is_wanted
-            return _EVERYTHING if is_placeable(row) or makes_room else ()
+            frees_capacity = row.is_terminal or not row.is_wanted
+            return _EVERYTHING if is_placeable(row) or frees_capacity else ()
         return _EVERYTHING
 
     async def reconcile(self, key: Hashable) -> None:
@@ -102,7 +107,7 @@ class Scheduler(Reconciler):
         return self._usage.now().wait_ns(self.store.wall_ns)
 
     def trigger(self, tx: Transaction) -> None:
-        """Give nodes to tasks that are only being created."""
+        """Assign nodes to tasks in the transaction that creates them."""
         if any(type(row) is Task and is_placeable(row) for row in tx.base_writes.values()):
             with self._usage.forgotten_on_error():
                 _log(self._place(tx))
@@ -117,117 +122,127 @@ def place_pending(
     new_id: Callable[[], str],
     suspicious: frozenset[NodeId] = frozenset(),
 ) -> list[Placement]:
-    """Decide about pending tasks one by one until the transaction is full or took long enough.
-    Tasks that can't be placed don't hold up others. The locations of new volumes are written as
-    well."""
+    """Place pending tasks one by one, until the transaction is full or the work limit is reached.
+
+    Unschedulable tasks do not block other tasks. The locations of new volumes are also written.
+    """
     usage = followed.at(tx)
     usage.begin(tx.now_ns, suspicious)
     pending = usage.take(tx, LOOKED_AT_LIMIT)
-    loads, left = usage.loads, {task.id: task for task in pending}
+    loads, undecided = usage.loads, {task.id: task for task in pending}
     places = VolumePlaces(tx.all(Volume), loads)
-    demands = Demands(tx)
-    demand_of, budget = demands.of, PassBudget(demands, places, len(loads))
-    hopeless = _hopeless(pending, usage, demands)
-    if hopeless:
-        pending = [task for task in pending if task.id not in hopeless]
+    reader = Demands(tx)
+    requirements_of, budget = reader.of, PassBudget(reader, places, len(loads))
+    unschedulable = _hopeless(pending, usage, reader)
+    if unschedulable:
+        pending = [task for task in pending if task.id not in unschedulable]
     written: list[Placement] = []
     volumes: dict[str, tuple[VolumePlace, ...]] = {}
-    changes = corrected = 0
-    refused: set[tuple[ServiceId, int]] = set()
+    changes = message_updates = 0
+    rejected: set[tuple[ServiceId, int]] = set()
     slot_of = functools.cache(lambda service_id: _by_slot(tx.tasks_of_service(service_id)))
     order = usage.index.emptiest_first
     ranked_limit = order.looked_at + RANKED_LIMIT
     decided = place(pending, loads, budget.admit, places, usage.index)
-    for placement in itertools.chain(decided, hopeless.values()):
+    for placement in itertools.chain(decided, unschedulable.values()):
         if placement.node_id is None and placement.task.desired_state is DesiredState.READY:
-            others = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
-            placement = place_instead(placement, loads, demand_of, places, others)
-        left.pop(placement.task.id)
-        kind = placement.task.service_id, placement.task.revision
-        if placement.explanation and placement.task.id not in hopeless and kind not in refused:
-            _remember(placement, usage, demand_of)
-            refused.add(kind)
+            slot_tasks = slot_of(placement.task.service_id).get(placement.task.run_slot, ())
+            placement = place_instead(placement, loads, requirements_of, places, slot_tasks)
+        undecided.pop(placement.task.id)
+        key = placement.task.service_id, placement.task.revision
+        if placement.explanation and placement.task.id not in unschedulable and key not in rejected:
+            _remember(placement, usage, requirements_of)
+            rejected.add(key)
         task = applied(placement, tx.now_ns)
         if task is not None and task.node_id is None and placement.task.status.error:
-            corrected += 1
-            if corrected > CORRECTED_LIMIT:
+            message_updates += 1
+            if message_updates > CORRECTED_LIMIT:
                 usage.put_back((placement.task,))
                 continue
         if task is not None:
             if task.node_id is not None:
                 usage.assigned(tx, task)
-                task = _with_storage(tx, task, demand_of(task))
+                task = _with_storage(tx, task, requirements_of(task))
             tx.update(task)
             followed.written(task)
             written.append(placement)
             changes += task_weight(task) + _weigh_volumes(placement, volumes)
-            # Several slots may be new in one volume; its last locations include all of them.
+            # Several slots may start using one volume, and its latest locations include them all.
             volumes.update(placement.volumes)
-        is_long = len(refused) * len(loads) >= REFUSALS_LIMIT or order.looked_at >= ranked_limit
-        if changes >= CHANGES_LIMIT or is_long:
-            usage.put_back(left.values())
+        is_over_budget = (
+            len(rejected) * len(loads) >= REFUSALS_LIMIT or order.looked_at >= ranked_limit
+        )
+        if changes >= CHANGES_LIMIT or is_over_budget:
+            usage.put_back(undecided.values())
             break
     usage.put_back(budget.postponed)
-    if usage.again and all(each.node_id is None for each in written):
+    if usage.again and all(result.node_id is None for result in written):
         usage.rests_until_ns = max(usage.rests_until_ns, tx.now_ns + REST_NS)
     write_places(tx, volumes, new_id)
     return written
 
 
 def _weigh_volumes(placement: Placement, written: Container[str]) -> int:
-    """The number of rows that a placement's volumes count as. A row that lists thousands of slots
-    takes the room of many tasks, unless the command has it already."""
+    """Return the number of rows that a placement's volumes count as.
+
+    A row that lists thousands of slots takes as much space as many tasks, unless it is already in
+    the command.
+    """
     added = (places for name, places in placement.volumes.items() if name not in written)
     return len(placement.volumes) + sum(map(measure_places, added)) // _ROW_BYTES
 
 
 def _hopeless(pending: list[Task], usage: Usage, demands: Demands) -> dict[TaskId, Placement]:
-    """The tasks that fit nowhere because others like them didn't. Thousands of services may wait
-    for a node that they all need."""
-    found: dict[TaskId, Placement] = {}
-    known: dict[tuple[ServiceId, int], Problem | None] = {}
+    """Return the tasks that are unschedulable because equivalent tasks were.
+
+    Thousands of services may be waiting for the same node.
+    """
+    placements: dict[TaskId, Placement] = {}
+    problems: dict[tuple[ServiceId, int], Problem | None] = {}
     for task in pending if usage.fits_nowhere else ():
         if task.desired_state is DesiredState.READY:
-            continue  # It may fit in the place of another one of its slot.
-        kind = task.service_id, task.revision
-        if kind not in known:
-            demand = demands.without_storage(task)
-            if demand is not None and likeness(demand) in usage.fits_nowhere:
-                demand = demands.of(task)
-            known[kind] = None if demand is None else usage.fits_nowhere.get(likeness(demand))
-        why = known[kind]
-        if why is not None:
-            found[task.id] = Placement(task, None, why)
-    return found
+            continue  # It may fit in place of another task in its slot.
+        key = task.service_id, task.revision
+        if key not in problems:
+            requirements = demands.without_storage(task)
+            if requirements is not None and likeness(requirements) in usage.fits_nowhere:
+                requirements = demands.of(task)
+            problems[key] = (
+                None if requirements is None else usage.fits_nowhere.get(likeness(requirements))
+            )
+        problem = problems[key]
+        if problem is not None:
+            placements[task.id] = Placement(task, None, problem)
+    return placements
 
 
 def _by_slot(tasks: Iterable[Task]) -> dict[RunSlot, list[Task]]:
-    """The tasks on nodes that haven't ended."""
-    found: dict[RunSlot, list[Task]] = {}
+    """Group the assigned, non-terminal tasks by slot."""
+    by_slot: dict[RunSlot, list[Task]] = {}
     for task in tasks:
         if task.node_id is not None and not task.is_terminal:
-            found.setdefault(task.run_slot, []).append(task)
-    return found
+            by_slot.setdefault(task.run_slot, []).append(task)
+    return by_slot
 
 
 def _remember(placement: Placement, usage: Usage, demand_of: DemandOf) -> None:
-    demand = demand_of(placement.task)
-    like = None if demand is None else likeness(demand)
-    if like is not None and placement.problem is not None:
-        usage.fits_nowhere[like] = placement.problem
+    requirements = demand_of(placement.task)
+    key = None if requirements is None else likeness(requirements)
+    if key is not None and placement.problem is not None:
+        usage.fits_nowhere[key] = placement.problem
 
 
 def _log(written: list[Placement]) -> None:
     lines = (
-        f"task={each.task.id} slot={each.task.name} node={each.node_id} "
-        f"why={each.explanation or 'spread'}"
-        for each in written
+        f"task={placement.task.id} slot={placement.task.name} node={placement.node_id} "
+        f"why={placement.explanation or 'spread'}"
+        for placement in written
     )
     log_first(log, lines, len(written))
 
 
 def _with_storage(tx: Transaction, task: Task, demand: Demand | None) -> Task:
-    """Return a task that was just placed with its retained anonymous volumes."""
+    """Return a newly placed task with its retained anonymous volumes."""
     if demand is None:
         return task
     if any(map(is_named_late, demand.spec.run.mounts)):
@@ -238,7 +253,7 @@ def _with_storage(tx: Transaction, task: Task, demand: Demand | None) -> Task:
 
 
 def _name_shared(tx: Transaction, task: Task) -> None:
-    """Create the rows of shared volumes whose names depend on the slot: only now they are known."""
+    """Create the shared volumes that are named after the slot, now that their names are known."""
     spec, service = spec_of(tx, task.service_id, task.revision), tx.get(Service, task.service_id)
     stack = stack_name(tx, service)
     for name, mount in () if spec is None else slot_volumes(spec, task, stack, is_named_late):
@@ -248,5 +263,5 @@ def _name_shared(tx: Transaction, task: Task) -> None:
 
 
 def _owner(service: Service | None) -> str:
-    """The user to whose quota the volumes of a service count."""
+    """Return the user that a service's volumes are charged to for quota purposes."""
     return "" if service is None else service.owner

@@ -1,1 +1,1 @@
-"""The rules by which rows of services change: revisions of specs, and runs of jobs."""
+"""Rules for changing service rows, such as spec revisions and job runs."""

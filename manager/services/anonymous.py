@@ -1,9 +1,10 @@
-"""Retained anonymous volumes: which belong to a service, and recording new ones.
+"""Looks up and records the anonymous volumes that services retain.
 
-Only a worker knows the volumes that an image declares. It reports them when it has prepared a task,
-and holds the task back until the leader has recorded them and listed them in `Task.volumes`. So no
-data is written to a volume that the cluster does not know of. A task that is already running, from
-before an upgrade or a scale-down to one replica, has its volumes recorded in the same way.
+Only a worker knows which volumes an image declares. It reports them after preparing a task, and
+does not start the task until the leader has recorded them and listed them in `Task.volumes`. No
+data is therefore written to a volume that the cluster does not know about. A task that is already
+running, from before an upgrade or a scale-down to one replica, has its volumes recorded in the same
+way.
 """
 
 from __future__ import annotations
@@ -27,24 +28,29 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def volumes_of_service(view: View, service: Service, volumes: Iterable[Volume]) -> list[Volume]:
-    """Return those of `volumes` that are retained anonymous volumes of a service. One that was
-    recorded for a slot that no longer exists is returned for the lowest slot."""
-    own = [volume for volume in volumes if _belongs_to(view, volume, service)]
-    tasks = view.tasks_of_service(service.id) if own else ()
+    """Return the subset of `volumes` that a service retains as anonymous volumes.
+
+    A volume that was recorded for a slot that no longer exists is assigned to the lowest slot.
+    """
+    retained = [volume for volume in volumes if _belongs_to(view, volume, service)]
+    tasks = view.tasks_of_service(service.id) if retained else ()
     slots = {task.slot for task in tasks if task.desired_state is not DesiredState.REMOVE}
     return [
         replace(volume, anonymous=replace(volume.anonymous, slot=min(slots)))
         if slots and volume.anonymous is not None and volume.anonymous.slot not in slots
         else volume
-        for volume in own
+        for volume in retained
     ]
 
 
 def volumes_of_slot(
     service: Service, spec: ServiceSpec, slot: int, volumes: Iterable[Volume]
 ) -> dict[str, Volume]:
-    """Return the retained volumes that a task with this spec gets in a slot, by target. `volumes`
-    are from `volumes_of_service`. A single replica gets them whatever its slot number is."""
+    """Return the retained volumes that a task with this spec gets in a slot, by target.
+
+    `volumes` must come from `volumes_of_service`. A single replica gets them regardless of its slot
+    number.
+    """
     if not may_retain_anonymous_volumes(spec):
         return {}
     mounted = named_targets(spec)
@@ -58,7 +64,7 @@ def volumes_of_slot(
 
 
 def has_unrecorded_volumes(task: Task) -> bool:
-    """Whether a wanted task has reported anonymous volumes that are not listed as retained."""
+    """Return whether a desired task has reported anonymous volumes that are not yet retained."""
     reported = task.status.volumes
     return bool(reported) and task.is_wanted and not set(reported) <= set(task.volumes)
 
@@ -66,7 +72,7 @@ def has_unrecorded_volumes(task: Task) -> bool:
 def record_volumes(tx: Transaction, task: Task, new_id: Callable[[], str]) -> None:
     """Retain the anonymous volumes that a task has reported, if its service retains them.
 
-    A task that waits for this is stopped instead if its slot has data in another volume by now. Its
+    If the slot has since stored data in another volume, the waiting task is stopped instead. Its
     replacement is then placed with that volume.
     """
     service, spec = tx.get(Service, task.service_id), spec_of(tx, task.service_id, task.revision)
@@ -111,17 +117,20 @@ def _may_retain(view: View, task: Task, target: str, name: str, existing: Volume
 
 
 def _belongs_to(view: View, volume: Volume, service: Service) -> bool:
-    """During a rename, a volume names both services. If both exist side by side, the older one
-    keeps it, so that it never has two writers."""
+    """Return whether a service owns a retained anonymous volume.
+
+    During a rename, the volume lists both services. If both exist at the same time, the older one
+    keeps it, so that it never has two writers.
+    """
     if volume.anonymous is None or service.name not in volume.anonymous.services:
         return False
     if volume.stack != stack_name(view, service):
         return False
-    others = (view.named(Service, name) for name in volume.anonymous.services)
+    services = (view.named(Service, name) for name in volume.anonymous.services)
     return not any(
-        other is not None
-        and not other.is_removing
-        and (other.created_ns, other.name) < (service.created_ns, service.name)
-        and service.name not in other.successors
-        for other in others
+        candidate is not None
+        and not candidate.is_removing
+        and (candidate.created_ns, candidate.name) < (service.created_ns, service.name)
+        and service.name not in candidate.successors
+        for candidate in services
     )

@@ -1,7 +1,7 @@
 """Records which user caused a change, so that the leader can continue it on that user's behalf.
 
-An author is a role and a name, as in the audit log: "deployer anna". Rows that Skep 0.2.0 wrote
-have none. The store rejects a spec from a reconciler that has not called `act_for`.
+An author is a role and a name, as in the audit log: "deployer anna". Rows written by Skep 0.2.0
+have no author. The store rejects a spec from a reconciler that has not called `act_for`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ LOCAL = "manager local"
 """The author of calls that arrive without a certificate, from inside a manager's process."""
 
 UNKNOWN_USER = "(unknown)"
-"""The name that stands in for a missing author. No user can have it."""
+"""Placeholder name for a missing author. It is not a valid user name."""
 
 
 def author_of(tx: Transaction) -> str:
@@ -25,12 +25,15 @@ def author_of(tx: Transaction) -> str:
 
 
 def is_limited(caller: Caller | None) -> bool:
-    """Whether a caller has fewer permissions than an admin."""
+    """Return whether a caller has fewer permissions than an admin."""
     return caller is not None and caller.identity.role.is_limited
 
 
 def act_for(tx: Transaction, author: str) -> Caller:
-    """Make `author` the caller of a reconciler's transaction. A missing author is a deployer."""
+    """Make `author` the caller of a reconciler's transaction.
+
+    A missing author is treated as a deployer.
+    """
     role, _, name = (author or f"{Role.DEPLOYER.value} {UNKNOWN_USER}").partition(" ")
     identity = Identity(cluster_id=ClusterId(""), role=Role(role), name=name)
     tx.caller = Caller(identity=identity, serial="", expires_ns=0)
@@ -38,13 +41,13 @@ def act_for(tx: Transaction, author: str) -> Caller:
 
 
 def audit_deferred(tx: Transaction, action: str, subject: str, refusal: str = "") -> None:
-    """Add a write that the leader makes for the transaction's caller to the audit log.
+    """Audit a write that the leader makes on behalf of the transaction's caller.
 
     Args:
         tx: A transaction for which `act_for` was called.
-        action: What is done, such as "AutomaticRollback".
-        subject: The name of the stack, service or volume.
-        refusal: Why the write was rejected, if it was.
+        action: Name of the action, such as "AutomaticRollback".
+        subject: Name of the stack, service or volume.
+        rejection: Why the write was rejected, if it was.
     """
     assert tx.caller is not None, action
     entry = AuditEntry(

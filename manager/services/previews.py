@@ -12,7 +12,7 @@ from skep.manager.store.core.tables import View
 def find_allowances(view: View, preview: PreviewSpec | None) -> tuple[str, ...]:
     """Return the allowances of the preview's last deploy and of the deployed production stack.
 
-    `preview` is None for a preview that was deployed by Skep 0.2.0, which has no allowances.
+    `preview` is None for a preview deployed by Skep 0.2.0, which has no allowances.
     """
     return () if preview is None else (*preview.allow, *find_offers(view, preview))
 
@@ -29,7 +29,7 @@ def find_offers(view: View, preview: PreviewSpec) -> tuple[str, ...]:
 
 
 def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
-    """Whether `service` is in a preview of stack `owner`, which offers the allowance `needed`."""
+    """Return whether `service` is in a preview of stack `owner` that is granted `needed`."""
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
     if stack is None or stack.preview is None or stack.preview.stack != owner:
         return False
@@ -39,7 +39,7 @@ def is_offered(view: View, service: Service, owner: str, needed: str) -> bool:
 def pause_new_schedule(view: View, old: Service | None, service: Service) -> Service:
     """Return `service`, paused if it belongs to a preview and has just been given a schedule.
 
-    A second copy of a nightly job would send the same mail or overwrite the same backup.
+    Otherwise a second copy of a nightly job could send the same email or overwrite the same backup.
     """
     had_schedule = old is not None and old.spec.schedule is not None
     if service.job is None or service.spec.schedule is None or had_schedule:

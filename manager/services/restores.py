@@ -1,10 +1,11 @@
-"""Keeps tasks away from a volume that is being restored, or that is only partly restored.
+"""Prevents tasks from using a volume that is being restored or is only partly restored.
 
 A restore has two phases. While the archive is uploaded, the node unpacks it next to the old files,
-under a lock that the relaying leader holds. The node replaces the files only when the input ends,
-and the leader passes that end on only after `start_replacing` is committed. So a new leader can
-release all locks: an upload can no longer finish, and a restore that got further stays recorded in
-`Volume.partly_restored_on` until one succeeds, or an operator accepts the files.
+under a lock held by the relaying leader. The node replaces the files only at the end of the input,
+and the leader forwards the end of the input only after `start_replacing` is committed. A new leader
+can therefore release all locks. An upload in progress can no longer finish, and a restore that got
+further stays recorded in `Volume.partly_restored_on` until a restore succeeds or an operator
+accepts the files.
 """
 
 from __future__ import annotations
@@ -16,19 +17,21 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def why_locked(volume: Volume) -> str:
-    """Return why a volume is not available because a restore is running; "" if none is."""
+    """Return why a volume is locked by a running restore, or "" if it is not."""
     return f"volume {volume.name} is being restored" if volume.restore_id else ""
 
 
 def why_unusable(volume: Volume) -> str:
-    """Return why a running or interrupted restore keeps tasks from a volume; "" if none does."""
+    """Return why a running or interrupted restore makes a volume unusable, or "" if it is
+    usable.
+    """
     if volume.restore_id or not volume.partly_restored_on:
         return why_locked(volume)
     return why_incomplete(volume, volume.partly_restored_on[0])
 
 
 def why_incomplete(volume: Volume, node_id: NodeId) -> str:
-    """Return why the files that a node sees of a volume may be incomplete; "" if they are not."""
+    """Return why a volume's files may be incomplete on a node, or "" if they are complete."""
     is_per_node = _is_per_node(volume)
     if not volume.partly_restored_on or (is_per_node and node_id not in volume.partly_restored_on):
         return ""
@@ -53,7 +56,7 @@ def finish(tx: Transaction, volume_id: VolumeId, restore_id: str, node_id: NodeI
 
 
 def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
-    """Record that the files that a node sees of a volume are usable, and return the new row."""
+    """Record that a volume's files are usable on a node, and return the updated row."""
     remaining = without_node(volume, node_id) if _is_per_node(volume) else ()
     volume = replace(volume, restore_id="", partly_restored_on=remaining)
     tx.update(volume)
@@ -61,18 +64,20 @@ def release(tx: Transaction, volume: Volume, node_id: NodeId) -> Volume:
 
 
 def without_node(volume: Volume, node_id: NodeId) -> tuple[NodeId, ...]:
-    """Return `partly_restored_on` for when a node's own copy of the files no longer matters."""
+    """Return `partly_restored_on` without a node, if that node has a separate copy of the files."""
     is_per_node = _is_per_node(volume)
     return tuple(
-        other for other in volume.partly_restored_on if other != node_id or not is_per_node
+        other_id for other_id in volume.partly_restored_on if other_id != node_id or not is_per_node
     )
 
 
 def unlock(
     tx: Transaction, volume_id: VolumeId, restore_id: str, intact_on: NodeId | None = None
 ) -> None:
-    """Release the lock of a failed restore, unless another restore has it by now. `intact_on` is
-    its node, if the files there are known to be whole."""
+    """Release the lock of a failed restore, unless another restore now holds it.
+
+    `intact_on` is the restore's node, if its files are known to be intact.
+    """
     volume = tx.get(Volume, volume_id)
     if volume is not None and volume.restore_id == restore_id:
         remaining = tuple(node_id for node_id in volume.partly_restored_on if node_id != intact_on)
@@ -94,6 +99,6 @@ def _get_locked(tx: Transaction, volume_id: VolumeId, restore_id: str) -> Volume
 
 
 def _is_per_node(volume: Volume) -> bool:
-    """Whether each node has a separate copy of the files."""
+    """Return whether each node has a separate copy of the files."""
     has_slots = bool(volume.places) or any(lost.node_name for lost in volume.lost)
     return has_slots or not (volume.driver or volume.driver_options)

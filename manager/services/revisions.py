@@ -1,6 +1,6 @@
-"""Revisions of a service's spec: changing it, and returning to an earlier one.
+"""Revisions of a service's spec: updating the spec and rolling it back.
 
-These rules decide which changes make running tasks outdated, and when an update begins and ends.
+These rules determine which changes make running tasks outdated, and when an update starts and ends.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def first(tx: Transaction, service: Service) -> None:
-    """Write a new service with its first revision."""
+    """Create a service with its first revision."""
     service = pause_new_schedule(tx, None, with_new_spec(None, service, tx.now_ns))
     tx.create(service)
     _add_revision(tx, service, "created")
@@ -44,8 +44,11 @@ def first(tx: Transaction, service: Service) -> None:
 def change(
     tx: Transaction, service: Service, spec: ServiceSpec, *, begins_run: bool = True
 ) -> Service:
-    """Give a service a new spec. One that says the same changes nothing, or resumes a paused
-    update. A job runs with it, unless this is part of a rollback (`begins_run`)."""
+    """Apply a new spec to a service and return the updated service.
+
+    An identical spec changes nothing, except that it resumes a paused update. A job starts a run
+    with the new spec unless `start_run` is false, as it is during a rollback.
+    """
     status = service.update
     if spec == service.spec:
         if status is None or not status.state.is_paused:
@@ -64,8 +67,11 @@ def change(
 
 
 def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
-    """A service with its next revision. Its ports stay until the allocator has filled in the new
-    ones: dynamic numbers are kept, and no client is turned away meanwhile."""
+    """Return the service with its next revision.
+
+    Its ports are unchanged until the allocator has assigned the new ones, so dynamic port numbers
+    are preserved and no client is rejected in the meantime.
+    """
     number = service.revision + 1
     return replace(
         service,
@@ -78,9 +84,11 @@ def _with_spec(tx: Transaction, service: Service, spec: ServiceSpec) -> Service:
 
 
 def spec_of(view: View, service_id: str, task_revision: int) -> ServiceSpec | None:
-    """The spec of the tasks of a task revision; None if it is forgotten. Placement and restarts may
-    change without new tasks, so it is the newest spec with this task revision. All tasks are
-    stopped as the service's newest spec says."""
+    """Return the spec of a task revision, or None if it is no longer stored.
+
+    Placement and restart policy can change without replacing tasks, so this is the latest spec with
+    this task revision. The stop policy comes from the service's latest spec.
+    """
     service = view.get(Service, service_id)
     if service is not None and service.task_revision == task_revision:
         return service.spec
@@ -93,8 +101,10 @@ def spec_of(view: View, service_id: str, task_revision: int) -> ServiceSpec | No
 
 
 def stack_name(view: View, service: Service | None) -> str:
-    """The name of a service's stack, also if only Docker's clients know it; "" where there is
-    none."""
+    """Return the name of a service's stack, or "" if it has none.
+
+    This includes stacks that exist only as labels set by Docker clients.
+    """
     if service is None:
         return ""
     if service.stack_id is None:
@@ -104,18 +114,20 @@ def stack_name(view: View, service: Service | None) -> str:
 
 
 def affects_stopping(old: Service, new: Service) -> bool:
-    """Whether a change of a service may change how its running tasks are stopped."""
+    """Return whether a change to a service may affect how its running tasks are stopped."""
 
-    def causes(service: Service) -> tuple[StopPolicy, bool]:
+    def stop_settings(service: Service) -> tuple[StopPolicy, bool]:
         status = service.update
         return stop_policy(service.spec.task.run), status is not None and status.state.is_rollback
 
-    return causes(old) != causes(new)
+    return stop_settings(old) != stop_settings(new)
 
 
 def _is_stopping_rolled_back(view: View, service: Service) -> bool:
-    """Whether the service's stop policy came back with a rollback. Tasks that the rollback gives up
-    keep their own, since they may need more time."""
+    """Return whether the service's stop policy was restored by a rollback.
+
+    Tasks that the rollback replaces keep their original stop policy, since they may need more time.
+    """
     status = service.update
     if status is None or not status.state.is_rollback:
         return False
@@ -124,7 +136,10 @@ def _is_stopping_rolled_back(view: View, service: Service) -> bool:
 
 
 def newest_of(view: View, service_id: str, task_revision: int) -> Revision | None:
-    """The newest revision with this task revision. One that names none is its own."""
+    """Return the latest revision with this task revision.
+
+    A revision without a task revision uses its own number.
+    """
     rows = [
         row
         for row in view.revisions_of(service_id)
@@ -133,7 +148,7 @@ def newest_of(view: View, service_id: str, task_revision: int) -> Revision | Non
     return max(rows, key=lambda row: row.number, default=None)
 
 
-def roll_back(  # noqa: PLR0913 - it has two ways to differ
+def roll_back(  # noqa: PLR0913 - independent options
     tx: Transaction,
     service: Service,
     to: Revision,
@@ -143,12 +158,24 @@ def roll_back(  # noqa: PLR0913 - it has two ways to differ
     begins_run: bool = True,
     since: Revision | None = None,
 ) -> Service:
-    """Give a service the spec of an earlier revision, by the rollback policy of the present one. An
-    automatic rollback keeps replicas and stop policy if they were changed `since` the first
-    revision of the update, and its failed spec is not where a later manual rollback leads.
+    """Restore the spec of an earlier revision, using the current spec's rollback policy.
 
-    A job then runs with the earlier spec, but not after an automatic rollback, nor without
-    `begins_run`: an old migration must not run because something else has failed."""
+    Args:
+        tx: The transaction to write to.
+        service: The service to roll back.
+        to: The revision to restore.
+        reason: Message for the update status.
+        automatic: Whether a failure triggered the rollback. An automatic rollback preserves changes
+            to replicas and stop policy, and a later manual rollback does not return to the failed
+            spec.
+        start_run: Whether a job starts a run with the restored spec. An automatic rollback never
+            starts one, because an old migration must not run just because something else failed.
+        since: First revision of the update, against which preserved changes are determined.
+            Defaults to the first revision of the current tasks.
+
+    Returns:
+        The updated service.
+    """
     since = since or tx.get(Revision, revision_id(service.id, service.task_revision))
     spec = _with_changes(since, service, to.spec) if is_automatic else to.spec
     failed = service.update if is_automatic else None
@@ -164,19 +191,18 @@ def roll_back(  # noqa: PLR0913 - it has two ways to differ
         is_requested=not is_automatic,
     )
     status = _decided(tx, service, status, spec)
-    back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
+    rolled_back = replace(_with_spec(tx, service, spec), update=status, image_problem="")
     if is_automatic:
-        back = replace(back, previous_revision=None)
+        rolled_back = replace(rolled_back, previous_revision=None)
     tasks, begins_run = tx.tasks_of_service(service.id), begins_run and not is_automatic
-    back = with_new_spec(service, back, tx.now_ns, tasks, begins_run=begins_run)
-    tx.update(back)
-    _add_revision(tx, back, f"{'automatic ' if is_automatic else ''}rollback to {to.number}")
-    return back
+    rolled_back = with_new_spec(service, rolled_back, tx.now_ns, tasks, begins_run=begins_run)
+    tx.update(rolled_back)
+    _add_revision(tx, rolled_back, f"{'automatic ' if is_automatic else ''}rollback to {to.number}")
+    return rolled_back
 
 
 def _with_changes(began: Revision | None, service: Service, spec: ServiceSpec) -> ServiceSpec:
-    """The earlier spec with the present replicas and stop policy, if they changed since the update
-    `began`."""
+    """Return `spec` with any replica or stop policy changes made since revision `initial`."""
     if began is None:
         return spec
     if began.spec.replicas != service.spec.replicas:
@@ -187,8 +213,11 @@ def _with_changes(began: Revision | None, service: Service, spec: ServiceSpec) -
 
 
 def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
-    """Whether a retained revision of a service has this spec, apart from what a rollback carries
-    over: the number of replicas, forced restarts and the stop policy."""
+    """Return whether a retained revision of a service has this spec.
+
+    The fields that a rollback carries over are ignored: replicas, forced restarts and the stop
+    policy.
+    """
 
     def matches(old: ServiceSpec) -> bool:
         task = replace(old.task, force_update=spec.task.force_update)
@@ -198,7 +227,10 @@ def has_run(view: View, service: Service, spec: ServiceSpec) -> bool:
 
 
 def base_of(tx: Transaction, service: Service) -> Revision | None:
-    """Where an automatic rollback leads; None if that spec is forgotten or has the same tasks."""
+    """Return the target revision of an automatic rollback.
+
+    Return None if that revision is no longer stored or has the same tasks as the current spec.
+    """
     status = service.update
     if status is None:
         return None
@@ -210,8 +242,13 @@ def base_of(tx: Transaction, service: Service) -> Revision | None:
 def published_clash(
     tx: Transaction, spec: ServiceSpec, besides: Iterable[str] = ()
 ) -> tuple[int, str] | None:
-    """The first port of a spec that another service publishes, but for those in `besides`: its
-    place, and the problem in words."""
+    """Find the first port in a spec that another service already publishes.
+
+    Services named in `exclude` are ignored.
+
+    Returns:
+        The index of the port and an error message, or None if there is no conflict.
+    """
     return find_clash(spec, find_publishers(tx, (spec,), besides))
 
 
@@ -222,49 +259,55 @@ Publishers = dict[tuple[int | None, Protocol], dict[Port, str]]
 def find_publishers(
     tx: Transaction, specs: Collection[ServiceSpec], besides: Iterable[str] = ()
 ) -> Publishers:
-    """Find the ports with numbers that the specs publish, among services other than theirs and
-    those named in `besides`."""
-    wanted = {port.published for spec in specs for port in spec.ports} - {None}
-    if not wanted:
+    """Find the other services that publish any of the port numbers in `specs`.
+
+    Services named in `specs` or `exclude` are ignored.
+    """
+    requested = {port.published for spec in specs for port in spec.ports} - {None}
+    if not requested:
         return {}
-    named = {spec.name for spec in specs}.union(besides)
+    excluded_names = {spec.name for spec in specs}.union(besides)
     taken: Publishers = {}
-    for other in tx.all(Service):
-        if other.name in named:
+    for service in tx.all(Service):
+        if service.name in excluded_names:
             continue
-        # The ingress router listens in the nodes' own networks, and has all hosts' requests there.
-        numbers = ports_of(other.spec) if is_router(other.spec) else ()
-        of_router = (Port(target=number, published=number) for number in numbers)
-        for port in (*(other.ports or ()), *other.spec.ports, *of_router):
-            if port.published in wanted:
-                taken.setdefault((port.published, port.protocol), {})[port] = other.name
+        # The ingress router listens on the host network of the nodes, and receives the requests for
+        # all hosts there.
+        numbers = ports_of(service.spec) if is_router(service.spec) else ()
+        router_ports = (Port(target=number, published=number) for number in numbers)
+        for port in (*(service.ports or ()), *service.spec.ports, *router_ports):
+            if port.published in requested:
+                taken.setdefault((port.published, port.protocol), {})[port] = service.name
     return taken
 
 
 def find_clash(spec: ServiceSpec, taken: Publishers) -> tuple[int, str] | None:
-    """Return the index of the spec's first port that is taken, and the problem in words."""
-    for place, port in enumerate(spec.ports if taken else ()):
+    """Return the index of the spec's first conflicting port and an error message, or None."""
+    for index, port in enumerate(spec.ports if taken else ()):
         for other_port, owner in taken.get((port.published, port.protocol), {}).items():
             if collide(port, other_port):
                 name = f"{port.published}/{port.protocol.value}"
-                return place, f"port {name} is already published by service {owner!r}"
+                return index, f"port {name} is already published by service {owner!r}"
     return None
 
 
 def missing_network(view: View, spec: ServiceSpec) -> tuple[int, str] | None:
-    """The first network of a spec that tasks can't use: its place, and why."""
-    for place, use in enumerate(spec.task.networks):
+    """Return the index of the spec's first unusable network and an error message, or None."""
+    for index, use in enumerate(spec.task.networks):
         network = view.named(Network, use.network)
         if network is None:
-            return place, f"there is no network {use.network!r}"
+            return index, f"network {use.network!r} not found"
         if network.is_removing:
-            return place, f"network {use.network!r} is being removed"
+            return index, f"network {use.network!r} is being removed"
     return None
 
 
 def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bool]]:
-    """The specs by which a service may get tasks on its own: the present one, and (True) earlier
-    ones: that of an automatic rollback, and those of tasks that are yet to be updated."""
+    """Yield the specs from which a service may create tasks without user action.
+
+    Each is paired with whether it is an earlier spec. Earlier specs are the target of an automatic
+    rollback and the specs of tasks that have not been updated yet.
+    """
     yield service.spec, False
     numbers = {task.revision for task in view.tasks_of_service(service.id) if task.is_wanted}
     numbers.discard(service.task_revision)
@@ -277,7 +320,7 @@ def specs_needed(view: View, service: Service) -> Iterator[tuple[ServiceSpec, bo
 
 
 def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], FileReference]]:
-    """The configs and secrets that a spec uses."""
+    """Yield the configs and secrets that a spec uses."""
     for use in spec.task.run.configs:
         yield Config, use
     for use in spec.task.run.secrets:
@@ -285,51 +328,61 @@ def files_of(spec: ServiceSpec) -> Iterator[tuple[type[Config] | type[Secret], F
 
 
 def missing_file(view: View, spec: ServiceSpec) -> str:
-    """The first config or secret of an earlier spec that is gone, in words; empty if none is.
-    Another one with its name doesn't count."""
+    """Return a message naming the first removed config or secret of an earlier spec, or "".
+
+    A different object with the same name does not count.
+    """
     for kind, use in files_of(spec):
         if view.get(kind, use.id) is None:
             return f"{KINDS[kind]} {use.name!r} of that revision was removed"
     return ""
 
 
-# ------------------------------------------------------------------------- what a spec says
+# ------------------------------------------------------------------------- comparing specs
 
 
 def needs_new_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether tasks of one spec are outdated by the other."""
+    """Return whether changing from `old` to `new` makes existing tasks outdated."""
     return identity(old) != identity(new)
 
 
 def same_tasks(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether two specs make the same tasks. Labels count, since templates may name them."""
+    """Return whether two specs produce the same tasks.
+
+    Labels are compared because templates may refer to them.
+    """
     task = replace(new.task, force_update=old.task.force_update)
     return (old.labels, old.task) == (new.labels, task)
 
 
 def _stopped_as(spec: ServiceSpec, other: ServiceSpec) -> ServiceSpec:
-    """A spec with the stop policy of another one, but for programs before the stop: they are part
-    of a release, and may be in its image alone."""
+    """Return `spec` with the stop policy of `source`, except for pre-stop hooks.
+
+    The hooks belong to a release, and their commands may exist only in its image.
+    """
     policy = replace(stop_policy(other.task.run), pre_stop=spec.task.run.pre_stop)
     run = with_stop_policy(spec.task.run, policy)
     return replace(spec, task=replace(spec.task, run=run))
 
 
 def _task_revision(tx: Transaction, service: Service, spec: ServiceSpec, number: int) -> int:
-    """The task revision of a spec: the present one if the tasks stay the same, else an earlier one
-    with the same tasks, else the new one."""
-    wanted = identity(spec)
-    if wanted == identity(service.spec):
+    """Return the task revision for a spec.
+
+    This is the current task revision if the tasks are unchanged, an earlier one if it has the same
+    tasks, or else `number`.
+    """
+    task_identity = identity(spec)
+    if task_identity == identity(service.spec):
         return service.task_revision
     for row in sorted(tx.revisions_of(service.id), key=lambda row: row.number, reverse=True):
-        is_kept = tx.get(Revision, revision_id(service.id, row.task_revision)) is not None
-        if is_kept and identity(row.spec) == wanted:
+        is_stored = tx.get(Revision, revision_id(service.id, row.task_revision)) is not None
+        if is_stored and identity(row.spec) == task_identity:
             return row.task_revision
     return number
 
 
 def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus | None:
-    """The update status that goes with a new spec."""
+    """Return the update status for a service with a new spec."""
     status = old.update
     if new.task_revision != old.task_revision:
         return _begun(tx, new, before=old)
@@ -338,7 +391,8 @@ def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus |
     if status.state.is_paused and not _is_operational(old.spec, new.spec):
         return _begun(tx, new, before=old)
     if status.state.is_on_trial:
-        # The same tasks, and perhaps more of them: what is under way goes on.
+        # The tasks are the same, though there may be more of them, so the update in progress
+        # continues.
         status = replace(status, revision=new.revision)
         if new.spec.update == old.spec.update:
             return status
@@ -347,19 +401,21 @@ def _status_after(tx: Transaction, old: Service, new: Service) -> UpdateStatus |
 
 
 def _is_operational(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether two specs differ only in replicas, restarts and stopping. Such a change doesn't
-    resume a paused update."""
+    """Return whether two specs differ only in replicas, restart policy and stop policy.
+
+    Such a change does not resume a paused update.
+    """
     run = with_stop_policy(old.task.run, stop_policy(new.task.run))
     same = replace(old.task, run=run, restart=new.task.restart)
     return replace(old, task=same, replicas=new.replicas) == new
 
 
 def _begun(tx: Transaction, service: Service, before: Service | None = None) -> UpdateStatus:
-    """An update that begins now. It would roll back to the last spec that was not on trial."""
+    """Build the status of a new update. Its rollback target is the last spec not on trial."""
     before = before or service
     status = before.update
     on_trial = status is not None and status.state.is_on_trial
-    begun = UpdateStatus(
+    new_status = UpdateStatus(
         state=UpdateState.UPDATING,
         revision=service.revision,
         base_revision=status.base_revision if status and on_trial else before.revision,
@@ -367,26 +423,28 @@ def _begun(tx: Transaction, service: Service, before: Service | None = None) -> 
         started_ns=tx.now_ns,
         message="update in progress",
     )
-    return _decided(tx, service, begun, service.spec)
+    return _decided(tx, service, new_status, service.spec)
 
 
 def _decided(
     tx: Transaction, service: Service, status: UpdateStatus, spec: ServiceSpec
 ) -> UpdateStatus:
-    """The status of a change to `spec`, with a decision about what its policy leaves open. That
-    holds until the change is over."""
+    """Return the status of a change to `spec`, with unset policy fields resolved.
+
+    The resolved policy applies until the change finishes.
+    """
 
     def nodes() -> Iterator[Node]:
-        # Few services need to know them.
+        # Read the nodes lazily, because few services need them.
         yield from tx.all(Node)
 
     tasks = tuple(tx.tasks_of_service(service.id))
     running = {task.revision for task in tasks if task.status.state is TaskState.RUNNING}
     old = (spec_of(tx, service.id, revision) or spec for revision in running)
-    held = obstacle(spec, tasks, nodes(), old)
-    policy = decided(status.policy, held, is_rollback=status.state.is_rollback)
-    is_open = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
-    return replace(status, policy=policy, may_stop_first=is_open)
+    blocker = obstacle(spec, tasks, nodes(), old)
+    policy = decided(status.policy, blocker, is_rollback=status.state.is_rollback)
+    is_order_inferred = status.policy.order is None and policy.order is UpdateOrder.START_FIRST
+    return replace(status, policy=policy, may_stop_first=is_order_inferred)
 
 
 def _note(old: Service, new: Service) -> str:
@@ -411,9 +469,12 @@ def _add_revision(tx: Transaction, service: Service, note: str) -> None:
 
 
 def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> bool:
-    """Whether a deployer chose what the tasks run if `service` (None for a new one) gets this spec.
-    Scaling, restarting and rolling back never change the answer. An admin takes over a deployer's
-    service only by changing its mounts, since other changes are no review of them."""
+    """Return whether a deployer chose what the tasks run if `service` gets this spec.
+
+    `service` is None for a new service. Scaling, restarting and rolling back never change the
+    result. An admin takes over a deployer's service only by changing its mounts, since other
+    changes do not imply that the mounts were reviewed.
+    """
     rows = () if service is None else tx.revisions_of(service.id)
     earlier = sorted(rows, key=lambda row: row.number, reverse=True)
     for row in earlier:
@@ -432,7 +493,7 @@ def is_confined(tx: Transaction, service: Service | None, spec: ServiceSpec) -> 
 
 
 def is_confined_in(revision: StackRevision, spec: ServiceSpec) -> bool:
-    """Whether a stack revision has a deployer's service with the name and mounts of this spec."""
+    """Return whether a stack revision has a deployer's service with this spec's name and mounts."""
     return spec.name in revision.confined_services and any(
         old.name == spec.name and old.task.run.mounts == spec.task.run.mounts
         for old in revision.spec.services

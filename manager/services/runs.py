@@ -1,7 +1,7 @@
-"""Begins runs of jobs: for a new spec, by hand, and by a schedule.
+"""Starts job runs for a new spec, on request, or on a schedule.
 
-A run that gets nowhere must not keep a job from the run that would succeed: one that waits for a
-node, or for its next attempt, ends when another one is to begin.
+A stalled run must not block a run that would succeed. A run that is waiting for a node or for its
+next attempt is therefore ended when another run is due to start.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ NODE_RETURN_LIMIT_NS = 600 * SECOND_NS
 
 
 def begun(service: Service, now_ns: int, planned_ns: int | None = None) -> Service:
-    """The job with one more run of its present spec. An exclusive one begins in its turn (see
-    `skep.manager.orchestrator.core.concurrency`)."""
+    """Return the job with a new run of its current spec.
+
+    An exclusive run waits for its turn (see `skep.manager.orchestrator.core.concurrency`).
+    """
     job = service.job or JobStatus()
     run = replace(_newest(service, now_ns), planned_ns=planned_ns)
     return replace(service, job=replace(job, runs=(*job.runs, run)))
 
 
 def _newest(service: Service, now_ns: int) -> Run:
-    """The run that comes after all others."""
+    """Build the job's next run."""
     job, is_exclusive = service.job or JobStatus(), service.spec.task.is_exclusive
     return Run(
         number=job.runs[-1].number + 1 if job.runs else 1,
@@ -39,33 +41,35 @@ def _newest(service: Service, now_ns: int) -> Run:
 
 
 def succeeded(service: Service, now_ns: int) -> Service:
-    """The job with its next run of the present spec, which ends those before it. But an exclusive
-    run is never ended while a task of it is at work: the next one waits, and is the only one that
-    does, however often it was asked for."""
+    """Return the job with a new run of its current spec that replaces the active runs.
+
+    An exclusive run is never ended while one of its tasks is in progress. The new run waits
+    instead, and repeated requests result in a single waiting run.
+    """
     job = service.job or JobStatus()
-    waiting, newest = job.waiting, _newest(service, now_ns)
+    waiting, next_run = job.waiting, _newest(service, now_ns)
     if waiting is not None:
-        newest = replace(newest, number=waiting.number, planned_ns=waiting.planned_ns)
-        return with_run(service, replace(newest, is_waiting=True, message=waiting.message))
-    return begun(service if newest.is_waiting else replaced(service, now_ns), now_ns)
+        next_run = replace(next_run, number=waiting.number, planned_ns=waiting.planned_ns)
+        return with_run(service, replace(next_run, is_waiting=True, message=waiting.message))
+    return begun(service if next_run.is_waiting else replaced(service, now_ns), now_ns)
 
 
 def with_run(service: Service, run: Run) -> Service:
-    """The job with a run in place of the one with its number."""
+    """Return the job with `run` replacing the run that has the same number."""
     job = service.job or JobStatus()
-    runs = tuple(run if each.number == run.number else each for each in job.runs)
+    runs = tuple(run if existing.number == run.number else existing for existing in job.runs)
     return replace(service, job=replace(job, runs=runs))
 
 
 def replaced(service: Service, now_ns: int) -> Service:
-    """The job with its active runs ended, in favour of the next one."""
+    """Return the job with all its active runs marked as replaced by the next run."""
     job = service.job or JobStatus()
     number = job.runs[-1].number + 1 if job.runs else 1
-    return ended(service, job.active, now_ns, f"run {number} has replaced it")
+    return ended(service, job.active, now_ns, f"replaced by run {number}")
 
 
 def ended(service: Service, ending: Iterable[Run], now_ns: int, why: str) -> Service:
-    """The job with these runs ended in favour of another one."""
+    """Return the job with these runs marked as replaced."""
     job, numbers = service.job or JobStatus(), {run.number for run in ending}
     runs = tuple(
         replace(run, state=RunState.REPLACED, ended_ns=now_ns, message=why)
@@ -77,8 +81,10 @@ def ended(service: Service, ending: Iterable[Run], now_ns: int, why: str) -> Ser
 
 
 def is_under_way(run: Run, tasks: Iterable[Task], now_ns: int) -> bool:
-    """Whether a run with these tasks gets on. It doesn't if all that it still needs wait for a
-    node, or for their next attempt."""
+    """Return whether a run with these tasks is making progress.
+
+    It is not if all its remaining tasks are waiting for a node or for their next attempt.
+    """
     live = _live(tasks, now_ns)
     return not live or any(
         _is_started(run, task, now_ns) or _gets_ready(run, task, now_ns) for task in live
@@ -86,14 +92,17 @@ def is_under_way(run: Run, tasks: Iterable[Task], now_ns: int) -> bool:
 
 
 def is_running(run: Run, tasks: Sequence[Task], now_ns: int) -> bool:
-    """Whether a run with these tasks has work that would be lost if it ended now: a task is
-    running, or some have completed and the next ones are getting ready."""
+    """Return whether ending a run now would lose work.
+
+    That is the case if a task is running, or if some tasks have completed and the next are being
+    prepared.
+    """
     live = _live(tasks, now_ns)
     if not live:
         return bool(tasks)
     started = [task for task in live if _is_started(run, task, now_ns)]
-    # Tasks of exclusive runs are prepared first. Once one may start, it may be running before its
-    # worker has reported that.
+    # Tasks of exclusive runs are prepared first. Once a task is allowed to start, it may be running
+    # before its worker has reported that.
     if any(run.is_exclusive or task.is_at_work for task in started):
         return True
     has_completed = any(task.status.state is TaskState.COMPLETE for task in tasks)
@@ -101,8 +110,11 @@ def is_running(run: Run, tasks: Sequence[Task], now_ns: int) -> bool:
 
 
 def _live(tasks: Iterable[Task], now_ns: int) -> list[Task]:
-    """The tasks that haven't ended. One that failed during its restart delay is replaced after
-    it."""
+    """Return the desired tasks that have not terminated.
+
+    This includes a task that failed during its restart delay, since it is replaced when the delay
+    ends.
+    """
     return [
         task
         for task in tasks
@@ -111,7 +123,7 @@ def _live(tasks: Iterable[Task], now_ns: int) -> list[Task]:
 
 
 def _is_started(run: Run, task: Task, now_ns: int) -> bool:
-    # The end of exclusive tasks is known, however long their node is lost.
+    # Fencing establishes when an exclusive task has stopped, no matter how long its node is lost.
     if (
         not run.is_exclusive
         and task.lost_ns is not None
@@ -122,14 +134,17 @@ def _is_started(run: Run, task: Task, now_ns: int) -> bool:
 
 
 def _gets_ready(run: Run, task: Task, now_ns: int) -> bool:
-    """Whether a task of an exclusive run is being prepared, and not for a later attempt."""
+    """Return whether a task of an exclusive run is being prepared with no restart delay pending."""
     return run.is_exclusive and task.node_id is not None and (task.start_at_ns or 0) <= now_ns
 
 
 def with_newest_spec(service: Service, tasks: Mapping[int, Sequence[Task]], now_ns: int) -> Service:
-    """The job without runs of earlier specs in which nothing runs. If it is scheduled, a run of its
-    newest spec takes their place: a repaired job must not wait for what it repairs. Other jobs get
-    a new run with each spec, unless a rollback restored it. `tasks` are those of each run."""
+    """Return the job with the idle runs of earlier specs marked as replaced.
+
+    For a scheduled job, a run of the latest spec takes their place, so that a fix does not wait for
+    the broken run. Other jobs already get a new run with each spec, unless a rollback restored it.
+    `tasks` maps each run number to the run's tasks.
+    """
     job = service.job or JobStatus()
     outdated = [
         run
@@ -139,17 +154,18 @@ def with_newest_spec(service: Service, tasks: Mapping[int, Sequence[Task]], now_
     ]
     if not outdated:
         return service
-    service = ended(service, outdated, now_ns, "the job has a new spec, and no task was running")
-    is_followed = service.job is not None and service.job.waiting is not None
-    if job.is_paused or service.spec.schedule is None or is_followed:
+    service = ended(service, outdated, now_ns, "the job's spec changed and no task was running")
+    has_waiting_run = service.job is not None and service.job.waiting is not None
+    if job.is_paused or service.spec.schedule is None or has_waiting_run:
         return service
     return begun(service, now_ns, outdated[-1].planned_ns)
 
 
 def retried(service: Service, now_ns: int, tasks: Iterable[Task] = ()) -> Service | None:
-    """The job with another run of its unchanged spec, if the newest one has failed or was ended by
-    another. None if there is nothing to do; a schedule decides by itself. `tasks` are those that
-    the job has."""
+    """Return the job with another run of its spec, if its latest run failed or was replaced.
+
+    Return None if there is nothing to retry or the job is scheduled. `tasks` are the job's tasks.
+    """
     last = service.newest_run
     if last is None or last.state not in (RunState.FAILED, RunState.REPLACED):
         return None
@@ -166,44 +182,50 @@ def with_new_spec(
     *,
     begins_run: bool = True,
 ) -> Service:
-    """The service with the run that its new spec begins; `tasks` are those that it has. As in
-    Swarm, each new spec runs a job again, but work under way is kept if its tasks stay the same. A
-    scheduled job waits for its time, unless its tasks are to be replaced by force.
+    """Return the service with the run that its new spec starts, if it is a job.
 
-    Without `begins_run`, running tasks of the spec before may end, and aren't tried again."""
+    As in Swarm, each new spec runs a job again, but work in progress continues if the tasks are
+    unchanged. A scheduled job waits for its next scheduled time, unless the update is forced.
+
+    `tasks` are the service's tasks. If `start_run` is false, running tasks of the previous spec may
+    finish but are not retried.
+    """
     if not new.spec.mode.is_job:
         return new
-    # A job's tasks are never replaced by others while they run.
+    # A job's running tasks are never replaced by a rolling update.
     new = replace(new, update=None, job=new.job or JobStatus())
-    before = None if old is None else old.spec
+    old_spec = None if old is None else old.spec
     if new.spec.schedule is None:
         continued = _continued(new, tasks, now_ns)
         if continued is not None or not begins_run:
             return continued or new
         return succeeded(new, now_ns)
     assert new.job is not None
-    if before is None or before.schedule != new.spec.schedule:
+    if old_spec is None or old_spec.schedule != new.spec.schedule:
         new = replace(new, job=replace(new.job, next_ns=None))
-    is_forced = before is not None and before.task.force_update != new.spec.task.force_update
+    is_forced = old_spec is not None and old_spec.task.force_update != new.spec.task.force_update
     if is_forced and begins_run:
         new = succeeded(new, now_ns)
     return new
 
 
 def _continued(new: Service, tasks: Iterable[Task], now_ns: int) -> Service | None:
-    """The job with its newest run continued by the new spec; None if that must begin another. A run
-    that waits for it with a spec in between is no longer needed."""
+    """Return the job with its latest run continued under the new spec.
+
+    Return None if the new spec needs a new run. A waiting run with an intermediate spec is no
+    longer needed, and is marked as replaced.
+    """
     job = new.job or JobStatus()
     waiting = job.waiting
-    is_right = waiting is not None and waiting.revision == new.task_revision
-    if waiting is not None and is_right:
+    is_current = waiting is not None and waiting.revision == new.task_revision
+    if waiting is not None and is_current:
         new = with_run(new, replace(waiting, wanted=new.spec.replicas))
     last = next((run for run in reversed(job.active) if not run.is_waiting), None)
     if last is not None and last.revision == new.task_revision:
-        own = [task for task in tasks if task.run == last.number]
-        if is_running(last, own, now_ns):
-            if waiting is not None and not is_right:
-                why = f"run {last.number} has the same spec, and continues"
-                new = ended(new, [waiting], now_ns, why)
+        run_tasks = [task for task in tasks if task.run == last.number]
+        if is_running(last, run_tasks, now_ns):
+            if waiting is not None and not is_current:
+                reason = f"run {last.number} has the same spec and is still in progress"
+                new = ended(new, [waiting], now_ns, reason)
             return with_run(new, replace(last, wanted=new.spec.replicas))
-    return new if is_right else None
+    return new if is_current else None

@@ -1,7 +1,7 @@
-"""Hand-over of storage from one service to another.
+"""Handover of storage from one service to another.
 
-Services that are deployed together may share storage. A service that takes storage over from
-another one must not: it waits until the tasks of the previous writer have exited.
+Services that are deployed together may share storage. A service that takes over storage from
+another service must not share it, so it waits until the previous writer's tasks have exited.
 """
 
 from __future__ import annotations
@@ -26,56 +26,60 @@ from skep.manager.store.core.tables import View
 def previous_writers(view: View, service: Service) -> list[Task]:
     """Return the tasks of other services that must exit before a task of this service starts.
 
-    They write to its storage and may still be running. Their service is its predecessor in a
-    rename, is being removed, or no longer mounts that storage. A task on a lost node counts only if
-    it is fenced, since nothing else would ever report its exit.
+    These tasks write to the service's storage and may still be running. Their service is its
+    predecessor in a rename, is being removed, or no longer mounts that storage. A task on a lost
+    node counts only if it is fenced, since nothing else would ever report its exit.
     """
     if service.spec.update.order is UpdateOrder.START_FIRST:
         return []
     volumes = view.all(Volume) if may_retain_anonymous_volumes(service.spec) else ()
     mounts = (volume.anonymous for volume in volumes if volume.anonymous is not None)
     # The services that its anonymous volumes have belonged to.
-    namesakes = {name for at in mounts if service.name in at.services for name in at.services}
-    if not namesakes and not has_writable_storage(service.spec):
+    volume_owners = {
+        name for mount in mounts if service.name in mount.services for name in mount.services
+    }
+    if not volume_owners and not has_writable_storage(service.spec):
         return []
-    own = tuple(view.tasks_of_service(service.id))
-    retained = {name for task in own for _, name in task.volumes}
+    service_tasks = tuple(view.tasks_of_service(service.id))
+    retained = {name for task in service_tasks for _, name in task.volumes}
     targets = _target_specs(view, service)
     writers: list[Task] = []
-    for other in view.all(Service):
-        if service.name in other.successors and not other.is_removing:
-            tasks = view.tasks_of_service(other.id)
+    for other_service in view.all(Service):
+        if service.name in other_service.successors and not other_service.is_removing:
+            tasks = view.tasks_of_service(other_service.id)
             writers += (
                 task for task in tasks if not task.is_terminal or (task.is_wanted and not task.run)
             )
-        elif other.id != service.id and (
-            other.name in namesakes or other.name in targets or _is_changing(other)
+        elif other_service.id != service.id and (
+            other_service.name in volume_owners
+            or other_service.name in targets
+            or _is_changing(other_service)
         ):
-            target = targets.get(other.name, other.spec)
+            target = targets.get(other_service.name, other_service.spec)
             # Comparing mounts is slow, and gives the same result for all tasks of a revision.
             is_handing_over: dict[int, bool] = {}
-            for task, spec in _live_tasks(view, other):
+            for task, spec in _live_tasks(view, other_service):
                 if task.revision not in is_handing_over:
                     is_handing_over[task.revision] = (
                         write_same_storage(spec, service.spec)
-                        and (other.is_removing or not write_same_storage(spec, target))
-                        and not _has_written(view, own, spec)
+                        and (other_service.is_removing or not write_same_storage(spec, target))
+                        and not _has_written(view, service_tasks, spec)
                     )
                 has_volume = any(name in retained for _, name in task.volumes)
-                is_heir = other.is_removing and (
-                    other.name in namesakes
+                inherits_volumes = other_service.is_removing and (
+                    other_service.name in volume_owners
                     or (
                         bool(task.volumes)
                         and writes_to_any(service.spec, (name for _, name in task.volumes))
                     )
                 )
-                if has_volume or is_heir or is_handing_over[task.revision]:
+                if has_volume or inherits_volumes or is_handing_over[task.revision]:
                     writers.append(task)
     return writers
 
 
 def _target_specs(view: View, service: Service) -> dict[str, ServiceSpec]:
-    """The specs that services of the same stack get once their dependencies are met, by name."""
+    """Return the specs that services in the same stack get once their dependencies are met."""
     stack = None if service.stack_id is None else view.get(Stack, service.stack_id)
     if stack is None or stack.update is None or stack.update.state.is_rollback:
         return {}
@@ -100,7 +104,7 @@ def _live_tasks(view: View, service: Service) -> Iterator[tuple[Task, ServiceSpe
 
 
 def _has_written(view: View, tasks: tuple[Task, ...], other: ServiceSpec) -> bool:
-    """Whether one of the tasks has already run alongside a writer with the `other` spec."""
+    """Return whether any of the tasks has already run alongside a writer with `writer_spec`."""
     started = {
         (task.service_id, task.revision)
         for task in tasks

@@ -1,1 +1,1 @@
-"""Decides which nodes keep the files of shared volumes. Runs on the leader."""
+"""Chooses the nodes that store the files of shared volumes. Runs on the leader."""

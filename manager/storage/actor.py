@@ -1,4 +1,6 @@
-"""The storage keeper: applies the rules of `core.pool` whenever a node or the pool changes."""
+"""The storage reconciler, which applies the rules in `core.pool` when a node or the pool
+changes.
+"""
 
 from __future__ import annotations
 
@@ -17,20 +19,20 @@ log = logging.getLogger(__name__)
 
 
 class StorageKeeper(Reconciler):
-    """See the module."""
+    """Reconciler that grows the shared storage pool and replaces its lost nodes."""
 
     kinds = frozenset((Node, StoragePool))
 
     def all_keys(self) -> tuple[Hashable, ...]:
-        """The pool."""
+        """Return the pool's key."""
         return (POOL_ID,)
 
     def keys_for(self, change: Change) -> tuple[Hashable, ...]:
-        """The pool."""
+        """Return the pool's key for any change."""
         return (POOL_ID,)
 
     async def reconcile(self, key: Hashable) -> None:
-        """Take the next step, and come back when a lost node may be replaced."""
+        """Take the pool's next step, and requeue for when a lost node can be replaced."""
         before = self.store.tables.get(StoragePool, POOL_ID)
         if before is None:
             return
@@ -44,7 +46,7 @@ class StorageKeeper(Reconciler):
 
 
 def keep(tx: Transaction) -> None:
-    """Write the pool's next state, and what each node does for it."""
+    """Write the pool's next state and each node's storage role."""
     pool = tx.get(StoragePool, POOL_ID)
     if pool is None:
         return

@@ -1,1 +1,1 @@
-"""The pools, and the passes that fill in what tasks and services lack."""
+"""Address pools and the allocation passes for networks, services and tasks."""

@@ -1,6 +1,6 @@
-"""The allocator's index: used values of the shared ranges, and rows that lack something.
+"""The allocator's index of allocated values and of rows that are waiting for an allocation.
 
-See `skep.manager.reconciler.index`.
+See `skep.manager.reconciler.index` for how indexes are maintained.
 """
 
 from __future__ import annotations
@@ -18,32 +18,39 @@ K = TypeVar("K")
 
 
 def holds_addresses(task: Task) -> bool:
-    """Whether a task still has its addresses: until it has ended, whatever is wanted of it."""
+    """Return whether a task still holds its addresses.
+
+    A task holds them until it terminates, regardless of its desired state.
+    """
     return not task.is_terminal
 
 
 def is_new(task: Task) -> bool:
-    """Whether a task waits for its addresses."""
+    """Return whether a task is waiting for its addresses."""
     return task.status.state is TaskState.NEW and task.is_wanted
 
 
 def may_have_vips(service: Service) -> bool:
-    """Whether a service has virtual addresses, or may be due for one. Cheap."""
+    """Return whether a service has or may need virtual IPs. This check is cheap."""
     return bool(service.vips or service.spec.task.networks)
 
 
 def needs_ingress_address(node: Node) -> bool:
-    """Whether a node has a netproxy, and lacks its address on the ingress network."""
+    """Return whether a node runs a netproxy but has no address on the ingress network."""
     return node.description.has_netproxy and not node.ingress_address
 
 
 class Taken:
-    """The owners of addresses, in the relay plane and on each network, and those of the numbers of
-    virtual addresses.
+    """Index of allocated addresses and virtual IP indexes, and of pending allocations.
 
-    `new` are the tasks that wait for addresses, `explained` those that already say why they can't
-    have any, `lacking` the nodes that wait for one, and `unchecked` the services whose virtual
-    addresses may have to change.
+    Attributes:
+        relay: Owner of each address in the relay plane.
+        hosts: Owner of each address, by network.
+        vip_indexes: Owner of each virtual IP index.
+        new: Tasks that are waiting for addresses.
+        blocked: Tasks that already report why their allocation failed.
+        nodes_without_address: Nodes that are waiting for an ingress address.
+        unchecked_services: Services that may need different virtual IPs.
     """
 
     kinds: tuple[type[Object], ...] = (Network, Service, Node, Task)
@@ -126,28 +133,33 @@ class Taken:
             self._ingress = new.id
 
     def check(self, view: View) -> None:
-        """Compare with an index of all rows. For tests and the simulator."""
-        other = Taken()
+        """Assert that the index matches one rebuilt from all rows. Used by tests and the
+        simulator.
+        """
+        rebuilt = Taken()
         for kind in self.kinds:
             for row in view.all(kind):
-                other.change(view, None, row)
-        for mine, theirs in ((self.relay, other.relay), (self.vip_indexes, other.vip_indexes)):
-            assert mine == theirs, f"{mine} is {theirs}"
-        for network_id in self.hosts.keys() | other.hosts.keys():
+                rebuilt.change(view, None, row)
+        for actual, expected in (
+            (self.relay, rebuilt.relay),
+            (self.vip_indexes, rebuilt.vip_indexes),
+        ):
+            assert actual == expected, f"got {actual}, expected {expected}"
+        for network_id in self.hosts.keys() | rebuilt.hosts.keys():
             owners = self.hosts.get(network_id, {}).items()
             held = {address: owner for address, owner in owners if owner != GATEWAY}
-            assert held == other.hosts.get(network_id, {}), f"{network_id}: {held}"
-        assert self.new.keys() == other.new.keys()
-        assert self.explained.keys() == other.explained.keys()
-        assert self.lacking.keys() == other.lacking.keys()
-        assert self.unchecked.keys() <= other.unchecked.keys()
+            assert held == rebuilt.hosts.get(network_id, {}), f"{network_id}: {held}"
+        assert self.new.keys() == rebuilt.new.keys()
+        assert self.explained.keys() == rebuilt.explained.keys()
+        assert self.lacking.keys() == rebuilt.lacking.keys()
+        assert self.unchecked.keys() <= rebuilt.unchecked.keys()
 
     def _hold_host(self, network_id: NetworkId, address: str, owner: str) -> None:
         _hold(self.hosts.setdefault(network_id, {}), address, owner)
 
 
 def _is_alike(old: Task, new: Task) -> bool:
-    """Whether a task has and needs what it did before."""
+    """Return whether a task holds and needs the same allocations as before."""
     if old.address != new.address or old.attachments != new.attachments:
         return False
     if is_new(new) and bool(old.status.error) != bool(new.status.error):
@@ -158,5 +170,5 @@ def _is_alike(old: Task, new: Task) -> bool:
 
 
 def _hold(owners: dict[K, str], key: K, owner: str) -> None:
-    other = owners.setdefault(key, owner)
-    assert other == owner, f"{key} belongs to {other} and to {owner}"
+    current_owner = owners.setdefault(key, owner)
+    assert current_owner == owner, f"{key} is allocated to both {current_owner} and {owner}"

@@ -1,8 +1,8 @@
-"""Ids, subnets and virtual addresses: what networks, and services on them, are given.
+"""Allocation of VXLAN IDs, subnets and virtual IPs.
 
-A service keeps a virtual address until its spec no longer names the network and its last task there
-has ended: clients that know it are served until the end of an update, and it stays the same if the
-update is rolled back.
+A service keeps a virtual IP until its spec no longer lists the network and its last task on that
+network has terminated. Clients that use the address are therefore served until an update finishes,
+and the address is unchanged if the update is rolled back.
 """
 
 from __future__ import annotations
@@ -26,19 +26,20 @@ from skep.manager.allocator.core.numbers import (
 from skep.manager.allocator.core.subnets import held_subnets, pools_of, widened, widest_share
 from skep.manager.store.core.tables import View
 
-# Far above those of a Docker Swarm, which counts from 4096 and may run on the same machines:
-# devices that share a UDP port need different ids.
+# Well above the IDs used by Docker Swarm, which starts at 4096 and may run on the same machines.
+# Devices that share a UDP port need distinct IDs.
 FIRST_VNI = 1_000_001
 LAST_VNI = (1 << 24) - 1
 
-# Far from where ranges are first given out, and wide: every task that publishes a port is on it.
+# Far from where subnet allocation starts, and large, because every task that publishes a port is
+# attached to it.
 INGRESS_SUBNET = "10.255.0.0/16"
 INGRESS_PREFIX = 16
 
 
 @dataclass
 class Cursors:
-    """Where each range continues in the next pass: all that an allocator remembers."""
+    """Position at which each range resumes in the next pass. This is the allocator's only state."""
 
     task: int | None = None
     vni: int | None = None
@@ -48,12 +49,12 @@ class Cursors:
 
 
 def ingress_of(view: View) -> Network | None:
-    """The ingress network's row."""
+    """Return the ingress network, or None if it does not exist yet."""
     return next((row for row in view.all(Network) if row.is_ingress), None)
 
 
 def new_ingress(view: View, cluster: Cluster, network_id: NetworkId) -> Network:
-    """The ingress network of a cluster that has none."""
+    """Build the ingress network for a cluster that does not have one."""
     subnets = held_subnets(view, cluster, None)
     subnet = INGRESS_SUBNET
     if not subnets.is_free(subnet):
@@ -64,44 +65,51 @@ def new_ingress(view: View, cluster: Cluster, network_id: NetworkId) -> Network:
 
 
 def filled_networks(view: View, cluster: Cluster, cursors: Cursors) -> list[Network]:
-    """Networks that lacked something, with all of it or with the reason why there is none. Those
-    whose reason is unchanged are left out."""
-    lacking = [row for row in view.all(Network) if row.vni is None and not row.is_removing]
-    if not lacking:
+    """Allocate a VXLAN ID, subnet and gateway for each network that is waiting for them.
+
+    Returns:
+        The changed networks. If an allocation fails, the network's message gives the reason.
+            Networks that fail for the same reason as before are omitted.
+    """
+    pending = [row for row in view.all(Network) if row.vni is None and not row.is_removing]
+    if not pending:
         return []
     vnis = number_pool(FIRST_VNI, LAST_VNI, cursors.vni)
     for row in view.all(Network):
         if row.vni is not None:
             vnis.hold(row.vni, row.id)
     subnets = held_subnets(view, cluster, cursors.subnet)
-    filled = []
-    for row in lacking:
+    updated = []
+    for row in pending:
         subnet = row.spec.subnet or subnets.take(cluster.subnet_prefix)
         vni = None if subnet is None else vnis.take(row.id)
         if subnet is None:
             changed = replace(row, message=_no_subnet(cluster))
         elif vni is None:
-            changed = replace(row, message="no VXLAN id is free: remove networks")
+            changed = replace(row, message="no VXLAN IDs available: remove unused networks")
         else:
             gateway = row.spec.gateway or address_text(span_of(subnet)[0] + 1)
             changed = replace(row, vni=vni, subnet=subnet, gateway=gateway, message="")
         if changed != row:
-            filled.append(changed)
+            updated.append(changed)
     cursors.vni, cursors.subnet = vnis.cursor, subnets.cursor
-    return filled
+    return updated
 
 
 def _no_subnet(cluster: Cluster) -> str:
     pools = ", ".join(pools_of(cluster))
     return (
-        f"no /{cluster.subnet_prefix} subnet is free in {pools}: remove networks, or create it "
-        "with an explicit subnet"
+        f"no /{cluster.subnet_prefix} subnet available in {pools}: remove unused networks, or "
+        "create the network with an explicit subnet"
     )
 
 
 class Hosts:
-    """The addresses of every network. Full ones get another subnet, if they can: `write` is called
-    with their new rows."""
+    """Allocator for host addresses on all networks.
+
+    A full network is expanded with another subnet if possible, and `write` is called with its
+    updated row.
+    """
 
     def __init__(
         self, view: View, cursors: Cursors, taken: Taken, write: Callable[[Network], None]
@@ -111,7 +119,8 @@ class Hosts:
         self._taken = taken
         self._write = write
         self._pools: dict[NetworkId, Pool[str]] = {}
-        # Why networks don't grow. Thousands of tasks may wait for one.
+        # Cached reasons why networks cannot expand. Thousands of tasks may be waiting on one
+        # network.
         self._hindrances: dict[NetworkId, str] = {}
 
     def _pool(self, network_id: NetworkId) -> Pool[str]:
@@ -129,19 +138,19 @@ class Hosts:
         return row
 
     def _why_full(self, network_id: NetworkId) -> str:
-        """Let a full network grow; returns what prevents it."""
+        """Expand a full network. Return the reason for failure, or "" on success."""
         if network_id not in self._hindrances:
             row, cursor = self._row(network_id), self._cursors.subnet
-            found, self._cursors.subnet = widened(self._view, row, cursor)
-            if isinstance(found, Network):
-                self._write(found)
+            result, self._cursors.subnet = widened(self._view, row, cursor)
+            if isinstance(result, Network):
+                self._write(result)
                 del self._pools[network_id]
                 return ""
-            self._hindrances[network_id] = found
+            self._hindrances[network_id] = result
         return self._hindrances[network_id]
 
     def take(self, network_id: NetworkId, owner: str) -> str:
-        """The next free address of a network that has one."""
+        """Allocate the next free address of a network. The network must not be full."""
         pool = self._pool(network_id)
         address = pool.take(owner)
         assert address is not None, network_id
@@ -149,27 +158,34 @@ class Hosts:
         return address
 
     def take_for_node(self, network_id: NetworkId, node_id: str) -> str:
-        """The lowest free address: nodes number their routing tables by it, of which there are
-        few."""
+        """Allocate the lowest free address to a node.
+
+        Nodes derive routing table numbers from this address, and few such numbers are available.
+        """
         return self._pool(network_id).take_lowest(node_id)
 
     def why_not(self, network: Network) -> str:
-        """Why a network gives no address; empty if it does, perhaps after it has grown."""
+        """Return why a network cannot allocate an address, or "" if it can.
+
+        A full network is expanded first, if possible.
+        """
         if network.is_removing:
             return f"network {network.name} is being removed"
         if network.vni is None:
-            why = network.message or "it is being made"
-            return f"network {network.name} has no addresses yet: {why}"
-        if not self._pool(network.id).is_full or not (why := self._why_full(network.id)):
+            reason = network.message or "it is being created"
+            return f"network {network.name} has no addresses yet: {reason}"
+        if not self._pool(network.id).is_full or not (reason := self._why_full(network.id)):
             return ""
-        # The gateway is held, and was never to be had.
+        # The pool also holds the gateway, which was never available for allocation.
         subnets = ", ".join(self._row(network.id).subnets)
-        text = f"all {len(self._pool(network.id)) - 1} of {subnets} are in use, and {why}"
-        return f"network {network.name} has no free address: {text}"
+        detail = (
+            f"all {len(self._pool(network.id)) - 1} addresses in {subnets} are in use, and {reason}"
+        )
+        return f"network {network.name} has no free address: {detail}"
 
 
 def vip_networks(view: View, service: Service) -> list[Network]:
-    """The networks on which a service is to have a virtual address, in the order of its spec."""
+    """Return the networks on which a service needs a virtual IP, in spec order."""
     if service.is_removing or service.spec.endpoint_mode is not EndpointMode.VIP:
         return []
     rows = (view.named(Network, use.network) for use in service.spec.task.networks)
@@ -177,61 +193,62 @@ def vip_networks(view: View, service: Service) -> list[Network]:
 
 
 def is_vip_due(view: View, service: Service) -> bool:
-    """Whether a service's virtual addresses may have to change."""
+    """Return whether a service's virtual IPs may need to change."""
     if service.is_removing or not may_have_vips(service):
         return False
-    due = {network.id for network in vip_networks(view, service)}
-    return due != {vip.network_id for vip in service.vips}
+    desired = {network.id for network in vip_networks(view, service)}
+    return desired != {vip.network_id for vip in service.vips}
 
 
 def filled_vips(view: View, service: Service, hosts: Hosts, indexes: Pool[int]) -> tuple[Vip, ...]:
-    """A service's virtual addresses as they should be, as far as any are free."""
+    """Return a service's desired virtual IPs, omitting any that cannot be allocated."""
     if service.is_removing:
         return service.vips
-    had = {vip.network_id: vip for vip in service.vips}
-    filled = []
+    existing = {vip.network_id: vip for vip in service.vips}
+    vips = []
     for network in vip_networks(view, service):
-        vip = had.pop(network.id, None)
+        vip = existing.pop(network.id, None)
         if vip is None and not hosts.why_not(network):
             index = indexes.take(f"{service.id} {network.id}")
             if index is not None:
                 address = hosts.take(network.id, service.id)
                 vip = Vip(network_id=network.id, index=index, address=address)
         if vip is not None:
-            filled.append(vip)
+            vips.append(vip)
     if service.spec.endpoint_mode is EndpointMode.VIP:
-        filled += [vip for vip in had.values() if _has_live_task(view, service, vip.network_id)]
-    return tuple(filled)
+        vips += [vip for vip in existing.values() if _has_live_task(view, service, vip.network_id)]
+    return tuple(vips)
 
 
 def vip_indexes(taken: Taken, cursors: Cursors) -> Pool[int]:
-    """The numbers of virtual addresses, one range for the whole cluster."""
+    """Return the cluster-wide pool of virtual IP indexes."""
     return number_pool(1, RELAY_VIPS - 1, cursors.vip, taken.vip_indexes)
 
 
 def _has_live_task(view: View, service: Service, network_id: NetworkId) -> bool:
     return any(
-        holds_addresses(task) and any(at.network_id == network_id for at in task.attachments)
+        holds_addresses(task)
+        and any(attachment.network_id == network_id for attachment in task.attachments)
         for task in view.tasks_of_service(service.id)
     )
 
 
 def unused_networks(view: View) -> list[Network]:
-    """The networks marked for removal that nothing uses any more."""
-    going = {row.id: row for row in view.all(Network) if row.is_removing}
-    if not going:
+    """Return the networks that are marked for removal and no longer in use."""
+    removing = {row.id: row for row in view.all(Network) if row.is_removing}
+    if not removing:
         return []
     for service in view.all(Service):
         for vip in service.vips:
-            going.pop(vip.network_id, None)
+            removing.pop(vip.network_id, None)
         for use in service.spec.task.networks:
             row = view.named(Network, use.network)
-            going.pop(row.id if row is not None else NetworkId(""), None)
+            removing.pop(row.id if row is not None else NetworkId(""), None)
     for task in view.all(Task):
         if task.attachments and holds_addresses(task):
             for attachment in task.attachments:
-                going.pop(attachment.network_id, None)
-    return list(going.values())
+                removing.pop(attachment.network_id, None)
+    return list(removing.values())
 
 
 def _is_any_vip_due(view: View, taken: Taken) -> bool:
@@ -244,7 +261,7 @@ def _is_any_vip_due(view: View, taken: Taken) -> bool:
 
 
 def is_anything_due(view: View, taken: Taken) -> bool:
-    """Whether rows may lack something. Cheap, since it is asked often."""
+    """Return whether any row may need an allocation. This is called often and must be cheap."""
     return (
         bool(taken.new or taken.explained or taken.lacking)
         or _is_any_vip_due(view, taken)

@@ -1,7 +1,7 @@
-"""Pools of numbers and addresses, which are given out in turn.
+"""Round-robin pools of numbers and addresses.
 
-They are made for each pass, over the owners that `taken` knows. The cursor is kept from pass to
-pass, so that a number that was given back rests for as long as possible.
+Pools are created for each pass from the owners in the allocation index. The cursor is retained
+between passes so that a released number is reused as late as possible.
 """
 
 from __future__ import annotations
@@ -17,41 +17,44 @@ from skep.domain.spec.service import Port, PortMode, Protocol
 
 K = TypeVar("K", bound=Hashable)
 
-# Of 127.B.x.y, x below 16 is for nodes; y 0 and 255 look like networks to some programs.
+# In 127.B.x.y, x below 16 is reserved for nodes. Some applications treat y = 0 and y = 255 as
+# network addresses.
 FIRST_THIRD_BYTE = 16
 THIRD_BYTES = 256 - FIRST_THIRD_BYTE
 RELAY_HOSTS = 254
-# The blocks from one local cluster's to the next one's. On one machine, those between are for the
-# virtual addresses of its nodes; a cluster of several machines has no such addresses.
+# Distance in blocks between local clusters. On a single machine, the blocks in between hold the
+# virtual IPs of the cluster's nodes. A multi-machine cluster does not use such addresses.
 BLOCKS = 32
 GATEWAY = "the gateway"
 
 Span = tuple[int, int]
-"""The first and the last address of a range, as numbers."""
+"""First and last address of a range, as integers."""
 
 
 def address_number(text: str) -> int:
-    """The number of "10.1.2.3"."""
+    """Convert an IPv4 address such as "10.1.2.3" to an integer."""
     a, b, c, d = text.split(".")
     return int(a) << 24 | int(b) << 16 | int(c) << 8 | int(d)
 
 
 def address_text(number: int) -> str:
-    """The address of a number."""
+    """Convert an integer to a dotted IPv4 address."""
     return f"{number >> 24}.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
 
 
 def span_of(subnet: str) -> Span:
-    """The first and last number of "10.1.2.0/24"."""
+    """Return the first and last address of a subnet such as "10.1.2.0/24", as integers."""
     address, _, prefix = subnet.partition("/")
     first = address_number(address)
     return first, first + (1 << 32 - int(prefix)) - 1
 
 
 class Pool(Generic[K]):
-    """The keys of the numbers in `span`, each for one owner at most. They are given
-    out in turn from `cursor` on; without one, from above the highest that is held. `owners` are
-    known already; the pool adds those that it gives a key to."""
+    """Pool of keys that correspond to the numbers in `span`, each with at most one owner.
+
+    Keys are allocated round-robin starting at `cursor`, or above the highest allocated key if there
+    is no cursor. `owners` holds the existing allocations, and the pool adds new allocations to it.
+    """
 
     def __init__(
         self,
@@ -65,7 +68,8 @@ class Pool(Generic[K]):
         self._key_of = key_of
         self._number_of = number_of
         self._owners: dict[K, str] = {} if owners is None else owners
-        # All below are taken. What is given back meanwhile is found by the next pass.
+        # All numbers below this are allocated. The next pass picks up any that are released in the
+        # meantime.
         self._lowest = self._first
         self._has_cursor = cursor is not None
         self.cursor = self._first if cursor is None else cursor
@@ -77,32 +81,31 @@ class Pool(Generic[K]):
 
     @property
     def is_full(self) -> bool:
-        """Whether all are taken."""
+        """Whether every key is allocated."""
         return len(self._owners) > self._last - self._first
 
     def hold_all(self, owners: Mapping[K, str]) -> None:
-        """Keys that rows name, each with its owner. Two owners of one are a fault of the
-        allocator."""
+        """Record existing allocations. A key with two owners indicates a bug in the allocator."""
         for key in owners.keys() & self._owners.keys():
-            other, owner = self._owners[key], owners[key]
-            assert other == owner, f"{key} belongs to {other} and to {owner}"
+            current_owner, owner = self._owners[key], owners[key]
+            assert current_owner == owner, f"{key} is allocated to both {current_owner} and {owner}"
         self._owners.update(owners)
         if not self._has_cursor and owners:
             self.cursor = max(self.cursor, max(map(self._number_of, owners)) + 1)
 
     def hold(self, key: K, owner: str) -> None:
-        """One key that a row names."""
+        """Record one existing allocation."""
         self.hold_all({key: owner})
 
     def take_lowest(self, owner: str) -> K:
-        """The lowest free key, out of turn; there must be one."""
+        """Allocate the lowest free key, ignoring the cursor. The pool must not be full."""
         while (key := self._key_of(self._lowest)) in self._owners:
             self._lowest += 1
         self._owners[key] = owner
         return key
 
     def take(self, owner: str) -> K | None:
-        """The next free key; None when all are taken."""
+        """Allocate the next free key, or return None if the pool is full."""
         while not self.is_full:
             is_inside = self._first <= self.cursor <= self._last
             number = self.cursor if is_inside else self._first
@@ -117,7 +120,7 @@ class Pool(Generic[K]):
 def number_pool(
     first: int, last: int, cursor: int | None = None, owners: dict[int, str] | None = None
 ) -> Pool[int]:
-    """Plain numbers."""
+    """Return a pool of the integers from `first` to `last`."""
     return Pool((first, last), cursor, int, int, owners)
 
 
@@ -127,8 +130,11 @@ def host_pool(
     cursor: int | None = None,
     owners: dict[str, str] | None = None,
 ) -> Pool[str]:
-    """A network's addresses, without the first and the last of each subnet, which mean all of it.
-    Their numbers go on from subnet to subnet, and so stay the same when one is added."""
+    """Return a pool of a network's host addresses.
+
+    The network and broadcast addresses of each subnet are excluded. Numbering continues across
+    subnets, so existing numbers do not change when a subnet is added.
+    """
     spans = [(first + 1, last - 1) for first, last in map(span_of, subnets)]
 
     def key_of(number: int) -> str:
@@ -139,48 +145,51 @@ def host_pool(
         raise AssertionError(number)
 
     def number_of(address: str) -> int:
-        place, before = address_number(address), 0
+        value, offset = address_number(address), 0
         for first, last in spans:
-            if first <= place <= last:
-                return before + place - first
-            before += last - first + 1
+            if first <= value <= last:
+                return offset + value - first
+            offset += last - first + 1
         return -1
 
     if owners is not None:
-        # It may be the highest, and others go on above the highest of theirs.
+        # The gateway may be the highest address, but the cursor must start above the highest
+        # address of the other owners.
         owners.pop(gateway, None)
     last = sum(last - first + 1 for first, last in spans) - 1
     pool = Pool((0, last), cursor, key_of, number_of, owners)
-    begin = pool.cursor
+    initial_cursor = pool.cursor
     pool.hold(gateway, GATEWAY)
-    pool.cursor = begin
+    pool.cursor = initial_cursor
     return pool
 
 
 def relay_pool(
     block: int, cursor: int | None = None, owners: dict[str, str] | None = None, blocks: int = 1
 ) -> Pool[str]:
-    """The addresses of tasks on loopback, 127.B.16.1 to 127.B.255.254, and so on in further
-    blocks."""
+    """Return the pool of loopback addresses for tasks.
+
+    Each block B covers 127.B.16.1 to 127.B.255.254.
+    """
 
     def key_of(number: int) -> str:
         number, fourth = divmod(number, RELAY_HOSTS)
-        further, third = divmod(number, THIRD_BYTES)
-        return f"127.{block + further}.{FIRST_THIRD_BYTE + third}.{fourth + 1}"
+        block_offset, third = divmod(number, THIRD_BYTES)
+        return f"127.{block + block_offset}.{FIRST_THIRD_BYTE + third}.{fourth + 1}"
 
     last = blocks * THIRD_BYTES * RELAY_HOSTS - 1
     return Pool((0, last), cursor, key_of, partial(relay_number, block), owners)
 
 
 def relay_number(block: int, address: str) -> int:
-    """The number of a task's address in `relay_pool`."""
+    """Return the number of a task address in `relay_pool`."""
     _, second, third, fourth = map(int, address.split("."))
     thirds = (second - block) * THIRD_BYTES + third - FIRST_THIRD_BYTE
     return thirds * RELAY_HOSTS + fourth - 1
 
 
 class Subnets:
-    """The cluster's address pools, from which networks get their ranges."""
+    """The cluster's address pools, from which network subnets are allocated."""
 
     def __init__(self, pools: Iterable[str], cursor: int | None = None) -> None:
         self._pools = tuple(span_of(pool) for pool in pools)
@@ -189,64 +198,73 @@ class Subnets:
         self.cursor = cursor or 0
 
     def hold(self, subnet: str, *, is_asked: bool) -> None:
-        """A range that a network has, or asks for (`is_asked`): others may ask for it, too."""
+        """Mark a subnet as in use.
+
+        An `explicit` subnet was requested rather than allocated. It may be held more than once and
+        does not advance the cursor.
+        """
         span = span_of(subnet)
         self._held.append(span)
         if not self._has_cursor and not is_asked:
             self.cursor = max(self.cursor, span[1] + 1)
 
     def take(self, prefix: int) -> str | None:
-        """The next range of this many bits that overlaps with none; None when there is none."""
+        """Allocate the next free subnet with this prefix length, or return None if there is
+        none.
+        """
         size = 1 << 32 - prefix
         for begin in (self.cursor, 0):
             for first, last in self._pools:
-                found = self._free(max(first, begin), last, size)
-                if found is not None:
-                    self._held.append((found, found + size - 1))
-                    self.cursor = found + size
-                    return f"{address_text(found)}/{prefix}"
+                start = self._free(max(first, begin), last, size)
+                if start is not None:
+                    self._held.append((start, start + size - 1))
+                    self.cursor = start + size
+                    return f"{address_text(start)}/{prefix}"
         return None
 
     def is_free(self, subnet: str) -> bool:
-        """Whether a range lies in a pool, and overlaps with none that is held."""
+        """Return whether a subnet is inside a pool and does not overlap a subnet in use."""
         first, last = span_of(subnet)
-        is_ours = any(begin <= first and last <= end for begin, end in self._pools)
-        return is_ours and self._clash(first, last) is None
+        is_in_pool = any(begin <= first and last <= end for begin, end in self._pools)
+        return is_in_pool and self._clash(first, last) is None
 
     def _free(self, begin: int, end: int, size: int) -> int | None:
         first = -(-begin // size) * size
         while first + size - 1 <= end:
-            clash = self._clash(first, first + size - 1)
-            if clash is None:
+            overlap_end = self._clash(first, first + size - 1)
+            if overlap_end is None:
                 return first
-            # Beyond what is in the way, so that a wide range is passed in one step.
-            first = -(-(clash + 1) // size) * size
+            # Skip past the overlapping range, so that a large range takes only one step.
+            first = -(-(overlap_end + 1) // size) * size
         return None
 
     def _clash(self, first: int, last: int) -> int | None:
-        """Where what overlaps ends."""
+        """Return the last address of the ranges that overlap this one, or None if none do."""
         ends = (end for begin, end in self._held if begin <= last and first <= end)
         return max(ends, default=None)
 
 
 def do_overlap(one: str, other: str) -> bool:
-    """Whether two ranges have an address in common."""
+    """Return whether two subnets overlap."""
     (first, last), (begin, end) = span_of(one), span_of(other)
     return begin <= last and first <= end
 
 
-# Where Swarm has them too: above the ports people choose, below the kernel's own.
+# The same range as Swarm's: above the ports that users typically choose, and below the kernel's
+# ephemeral ports.
 DYNAMIC_PORT_FIRST = 30_000
 DYNAMIC_PORT_LAST = 32_767
 
 
 def ports_for(service: Service, services: Iterable[Service]) -> tuple[Port, ...]:
-    """The service's ports, with published numbers for those that have none. Raises LookupError when
-    none is free.
+    """Return the service's ports, with a dynamic published port wherever the spec omits one.
 
-    Numbers in the spec were checked when it came in. Services may share one in host mode, where the
-    scheduler keeps their tasks apart; a dynamic number is never shared. Dynamic ports keep their
-    number.
+    Explicit ports were validated when the spec was submitted. Services may share a port in host
+    mode, where the scheduler keeps their tasks on different nodes. A dynamic port is never shared,
+    and keeps its number across updates.
+
+    Raises:
+        LookupError: No dynamic port is available.
     """
     if all(port.published is not None for port in service.spec.ports):
         return service.spec.ports
@@ -257,29 +275,29 @@ def ports_for(service: Service, services: Iterable[Service]) -> tuple[Port, ...]
                 if port.published is not None:
                     taken.add((port.published, port.protocol))
     taken |= {(p.published, p.protocol) for p in service.spec.ports if p.published is not None}
-    # Several ports may be alike but for their numbers.
-    before: dict[tuple[int, Protocol, str, PortMode], list[int]] = {}
+    # Several ports may differ only in their published number.
+    previous: dict[tuple[int, Protocol, str, PortMode], list[int]] = {}
     for port in service.ports or ():
         if port.published is not None:
-            before.setdefault(_kind(port), []).append(port.published)
-    # A number that is taken stays taken, so no search has to start over.
-    earlier = {kind: iter(numbers) for kind, numbers in before.items()}
+            previous.setdefault(_kind(port), []).append(port.published)
+    # Ports are never released during this call, so the iterators never need to restart.
+    reusable = {kind: iter(numbers) for kind, numbers in previous.items()}
     dynamic = {
         protocol: iter(range(DYNAMIC_PORT_FIRST, DYNAMIC_PORT_LAST + 1)) for protocol in Protocol
     }
-    filled = []
+    ports = []
     for port in service.spec.ports:
         number = port.published
         if number is None:
-            candidates = itertools.chain(earlier.get(_kind(port), ()), dynamic[port.protocol])
+            candidates = itertools.chain(reusable.get(_kind(port), ()), dynamic[port.protocol])
             number = next((n for n in candidates if (n, port.protocol) not in taken), None)
             if number is None:
                 raise LookupError(
-                    f"no port from {DYNAMIC_PORT_FIRST} to {DYNAMIC_PORT_LAST} is free"
+                    f"no port available in the range {DYNAMIC_PORT_FIRST}-{DYNAMIC_PORT_LAST}"
                 )
             taken.add((number, port.protocol))
-        filled.append(replace(port, published=number))
-    return tuple(filled)
+        ports.append(replace(port, published=number))
+    return tuple(ports)
 
 
 def _kind(port: Port) -> tuple[int, Protocol, str, PortMode]:

@@ -1,5 +1,4 @@
-"""Gives a new task everything that it needs before it is placed, or the reason why that is
-impossible."""
+"""Allocation of the addresses that a new task needs before it can be scheduled."""
 
 from __future__ import annotations
 
@@ -16,12 +15,12 @@ from skep.manager.allocator.core.numbers import BLOCKS, Pool, relay_number
 from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 
-NO_TASK_ADDRESS = "no task address is free: too many tasks run in this cluster"
+NO_TASK_ADDRESS = "no task addresses available: the cluster has too many tasks"
 Needs = tuple[tuple[Network, ...], str]
 
 
 class Equipment:
-    """The addresses and other values that new tasks get in one pass."""
+    """Allocator for the addresses of new tasks during one pass."""
 
     def __init__(self, view: View, pool: Pool[str], hosts: Hosts) -> None:
         self._view = view
@@ -30,14 +29,18 @@ class Equipment:
         self._known: dict[tuple[ServiceId, int], Needs] = {}
 
     def equipped(self, task: Task, now_ns: int) -> Task | None:
-        """A new task with its addresses, or with a new reason why it has none; None if there is no
-        change."""
-        networks, problem = self._needs(task)
-        if networks and not problem:
-            problem = next(filter(None, map(self._hosts.why_not, networks)), "")
-        address = None if problem else self._pool.take(task.id)
+        """Allocate addresses for a new task.
+
+        Returns:
+            The task with its addresses, or with the reason why allocation failed. None if it failed
+                for the same reason as before.
+        """
+        networks, error = self._needs(task)
+        if networks and not error:
+            error = next(filter(None, map(self._hosts.why_not, networks)), "")
+        address = None if error else self._pool.take(task.id)
         if address is None:
-            return waiting(task, problem or NO_TASK_ADDRESS)
+            return waiting(task, error or NO_TASK_ADDRESS)
         attachments: tuple[Attachment, ...] = ()
         if networks:
             attachments = tuple(
@@ -47,11 +50,11 @@ class Equipment:
         return allocated(task, address, attachments, now_ns)
 
     def _needs(self, task: Task) -> Needs:
-        """The networks of the task's revision, and why it can't be on them."""
-        kind = (task.service_id, task.revision)
-        if kind not in self._known:
-            self._known[kind] = self._look_up(task)
-        return self._known[kind]
+        """Return the networks of the task's revision, and any error that prevents attaching."""
+        key = (task.service_id, task.revision)
+        if key not in self._known:
+            self._known[key] = self._look_up(task)
+        return self._known[key]
 
     def _look_up(self, task: Task) -> Needs:
         view = self._view
@@ -59,49 +62,57 @@ class Equipment:
         service = view.get(Service, task.service_id)
         if spec is None or service is None:
             return (), ""
-        found: list[Network] = []
+        networks: list[Network] = []
         for use in spec.task.networks:
             network = view.named(Network, use.network)
             if network is None:
-                return (), f"there is no network {use.network}"
-            found.append(network)
+                return (), f"network {use.network} not found"
+            networks.append(network)
         if is_on_ingress(spec):
             ingress = ingress_of(view)
             if ingress is None:
-                return (), "the ingress network isn't made yet"
-            found.append(ingress)
-        return tuple(found), self._missing_vip(service, found)
+                return (), "the ingress network has not been created yet"
+            networks.append(ingress)
+        return tuple(networks), self._missing_vip(service, networks)
 
     def _missing_vip(self, service: Service, networks: list[Network]) -> str:
-        """Why the service lacks a virtual address, without which its task couldn't be found."""
+        """Return why the service is missing a virtual IP, or "" if it has them all.
+
+        A task cannot be discovered without its service's virtual IP.
+        """
         if service.spec.endpoint_mode is not EndpointMode.VIP or service.is_removing:
             return ""
-        has: set[NetworkId] = {vip.network_id for vip in service.vips}
-        named = {use.network for use in service.spec.task.networks}
+        with_vip: set[NetworkId] = {vip.network_id for vip in service.vips}
+        network_names = {use.network for use in service.spec.task.networks}
         for network in networks:
-            if network.name in named and network.id not in has:
-                why = self._hosts.why_not(network)
-                return why or "no virtual address is free: too many services are on networks"
+            if network.name in network_names and network.id not in with_vip:
+                reason = self._hosts.why_not(network)
+                return (
+                    reason or "no virtual IPs available: too many services are attached to networks"
+                )
         return ""
 
 
 def blocks_for(nodes: Iterable[Node]) -> int:
-    """How many blocks of loopback addresses the tasks of a cluster with these nodes may have."""
+    """Return the number of loopback address blocks available to a cluster with these nodes."""
     addresses = (node.description.address for node in nodes)
-    return BLOCKS if any(each and not each.startswith("127.") for each in addresses) else 1
+    return BLOCKS if any(address and not address.startswith("127.") for address in addresses) else 1
 
 
 def next_number(block: int, tasks: Iterable[Task]) -> int:
-    """The number after that of the newest task's address on loopback. A new leader goes on
-    there, so that addresses of tasks that have just ended aren't used again soon."""
+    """Return the number that follows the loopback address of the most recent task.
+
+    A new leader resumes from there, so that the addresses of recently terminated tasks are not
+    reused right away.
+    """
     with_address = [task for task in tasks if task.address]
-    newest_ns = max((task.created_ns for task in with_address), default=0)
-    newest = (task.address for task in with_address if task.created_ns == newest_ns)
-    return max((relay_number(block, address) for address in newest), default=-1) + 1
+    latest_at_ns = max((task.created_ns for task in with_address), default=0)
+    latest_addresses = (task.address for task in with_address if task.created_ns == latest_at_ns)
+    return max((relay_number(block, address) for address in latest_addresses), default=-1) + 1
 
 
 def allocated(task: Task, address: str, attachments: tuple[Attachment, ...], now_ns: int) -> Task:
-    """A new task with its addresses, ready to be placed."""
+    """Return the task with its addresses, in the pending state."""
     check_move(task.id, task.status.state, TaskState.PENDING, Writer.ALLOCATOR)
     status = replace(
         task.status,
@@ -115,7 +126,7 @@ def allocated(task: Task, address: str, attachments: tuple[Attachment, ...], now
 
 
 def waiting(task: Task, why: str) -> Task | None:
-    """A new task with the reason why it waits; None if it has that already."""
+    """Return the task with its error set to `reason`, or None if it is already set."""
     if task.status.error == why:
         return None
     return replace(task, status=replace(task.status, error=why))

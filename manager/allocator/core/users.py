@@ -1,7 +1,8 @@
-"""Gives each stack a user id for its processes without a container, the same on all nodes.
+"""Allocation of a cluster-wide user ID to each stack, for tasks that run without a container.
 
-A deployer may create stacks without end, so a stack's id is removed with its last service and
-volume. Stacks of administrators keep theirs: they may have files anywhere on nodes.
+A deployer can create any number of stacks, so a stack's ID is released when its last service and
+volume are removed. Stacks created by administrators keep their IDs, because they may own files
+anywhere on the nodes.
 """
 
 from __future__ import annotations
@@ -28,21 +29,20 @@ from skep.manager.store.core.tables import View
 
 
 class Users:
-    """The user ids of stacks, as of one transaction."""
+    """Allocator for the user IDs of stacks within one transaction."""
 
     def __init__(self, view: View) -> None:
         self._view = view
-        # By service and task revision; 0 for tasks with containers.
+        # Keyed by service and task revision. The value is 0 for container tasks.
         self._known: dict[tuple[ServiceId, int], int] = {}
 
     def given(self, task: Task) -> Iterator[Object]:
-        """A task that has got its addresses with the user id of its stack, after that stack's new
-        user."""
+        """Yield any new user rows, then the task, with its stack's user ID set if it is pending."""
         if task.status.state is TaskState.PENDING:
-            kind = (task.service_id, task.revision)
-            if kind not in self._known:
-                self._known[kind] = yield from self._look_up(task)
-            if uid := self._known[kind]:
+            key = (task.service_id, task.revision)
+            if key not in self._known:
+                self._known[key] = yield from self._look_up(task)
+            if uid := self._known[key]:
                 task = replace(task, uid=uid)
         yield task
 
@@ -66,31 +66,31 @@ class Users:
 
 def _next_uid(view: View) -> int:
     last = view.get(TaskUser, LAST_TASK_USER)
-    # An earlier release gave ids without that row.
-    after = () if last is None else range(last.uid + 1, TASK_UIDS.stop)
+    # An earlier release allocated IDs without writing this row.
+    candidates = () if last is None else range(last.uid + 1, TASK_UIDS.stop)
     taken = {user.uid for user in view.all(TaskUser)}
-    return next(uid for uid in itertools.chain(after, TASK_UIDS) if uid not in taken)
+    return next(uid for uid in itertools.chain(candidates, TASK_UIDS) if uid not in taken)
 
 
 def unused(view: View) -> list[TaskUser]:
-    """The users of deployers' stacks that have neither services nor volumes any more."""
-    found = {user.id: user for user in view.all(TaskUser) if user.owner}
-    if not found:
+    """Return the users of deployers' stacks that no longer have services or volumes."""
+    candidates = {user.id: user for user in view.all(TaskUser) if user.owner}
+    if not candidates:
         return []
     for service in view.all(Service):
-        found.pop(task_user_id(stack_name(view, service), service.name), None)
-    # Nothing says which services without a stack have used a shared volume.
+        candidates.pop(task_user_id(stack_name(view, service), service.name), None)
+    # There is no record of which standalone services have used a shared volume.
     owners = set()
     for volume in view.all(Volume):
         if volume.stack:
-            found.pop(task_user_id(volume.stack, ""), None)
+            candidates.pop(task_user_id(volume.stack, ""), None)
         elif volume.driver == SHARED:
             owners.add(volume.owner)
-        for place in volume.places:
-            found.pop(task_user_id("", place.service_name), None)
+        for location in volume.places:
+            candidates.pop(task_user_id("", location.service_name), None)
     without_stack = task_user_id("", "")
     return [
         user
-        for user in found.values()
+        for user in candidates.values()
         if not (user.owner in owners and user.id.startswith(without_stack))
     ]

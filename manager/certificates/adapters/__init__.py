@@ -1,1 +1,1 @@
-"""See `skep.manager.certificates`."""
+"""Adapters that connect to certificate authorities."""

@@ -1,7 +1,7 @@
-"""Orders certificates by ACME (RFC 8555), with challenges by HTTP.
+"""ACME (RFC 8555) client that orders certificates using HTTP-01 challenges.
 
-The library blocks, and is imported when the first certificate is ordered. Its calls run in threads,
-each with a connection of its own.
+The acme library is blocking, so each call runs in a thread with a separate connection. The library
+is imported when the first certificate is ordered.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from acme.messages import OrderResource
 
 CALL_S = 30
-# Each of these is two in the library.
+# The library makes two attempts for each of these retries.
 NONCES_LIMIT = 4
 ORDER_S = 90
 CHALLENGE_PATH = "/.well-known/acme-challenge/"
@@ -40,7 +40,7 @@ LOOK_TIMEOUT_S = 3.0
 
 
 class AcmeAuthority:
-    """See `skep.manager.certificates.actor.CertificateAuthority`."""
+    """ACME implementation of `skep.manager.certificates.actor.CertificateAuthority`."""
 
     async def register(self, settings: Settings) -> bytes:
         return await asyncio.to_thread(_register, settings)
@@ -63,14 +63,16 @@ class AcmeAuthority:
 
 @contextlib.contextmanager
 def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
-    """A connection to the authority. Raises Retryable for all its errors, with words for users."""
+    """Yield a client for the CA, converting all its errors to Retryable with a user-facing
+    message.
+    """
     import requests
     from acme import client, errors, messages
     from cryptography.hazmat.primitives.asymmetric import ec
     from josepy.jwa import ES256
     from josepy.jwk import JWK, JWKEC
 
-    # Its type: whatever may be in a JSON document.
+    # Typed as Any because it is an arbitrary JSON document.
     saved: Any = json.loads(account) if account else {}
     if account:
         key = JWK.from_json(saved["key"])
@@ -95,16 +97,20 @@ def _client(settings: Settings, account: bytes | None) -> Iterator[ClientV2]:
         except errors.ValidationError as error:
             raise Retryable(_refused(error.failed_authzrs)) from None
         except errors.TimeoutError:
-            raise Retryable(f"{settings.server} hasn't finished the order in time") from None
+            raise Retryable(
+                f"timed out waiting for {settings.server} to complete the order"
+            ) from None
         except (messages.Error, errors.Error) as error:
             raise Retryable(f"{settings.server}: {error}") from None
         except (requests.RequestException, ValueError) as error:
-            raise Retryable(f"{settings.server} can't be reached: {_cause(error)}") from None
+            raise Retryable(f"cannot reach {settings.server}: {_cause(error)}") from None
 
 
 def _patient(network: type[ClientNetwork]) -> type[ClientNetwork]:
-    """The library's connection, which tries a request again with each new nonce. The library itself
-    does so once, and authorities may refuse several in a row."""
+    """Return a subclass of the library's connection that retries on badNonce errors.
+
+    The library retries only once, but a CA may reject several nonces in a row.
+    """
     from acme import messages
 
     class Patient(network):  # type: ignore[misc, valid-type]
@@ -121,31 +127,31 @@ def _patient(network: type[ClientNetwork]) -> type[ClientNetwork]:
 
 
 def _cause(error: BaseException) -> str:
-    """The error below those of the libraries, which repeat the address."""
-    while (below := error.__cause__ or error.__context__) is not None:
-        error = below
+    """Return the message of the root cause. The libraries' wrapper errors repeat the address."""
+    while (cause := error.__cause__ or error.__context__) is not None:
+        error = cause
     return str(error)
 
 
 def _refused(authorizations: Any) -> str:
-    """The authority's explanation of failed challenges."""
+    """Return the CA's explanation of the failed challenges."""
     details = (
         challenge.error.detail or challenge.error.typ
         for authorization in authorizations
         for challenge in authorization.body.challenges
         if challenge.error is not None
     )
-    return "; ".join(details) or "the authority refused it without a reason"
+    return "; ".join(details) or "the CA rejected the challenge without giving a reason"
 
 
 def _register(settings: Settings) -> bytes:
     from acme import messages
 
     with _client(settings, None) as client:
-        wanted = messages.NewRegistration.from_data(
+        request = messages.NewRegistration.from_data(
             email=settings.email or None, terms_of_service_agreed=True
         )
-        registration = client.new_account(wanted)
+        registration = client.new_account(request)
         assert client.net.key is not None
         saved = {"uri": registration.uri, "key": client.net.key.fields_to_partial_json()}
         return json.dumps({**saved, "key": {"kty": "EC", **saved["key"]}}).encode()
@@ -178,7 +184,7 @@ def _begin(settings: Settings, account: bytes, host: str) -> Challenge:
                         key=private.decode(),
                         order=order,
                     )
-        raise Retryable("the authority offers no challenge by HTTP")
+        raise Retryable("the CA does not offer an HTTP-01 challenge")
 
 
 def _complete(settings: Settings, account: bytes, begun: Challenge) -> Certificate:
@@ -189,11 +195,11 @@ def _complete(settings: Settings, account: bytes, begun: Challenge) -> Certifica
         assert client.net.key is not None
         for authorization in order.authorizations:
             for offered in authorization.body.challenges:
-                # One that is valid still, from an earlier order, needs no answer.
-                is_open = authorization.body.status.name == "pending"
-                if is_open and isinstance(offered.chall, challenges.HTTP01):
+                # An authorization that is still valid from an earlier order needs no response.
+                is_pending = authorization.body.status.name == "pending"
+                if is_pending and isinstance(offered.chall, challenges.HTTP01):
                     client.answer_challenge(offered, offered.response(client.net.key))
-        # The library compares it with the time of this machine, without a zone.
+        # The library compares the deadline with naive local time.
         deadline = datetime.datetime.now() + datetime.timedelta(seconds=ORDER_S)
         chain = client.poll_and_finalize(order, deadline).fullchain_pem
     return _check(settings, account, chain, begun.key)
@@ -203,16 +209,16 @@ def _check(settings: Settings, account: bytes, chain: str, key: str) -> Certific
     from acme import errors
     from cryptography import x509
 
-    found = x509.load_pem_x509_certificate(chain.encode())
+    parsed = x509.load_pem_x509_certificate(chain.encode())
     suggested: datetime.datetime | None = None
-    # Without an answer, the certificate's lifetime decides.
+    # If the CA does not respond, renewal is based on the certificate's lifetime.
     with contextlib.suppress(errors.ARIError, Retryable), _client(settings, account) as client:
         suggested, _ = client.renewal_time(chain.encode())
     return Certificate(
         chain=chain,
         key=key,
-        begins_ns=_ns(found.not_valid_before_utc),
-        expires_ns=_ns(found.not_valid_after_utc),
+        begins_ns=_ns(parsed.not_valid_before_utc),
+        expires_ns=_ns(parsed.not_valid_after_utc),
         suggested_ns=None if suggested is None else _ns(suggested),
     )
 
@@ -233,22 +239,26 @@ async def _wait_until_served(
 
 
 async def _why_unreachable(host: str, order: Challenge) -> str:
-    """Ask for the answer as the authority does."""
+    """Fetch the challenge response as the CA would, and describe any failure."""
     try:
         results = await asyncio.to_thread(socket.getaddrinfo, host, 80, type=socket.SOCK_STREAM)
     except OSError:
-        return f"no address is known for {host}: let it point to nodes with the router"
+        return f"cannot resolve {host}: point its DNS record at nodes that run the router"
     address = str(results[0][4][0])
-    found = await _answer(address, 80, host, order)
-    if found is None:
-        return f"port 80 of {address}, to which {host} points, can't be reached"
-    is_right = found == order.answer
-    return "" if is_right else f"{address}, to which {host} points, is no node with the router"
+    body = await _answer(address, 80, host, order)
+    if body is None:
+        return f"{host} resolves to {address}, but port 80 is unreachable"
+    is_expected = body == order.answer
+    return (
+        ""
+        if is_expected
+        else f"{host} resolves to {address}, which is not a node that runs the router"
+    )
 
 
 async def _answer(address: str, port: int, host: str, order: Challenge) -> str | None:
-    """Asks there for the challenge's content; None if there is no answer."""
-    # The import would block the event loop for a quarter of a second.
+    """Fetch the challenge response from an address, or return None if it does not respond."""
+    # Import in a thread, because the import would block the event loop for about 250 ms.
     await asyncio.to_thread(importlib.import_module, "aiohttp")
     url = f"http://{show_address((address, port))}{CHALLENGE_PATH}{order.token}"
     try:

@@ -1,1 +1,1 @@
-"""See `skep.manager.certificates`."""
+"""Certificate planning logic, without I/O."""

@@ -1,8 +1,9 @@
-"""Which hosts need a certificate now, and what is stored about each.
+"""Decides which hosts need a certificate, and stores the state of each host.
 
-Everything is in secrets, whose labels `skep.domain.ingress` describes. One secret has a host's
-certificate, or the reason why there is none; `NEXT_NS` is when something is to be done about it. A
-secret without that label is a user's own certificate, and is left alone.
+All state is stored in secrets, with the labels defined in `skep.domain.ingress`. Each host has one
+secret, which holds its certificate or the reason why it has none. The `NEXT_NS` label is the time
+of the next check or retry. A secret without that label is a user-provided certificate and is never
+modified.
 """
 
 from __future__ import annotations
@@ -24,34 +25,39 @@ from skep.runtime.backoff import backoff_delay
 
 MINUTE_NS = 60 * SECOND_NS
 HOUR_NS = 60 * MINUTE_NS
-# Let's Encrypt allows five failures an hour for one host. The first one may be due to a router that
-# was just starting.
+# Let's Encrypt allows five failures per host per hour. The first failure may be caused by a router
+# that was still starting.
 FIRST_PAUSE_NS, SECOND_PAUSE_NS = MINUTE_NS, 5 * MINUTE_NS
 LONGEST_PAUSE_NS = 12 * HOUR_NS
-# How often authorities are asked whether a certificate is to be replaced early.
+# How often to query the CA for an early renewal.
 CHECK_NS = 6 * HOUR_NS
-# Authorities name no time: after this share of its lifetime a certificate is replaced.
+# If the CA does not suggest a time, a certificate is renewed after this fraction of its lifetime.
 RENEWED_AFTER = 2 / 3
 PROBLEM_LIMIT = 300
-# Let's Encrypt takes 300 orders of an account in three hours. One deployer gets half of them: some
-# at once, and then one in each period.
+# Let's Encrypt accepts 300 orders per account every three hours. Each deployer may use half of
+# them: an initial burst, then one order per period.
 ORDERS_AT_ONCE = 50
 ORDER_PERIOD_S = 108.0
 _ACCOUNT = "ingress-account"
 
 
 class Settings(NamedTuple):
-    """Where certificates are ordered: the URL of an ACME directory, for whom, and the root
-    certificate (PEM) of a private authority."""
+    """ACME settings of the ingress router."""
 
     server: str
+    """URL of the ACME directory."""
     email: str = ""
+    """Contact address for the account."""
     root: str = ""
+    """Root certificate (PEM) of a private CA."""
 
 
 class Certificate(NamedTuple):
-    """A certificate with its key (PEM). Times are in nanoseconds since 1970. `suggested_ns` is when
-    the authority wants it to be replaced, if it says so."""
+    """A certificate chain and its private key, in PEM format.
+
+    Times are in nanoseconds since the Unix epoch. `renew_at_ns` is the renewal time suggested by
+    the CA, if any.
+    """
 
     chain: str
     key: str
@@ -60,29 +66,32 @@ class Certificate(NamedTuple):
     suggested_ns: int | None = None
 
     def next_ns(self, now_ns: int) -> int:
-        """When to look at it again; `now_ns` to replace it now."""
+        """Return the time of the next check, or `now_ns` if the certificate is due for renewal."""
         lifetime_ns = self.expires_ns - self.begins_ns
         renewal_ns = self.suggested_ns
         if renewal_ns is None:
             renewal_ns = self.begins_ns + int(lifetime_ns * RENEWED_AFTER)
-        # One that is due before the next look is replaced already at this one.
+        # Renew now if the certificate would become due before the next check.
         check_ns = min(CHECK_NS, lifetime_ns // 20)
         return now_ns if renewal_ns <= now_ns + check_ns else now_ns + check_ns
 
 
 class Plan(NamedTuple):
-    """The hosts that need something now, the most urgent ones first, with their secrets; and the
-    time (ns) of the next. `owners` are the deployers whose services have a host; "" if an
-    administrator's has it."""
+    """The certificate work that is due."""
 
     due: Mapping[str, Secret | None]
+    """Hosts to order or check now, with their secrets, most urgent first."""
     next_ns: int | None
+    """Time at which the next host becomes due."""
     owners: Mapping[str, str]
+    """Deployer that owns each host, or "" if an administrator's service uses it."""
 
 
 def settings_of(view: View) -> Settings | None:
-    """The settings of the ingress router; None if no certificates are to be ordered, or no router
-    runs that could answer an authority."""
+    """Return the ingress router's ACME settings.
+
+    Return None if ACME is disabled or no router is running to respond to challenges.
+    """
     for service in view.all(Service):
         server = lookup(service.spec.labels, ingress.ACME_SERVER)
         if (
@@ -97,27 +106,27 @@ def settings_of(view: View) -> Settings | None:
 
 
 def routers(view: View) -> tuple[Address, ...]:
-    """Where the routers that run take requests by HTTP."""
-    found = []
+    """Return the HTTP addresses of the running routers."""
+    addresses = []
     for service in view.all(Service):
         port = lookup(service.spec.labels, ingress.HTTP_PORT)
         is_router = port and ingress.is_router(service.spec)
         for task in view.tasks_of_service(service.id) if is_router else ():
             node = view.get(Node, task.node_id) if is_serving(task) and task.node_id else None
             if node is not None and node.description.ip_address:
-                found.append((node.description.address, int(port or 0)))
-    return tuple(found)
+                addresses.append((node.description.address, int(port or 0)))
+    return tuple(addresses)
 
 
 def plan(view: View, settings: Settings, now_ns: int) -> Plan:
-    """Lists the certificates to order now, and determines when the next ones are due."""
-    known = dict(_by_host(view.all(Secret)))
+    """Return the hosts that are due now, and the time at which the next one is due."""
+    secrets = dict(_by_host(view.all(Secret)))
     due: dict[str, Secret | None] = {}
-    later: list[int] = []
+    upcoming: list[int] = []
     owners = _wanted(view)
     for host in owners:
-        secret = known.get(host)
-        if secret is None and f"*.{host.partition('.')[2]}" in known:
+        secret = secrets.get(host)
+        if secret is None and f"*.{host.partition('.')[2]}" in secrets:
             continue
         next_ns = now_ns if secret is None else _next_ns(secret, settings, now_ns)
         if next_ns is None:
@@ -125,14 +134,17 @@ def plan(view: View, settings: Settings, now_ns: int) -> Plan:
         if next_ns <= now_ns:
             due[host] = secret
         else:
-            later.append(next_ns)
+            upcoming.append(next_ns)
     most_urgent = sorted(due, key=lambda host: (_urgency(due[host], settings, now_ns), host))
-    return Plan({host: due[host] for host in most_urgent}, min(later, default=None), owners)
+    return Plan({host: due[host] for host in most_urgent}, min(upcoming, default=None), owners)
 
 
 def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[int, int]:
-    """Sorts hosts without a valid certificate first, and of them those that have failed least. The
-    others follow by how long theirs is valid."""
+    """Return a sort key that puts the most urgent hosts first.
+
+    Hosts without a valid certificate come first, ordered by fewest failures. The rest are ordered
+    by remaining validity.
+    """
     if secret is None:
         return 0, 0
     labels = secret.spec.labels
@@ -141,88 +153,92 @@ def _urgency(secret: Secret | None, settings: Settings, now_ns: int) -> tuple[in
 
 
 def remove_obsolete(tx: Transaction, now_ns: int) -> None:
-    """Remove what is stored about hosts that no service has any more, once their certificates have
-    ended: a service may come back soon."""
-    wanted = _wanted(tx)
+    """Remove the secrets of hosts that no service uses.
+
+    A secret is retained until its certificate expires, because the service may be redeployed.
+    """
+    hosts = _wanted(tx)
     for host, row in list(_by_host(tx.all(Secret))):
-        is_users = lookup(row.spec.labels, ingress.NEXT_NS) is None
+        is_user_provided = lookup(row.spec.labels, ingress.NEXT_NS) is None
         expires_ns = int(lookup(row.spec.labels, ingress.EXPIRES_NS) or 0)
-        if host not in wanted and not is_users and expires_ns <= now_ns:
+        if host not in hosts and not is_user_provided and expires_ns <= now_ns:
             tx.remove(Secret, row.id)
 
 
 def _wanted(view: View) -> dict[str, str]:
-    """The hosts that need a certificate, with their owners."""
-    found: dict[str, str] = {}
+    """Return the hosts that need a certificate, mapped to their owners."""
+    owners: dict[str, str] = {}
     for service in view.all(Service):
         for host in () if service.is_removing else routing_of(service.spec).secured:
-            found[host] = service.owner if found.get(host, service.owner) == service.owner else ""
-    return found
+            owners[host] = service.owner if owners.get(host, service.owner) == service.owner else ""
+    return owners
 
 
 def is_first(secret: Secret | None) -> bool:
-    """Whether a host has never had a certificate."""
+    """Return whether a host has never had a certificate."""
     return secret is None or lookup(secret.spec.labels, ingress.EXPIRES_NS) is None
 
 
 class Turns:
-    """When deployers may order certificates for new hosts."""
+    """Per-deployer rate limiter for certificate orders for new hosts."""
 
     def __init__(self) -> None:
-        # The time at which each will have had enough.
+        # Earliest time at which each deployer may start another order.
         self._until: dict[str, float] = {}
 
     def wait_s(self, owner: str, now: float) -> float:
-        """How long a deployer's next order has to wait."""
+        """Return how many seconds a deployer must wait before the next order."""
         return max(self._until.get(owner, 0.0) - now, 0.0)
 
     def began(self, owner: str, now: float) -> None:
-        """Count an order."""
+        """Count an order against a deployer's limit."""
         earliest = now - (ORDERS_AT_ONCE - 1) * ORDER_PERIOD_S
         self._until[owner] = max(self._until.get(owner, 0.0), earliest) + ORDER_PERIOD_S
 
 
 def _by_host(secrets: Iterable[Secret]) -> Iterator[tuple[str, Secret]]:
-    return ((host, each) for each in secrets if (host := lookup(each.spec.labels, ingress.HOST)))
+    return (
+        (host, secret) for secret in secrets if (host := lookup(secret.spec.labels, ingress.HOST))
+    )
 
 
 def _next_ns(secret: Secret, settings: Settings, now_ns: int) -> int | None:
     text = lookup(secret.spec.labels, ingress.NEXT_NS)
     if text is None:
         return None
-    # One of another authority, such as one for tests, is replaced at once.
+    # A certificate from a different CA, such as a staging CA, is replaced immediately.
     return int(text) if is_of(secret, settings) else now_ns
 
 
 def is_of(secret: Secret, settings: Settings) -> bool:
-    """Whether a host's secret is from this authority."""
+    """Return whether a host's secret comes from the configured CA."""
     return lookup(secret.spec.labels, ingress.ACME_SERVER) == settings.server
 
 
-# ------------------------------------------------------------------------------- what is stored
+# ------------------------------------------------------------------------------- stored state
 
 
 def store(tx: Transaction, secret_id: SecretId, host: str, data: bytes | None, own: Pairs) -> None:
-    """Write what is known of a host. `data` None keeps an earlier certificate."""
-    before = next((row for name, row in _by_host(tx.all(Secret)) if name == host), None)
-    if before is not None and lookup(before.spec.labels, ingress.NEXT_NS) is None:
-        return  # A user has stored another one meanwhile.
+    """Store a host's certificate and labels. If `data` is None, keep the existing certificate."""
+    existing = next((row for name, row in _by_host(tx.all(Secret)) if name == host), None)
+    if existing is not None and lookup(existing.spec.labels, ingress.NEXT_NS) is None:
+        return  # A user has since provided a certificate.
     labels = dict(own)
-    if before is None:
+    if existing is None:
         spec = SecretSpec(name=f"ingress-{host.replace('*', 'any')}", data=data or b"")
         labels[ingress.HOST] = host
         tx.create(Secret(id=secret_id, name=spec.name, spec=replace(spec, labels=pairs(labels))))
         return
-    kept = {ingress.HOST: host}
-    expires = lookup(before.spec.labels, ingress.EXPIRES_NS)
+    retained = {ingress.HOST: host}
+    expires = lookup(existing.spec.labels, ingress.EXPIRES_NS)
     if data is None and expires is not None:
-        kept[ingress.EXPIRES_NS] = expires
-    spec = replace(before.spec, labels=pairs({**kept, **labels}))
-    tx.update(replace(before, spec=spec if data is None else replace(spec, data=data)))
+        retained[ingress.EXPIRES_NS] = expires
+    spec = replace(existing.spec, labels=pairs({**retained, **labels}))
+    tx.update(replace(existing, spec=spec if data is None else replace(spec, data=data)))
 
 
 def issued(certificate: Certificate, settings: Settings, now_ns: int) -> Pairs:
-    """The labels of a new or checked certificate."""
+    """Return the labels for a newly issued or checked certificate."""
     return pairs(
         {
             ingress.EXPIRES_NS: str(certificate.expires_ns),
@@ -233,25 +249,25 @@ def issued(certificate: Certificate, settings: Settings, now_ns: int) -> Pairs:
 
 
 def failed(secret: Secret | None, settings: Settings, why: str, now_ns: int) -> Pairs:
-    """The labels of a host whose order has failed. Pauses double with each failure."""
-    before = lookup(secret.spec.labels, ingress.FAILURES) if secret is not None else None
-    failures = int(before or 0) + 1
-    pause_ns = FIRST_PAUSE_NS
+    """Return the labels for a host after a failed order, with exponential backoff."""
+    previous = lookup(secret.spec.labels, ingress.FAILURES) if secret is not None else None
+    failures = int(previous or 0) + 1
+    delay_ns = FIRST_PAUSE_NS
     if failures > 1:
-        pause_ns = int(backoff_delay(failures - 2, SECOND_PAUSE_NS, LONGEST_PAUSE_NS))
-    shown = "".join(char if char.isprintable() else " " for char in why)[:PROBLEM_LIMIT]
+        delay_ns = int(backoff_delay(failures - 2, SECOND_PAUSE_NS, LONGEST_PAUSE_NS))
+    message = "".join(char if char.isprintable() else " " for char in why)[:PROBLEM_LIMIT]
     return pairs(
         {
             ingress.FAILURES: str(failures),
-            ingress.PROBLEM: shown,
-            ingress.NEXT_NS: str(now_ns + pause_ns),
+            ingress.PROBLEM: message,
+            ingress.NEXT_NS: str(now_ns + delay_ns),
             ingress.ACME_SERVER: settings.server,
         }
     )
 
 
 def account(view: View, settings: Settings) -> bytes | None:
-    """The account at this authority, if there is one."""
+    """Return the stored account for the configured CA, or None if there is none."""
     row = view.named(Secret, _ACCOUNT)
     if row is None or lookup(row.spec.labels, ingress.ACME_SERVER) != settings.server:
         return None
@@ -259,24 +275,24 @@ def account(view: View, settings: Settings) -> bytes | None:
 
 
 def store_account(tx: Transaction, secret_id: SecretId, settings: Settings, data: bytes) -> None:
-    """Store the account at this authority, instead of any other."""
-    before = tx.named(Secret, _ACCOUNT)
-    if before is not None:
-        tx.remove(Secret, before.id)
+    """Store the account for the configured CA, replacing any existing account."""
+    existing = tx.named(Secret, _ACCOUNT)
+    if existing is not None:
+        tx.remove(Secret, existing.id)
     labels = pairs({ingress.ACME_SERVER: settings.server})
     spec = SecretSpec(name=_ACCOUNT, data=data, labels=labels)
     tx.create(Secret(id=secret_id, name=spec.name, spec=spec))
 
 
 def store_challenge(tx: Transaction, secret_id: SecretId, token: str, answer: str) -> None:
-    """Store the answer that routers give to an authority."""
+    """Store the challenge response for the routers to serve."""
     labels = pairs({ingress.CHALLENGE: token})
     spec = SecretSpec(name=f"ingress-challenge-{token}", data=answer.encode(), labels=labels)
     tx.create(Secret(id=secret_id, name=spec.name, spec=spec))
 
 
 def remove_challenges(tx: Transaction, tokens: Iterable[str] | None = None) -> None:
-    """Remove the answers for these tokens, or (None) all."""
+    """Remove the challenge responses for `tokens`, or all of them if `tokens` is None."""
     for row in list(tx.all(Secret)):
         token = ingress.challenge_of(row)
         if token is not None and (tokens is None or token in tokens):

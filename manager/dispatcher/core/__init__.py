@@ -1,1 +1,1 @@
-"""Assignments, task statuses, liveness and drains, without the streams."""
+"""Dispatcher logic without I/O: assignments, task statuses, liveness and draining."""

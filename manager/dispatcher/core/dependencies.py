@@ -1,4 +1,4 @@
-"""Reads assignments and their dependencies (configs, secrets, logins) from the database."""
+"""Reads assignments and their dependencies (configs, secrets, credentials) from the store."""
 
 from __future__ import annotations
 
@@ -16,28 +16,31 @@ from skep.manager.store.core.tables import View
 
 @dataclass
 class Dependencies:
-    """The content of assignments in a view of the database. Methods return None for deleted
-    objects. Assignments are cached, so an instance must not outlive a change of the view."""
+    """Reader for assignments and their dependencies in a view of the store.
+
+    Methods return None for deleted objects. Assignments are cached, so an instance must not be used
+    after the view changes.
+    """
 
     view: View
     _by_revision: dict[tuple[ServiceId, int], Assignment | None] = field(default_factory=dict)
 
     def assignment(self, task: Task) -> Assignment | None:
-        """A task with the spec of its revision and the newest stop policy."""
+        """Return a task's assignment, with the spec of its revision and the latest stop policy."""
         key = task.service_id, task.revision
         if key not in self._by_revision:
             self._by_revision[key] = self._read_assignment(task)
-        known = self._by_revision[key]
-        return None if known is None else replace(known, task=task)
+        cached = self._by_revision[key]
+        return None if cached is None else replace(cached, task=task)
 
     def _read_assignment(self, task: Task) -> Assignment | None:
         revision = self.view.get(Revision, revision_id(task.service_id, task.revision))
         if revision is None:
             return None
         service = self.view.get(Service, task.service_id)
-        # The same object where nothing is different: its bytes are known then.
+        # Reuse the spec object if nothing differs, because its encoding is cached.
         spec, policy = revision.spec, self.stop_policy(task)
-        # Until the allocator has assigned the ports, use those of the spec.
+        # Use the ports from the spec until the allocator has assigned them.
         ports = service.ports if service is not None else None
         if ports is not None and ports != spec.ports:
             spec = replace(spec, ports=ports)
@@ -49,20 +52,20 @@ class Dependencies:
         is_preview = stack is not None and stack.preview is not None
         is_confined = is_preview or revision.is_confined
         if spec.task.run.pre_stop != revision.spec.task.run.pre_stop:
-            # These hooks change without new tasks, so they may have another author.
-            newest = newest_of(self.view, task.service_id, task.revision)
-            is_confined |= newest is not None and newest.is_confined
+            # These hooks are updated without replacing tasks, so they may have a different author.
+            latest = newest_of(self.view, task.service_id, task.revision)
+            is_confined |= latest is not None and latest.is_confined
         return Assignment(
             task=task, spec=spec, stack=name, is_preview=is_preview, is_confined=is_confined
         )
 
     def stop_policy(self, task: Task) -> StopPolicy | None:
-        """How a task should be stopped, by the service's newest spec."""
+        """Return a task's stop policy from the service's latest spec."""
         spec = spec_of(self.view, task.service_id, task.revision)
         return None if spec is None else stop_policy(spec.task.run)
 
     def file(self, kind: FileKind, id_: str) -> FileDependency | None:
-        """A config or a secret."""
+        """Return the config or secret with this ID."""
         is_config = kind is FileKind.CONFIG
         row = self.view.get(Config, id_) if is_config else self.view.get(Secret, id_)
         if row is None:
@@ -76,7 +79,7 @@ class Dependencies:
         )
 
     def login(self, server: str, stack: str) -> RegistryLogin | None:
-        """The login that a stack uses at a registry."""
+        """Return the credentials that a stack uses for a registry."""
         name = login_for((row.name for row in self.view.all(Registry)), server, stack)
         row = None if name is None else self.view.named(Registry, name)
         if row is None:

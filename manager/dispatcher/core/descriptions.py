@@ -14,20 +14,22 @@ from skep.domain.rows.images import PORT_NOTE, image_port
 from skep.domain.rows.nodes import NodeDescription
 
 IGNORED_NOTE = "description.ignored"
-"""The parts of a node's description that the leader left out. Absent if all were valid."""
+"""Note that lists the parts of a node's description that the leader dropped. Absent if all were
+valid.
+"""
 
-# Ten times the largest description in practice; every manager stores them all.
+# Ten times the largest description seen in practice. Every manager stores all descriptions.
 DESCRIPTION_LIMIT_BYTES = 64 * 1024
-# For the encoding of a note, and for the note about what was ignored.
+# Encoding overhead per note, and space reserved for `IGNORED_NOTE`.
 _NOTE_OVERHEAD_BYTES, _RESERVE_BYTES = 11, 1024
 
 _WORD = re.compile(r"(?:[A-Za-z0-9][A-Za-z0-9_.-]{0,63})?")
-# The resources of 8,000 such nodes still add up in 64 bits.
+# The total resources of 8,000 such nodes still fit in 64 bits.
 _RESOURCE_LIMIT = 1 << 50
 
 
 def sanitize_description(reported: NodeDescription) -> NodeDescription:
-    """Return the description without its invalid parts, which `IGNORED_NOTE` then names."""
+    """Return the description with its invalid parts removed and listed in `IGNORED_NOTE`."""
     valid: dict[str, Any] = {
         "address": reported.ip_address,
         "os": _word(reported.os),
@@ -54,7 +56,7 @@ def sanitize_description(reported: NodeDescription) -> NodeDescription:
 
 
 def _select_notes(notes: dict[str, str], free_bytes: int) -> dict[str, str]:
-    """Return the notes that fit, the shortest first."""
+    """Return the notes that fit in `free_bytes`, preferring shorter notes."""
     sizes = {name: len(f"{name}{text}".encode()) for name, text in notes.items()}
     fitting = {}
     for name in sorted(notes, key=sizes.__getitem__):

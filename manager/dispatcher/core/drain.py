@@ -1,9 +1,9 @@
-"""Determines when a task may be stopped: when no netproxy sends it new connections.
+"""Determines when a task has drained, meaning that no netproxy sends it new connections.
 
-A task that was removed from the endpoints at version v is drained when every live netproxy has
+A task that was removed from the endpoints at version v is drained once every live netproxy has
 applied v. Each manager reports the versions of the netproxies connected to it. A netproxy that no
-manager reports delays the stop by one grace period at most, and the worker has a deadline of its
-own.
+manager reports delays the stop by at most one grace period, and the worker also enforces a separate
+deadline.
 """
 
 from __future__ import annotations
@@ -35,21 +35,28 @@ class _Report:
     _by_subject: dict[str, dict[NodeId, list[str]]] | None = None
 
     def errors_about(self, subject: str) -> dict[NodeId, list[str]]:
-        """Return the errors that start with this subject, without it. They are indexed on first
-        use, since a list of services asks once for each."""
+        """Return the errors for a subject by node, with the subject prefix removed.
+
+        Errors are indexed on first use, because listing services calls this once per service.
+        """
         if self._by_subject is None:
             self._by_subject = {}
             for node_id, errors in self.errors.items():
-                for about, text in map(split_subject, errors):
+                for error_subject, text in map(split_subject, errors):
                     if text:
-                        self._by_subject.setdefault(about, {}).setdefault(node_id, []).append(text)
+                        self._by_subject.setdefault(error_subject, {}).setdefault(
+                            node_id, []
+                        ).append(text)
         return self._by_subject.get(subject, {})
 
 
 @dataclass(frozen=True, slots=True)
 class _Applied:
-    """The newest version that all netproxies have applied, the nodes without a netproxy, and from
-    when to when that is so."""
+    """Cached summary of the netproxy reports, valid from `since` until `until`.
+
+    `version` is the latest version that all netproxies have applied, and `silent` is the set of
+    nodes with no reported netproxy.
+    """
 
     nodes: Sequence[NodeId]
     since: float
@@ -60,8 +67,11 @@ class _Applied:
 
 @dataclass(slots=True)
 class DrainWatch:
-    """The version that each netproxy has applied, from the newest report of each manager. If two
-    managers report the same netproxy because it has just reconnected, the lower version counts."""
+    """The version that each netproxy has applied, according to each manager's latest report.
+
+    If two managers report the same netproxy because it has just reconnected, the lower version is
+    used.
+    """
 
     started: float
     _reports: dict[NodeId, _Report] = field(default_factory=dict)
@@ -74,10 +84,12 @@ class DrainWatch:
         """Replace a manager's report about the netproxies connected to it."""
         netproxies = tuple(netproxies)
         versions: dict[NodeId, int] = {}
-        for each in netproxies:
-            if each.is_connected:
-                # Two netproxies may have the same id for a while.
-                versions[each.node_id] = min(each.version, versions.get(each.node_id, each.version))
+        for netproxy in netproxies:
+            if netproxy.is_connected:
+                # Two netproxies may briefly have the same node ID.
+                versions[netproxy.node_id] = min(
+                    netproxy.version, versions.get(netproxy.node_id, netproxy.version)
+                )
         errors = {n.node_id: n.errors for n in netproxies if n.is_connected and n.errors}
         self._reports[manager_id] = _Report(now, versions, errors)
         for node_id in versions:
@@ -85,13 +97,17 @@ class DrainWatch:
         self._applied = None
 
     def applied_everywhere(self, now: float, nodes: Sequence[NodeId], version: int) -> bool:
-        """Whether every live netproxy has applied `version`. Besides those of `nodes`, all
-        reported netproxies count, since one may connect before its node's worker has registered."""
+        """Return whether every live netproxy has applied `version`.
+
+        All reported netproxies count, not only those on `nodes`, because a netproxy may connect
+        before its node's worker has registered.
+        """
         return version <= self._applied_by(now, nodes).version
 
     def _applied_by(self, now: float, nodes: Sequence[NodeId]) -> _Applied:
-        """While nodes and reports are the same, this is as quick for a thousand netproxies as for
-        one."""
+        """Return the summary of the reports, in constant time while nodes and reports are
+        unchanged.
+        """
         applied = self._applied
         if (
             applied is None
@@ -102,55 +118,62 @@ class DrainWatch:
         return applied
 
     def _find_applied(self, now: float, nodes: Sequence[NodeId]) -> _Applied:
-        known = self.versions(now)
-        missing = [n for n in nodes if n not in known]
+        versions = self.versions(now)
+        missing = [n for n in nodes if n not in versions]
         awaited = [n for n in missing if not self._is_given_up(now, n)]
-        # The answer may change when a report expires, or a netproxy is given up.
-        ends = [report.at + REPORT_VALID_S for report in self._reports.values()]
-        ends += [self._reported_at.get(n, self.started) + SILENT_GRACE_S for n in awaited]
-        until = min((end for end in ends if end >= now), default=math.inf)
-        version = -1 if awaited else min(known.values(), default=math.inf)
+        # The result may change when a report expires or a netproxy's grace period ends.
+        deadlines = [report.at + REPORT_VALID_S for report in self._reports.values()]
+        deadlines += [self._reported_at.get(n, self.started) + SILENT_GRACE_S for n in awaited]
+        until = min((end for end in deadlines if end >= now), default=math.inf)
+        version = -1 if awaited else min(versions.values(), default=math.inf)
         return _Applied(nodes, now, until, version, frozenset(missing).difference(awaited))
 
     def versions(self, now: float) -> dict[NodeId, int]:
-        """The version that each reported netproxy has applied."""
-        found: dict[NodeId, int] = {}
+        """Return the version that each reported netproxy has applied."""
+        versions: dict[NodeId, int] = {}
         for report in self._reports.values():
             if now <= report.at + REPORT_VALID_S:
                 for node_id, version in report.versions.items():
-                    found[node_id] = min(version, found.get(node_id, version))
-        return found
+                    versions[node_id] = min(version, versions.get(node_id, version))
+        return versions
 
     def silent(self, now: float, nodes: Sequence[NodeId]) -> frozenset[NodeId]:
-        """The nodes whose netproxy hasn't been reported by any manager for a while."""
+        """Return the nodes for which no manager has reported a netproxy within the grace period."""
         return self._applied_by(now, nodes).silent
 
     def errors_about(self, now: float, about: str) -> dict[NodeId, tuple[str, ...]]:
-        """Errors of netproxies in applying a service, by node; with `ALL_PORTS`, in applying any
-        published port."""
-        found: dict[NodeId, tuple[str, ...]] = {}
+        """Return the errors that netproxies reported for a service, by node.
+
+        Pass `ALL_PORTS` as the subject for errors that affect every published port.
+        """
+        errors_by_node: dict[NodeId, tuple[str, ...]] = {}
         for report in self._reports.values():
             if now <= report.at + REPORT_VALID_S:
                 for node_id, errors in report.errors_about(about).items():
-                    found[node_id] = tuple(errors)
-        return found
+                    errors_by_node[node_id] = tuple(errors)
+        return errors_by_node
 
     def _is_given_up(self, now: float, node_id: NodeId) -> bool:
         return now > self._reported_at.get(node_id, self.started) + SILENT_GRACE_S
 
 
-SILENT = "its netproxy is connected to no manager, so that published ports may not answer there"
+SILENT = (
+    "its netproxy is not connected to any manager, so published ports may be unreachable on this "
+    "node"
+)
 
 
 def port_problems(
     view: View, drain: DrainWatch, now: float, service_name: str, nodes: Sequence[NodeId]
 ) -> tuple[Problem, ...]:
-    """The problems of a service, each with its node's name. `nodes` are those that should have a
-    netproxy."""
+    """Return the problems with a service's ports, each with the name of the affected node.
+
+    `nodes` are the nodes that should be running a netproxy.
+    """
     service = view.named(Service, service_name)
-    found = [*drain.errors_about(now, service_name).items()]
+    node_errors = [*drain.errors_about(now, service_name).items()]
     if service is not None and service.spec.ports:
-        found += [
+        node_errors += [
             (node_id, errors)
             for node_id, errors in (
                 *drain.errors_about(now, ALL_PORTS).items(),
@@ -158,8 +181,10 @@ def port_problems(
             )
             if _is_published_on(view, service, node_id)
         ]
-    named = sorted((node_name(view, id_), error) for id_, errors in found for error in errors)
-    return tuple(_problem(node, error) for node, error in named)
+    named_errors = sorted(
+        (node_name(view, id_), error) for id_, errors in node_errors for error in errors
+    )
+    return tuple(_problem(node, error) for node, error in named_errors)
 
 
 def _problem(node: str, error: str) -> Problem:
@@ -169,8 +194,10 @@ def _problem(node: str, error: str) -> Problem:
 
 
 def _is_published_on(view: View, service: Service, node_id: NodeId) -> bool:
-    """Whether a node should answer for the service. A host-mode port is open only on nodes with
-    a task."""
+    """Return whether a node should serve the service's ports.
+
+    A host-mode port is open only on nodes that run one of the service's tasks.
+    """
     ports = service.spec.ports
     return any(port.mode is PortMode.INGRESS for port in ports) or any(
         task.node_id == node_id and not task.is_terminal

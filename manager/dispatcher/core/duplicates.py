@@ -1,9 +1,9 @@
-"""Detects agents and netproxies that run at the same time with the same node ID.
+"""Detects agents and netproxies that run concurrently with the same node ID.
 
-Each process has its own instance ID. One that is seen alongside the node's own for longer than a
-stale connection could last is a duplicate; a restarted process is not, even if its old connection
-still seems open. Duplicate agents are recorded in the store (see `machines`). Among netproxies,
-the one at the node's address wins, and otherwise the first one.
+Each process has a unique instance ID. A process is a duplicate if it is seen alongside the node's
+current process for longer than a stale connection could last. A restarted process is not a
+duplicate, even if its old connection still appears open. Duplicate agents are recorded in the store
+(see `machines`). Among netproxies, the one at the node's address wins, or else the first one seen.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from skep.manager.dispatcher.core.drain import REPORT_VALID_S
 
 # Longer than a manager takes to close an unresponsive stream and report that.
 BESIDE_S = 8.0
-# How long a node's netproxy must be away before another instance may replace it,
+# How long a node's netproxy must be absent before another instance may replace it.
 AWAY_S = 6.0
-# and before an instance that was refused may.
+# How long it must be absent before a previously rejected instance may replace it.
 GONE_S = 60.0
 # Managers report every version that a netproxy applies, up to a thousand a second.
 CHECK_PERIOD_S = 0.5
-# Rejected agent processes that are remembered per node.
+# Maximum number of rejected agent processes remembered per node.
 RIVALS_LIMIT = 32
 
 
@@ -36,7 +36,7 @@ class WorkerDuplicates:
     _admitted: dict[NodeId, str] = field(default_factory=dict)
 
     def session_active(self, now: float, node_id: NodeId) -> None:
-        """Record activity in the node's own session."""
+        """Record activity in the node's current session."""
         self._active_at[node_id] = now
 
     def rejected(self, now: float, node_id: NodeId, instance_id: str) -> None:
@@ -57,23 +57,30 @@ class WorkerDuplicates:
         self._rejected_at.get(node_id, {}).pop(instance_id, None)
 
     def has_persisted(self, now: float, node_id: NodeId, instance_id: str) -> bool:
-        """Whether a process was first rejected so long ago that this is not a delayed request."""
+        """Return whether a process was first rejected too long ago for this to be a delayed
+        request.
+        """
         return now - self._rejected_at.get(node_id, {}).get(instance_id, now) > BESIDE_S
 
     def has_overlapped(self, node_id: NodeId, instance_id: str) -> bool:
-        """Whether the node's session was active at any time after this process was rejected."""
+        """Return whether the node's session was active at any time after this process was
+        rejected.
+        """
         rejected_at = self._rejected_at.get(node_id, {}).get(instance_id, math.inf)
         return self._active_at.get(node_id, -math.inf) > rejected_at
 
     def has_run_alongside(self, node_id: NodeId, instance_id: str) -> bool:
-        """Whether the node's session was active well after this process was first rejected. The
-        delay matters because messages of a dead agent may arrive after its successor's first."""
+        """Return whether the node's session was active well after this process was first rejected.
+
+        The delay matters because a dead agent's messages may arrive after its successor's first
+        message.
+        """
         return self.has_persisted(self._active_at.get(node_id, -math.inf), node_id, instance_id)
 
 
 @dataclass(slots=True)
 class _Own:
-    """The instance that keeps a node's id, and when it was last reported."""
+    """The instance that holds a node ID, and when it was last reported."""
 
     instance_id: str
     at: float
@@ -93,9 +100,12 @@ class NetproxyDuplicates:
     def reported(
         self, now: float, manager_id: NodeId, netproxies: tuple[NetproxyProgress, ...]
     ) -> CopyVerdict:
-        """Replace a manager's report about the netproxies connected to it. Returns the instances
-        that managers should refuse, and the nodes with several netproxies, which managers should
-        ping."""
+        """Replace a manager's report about the netproxies connected to it.
+
+        Returns:
+            The instances that managers should reject, and the nodes with multiple netproxies, which
+                managers should ping.
+        """
         self._reports[manager_id] = now, netproxies
         if now - self._checked_at >= CHECK_PERIOD_S:
             self._checked_at = now
@@ -104,30 +114,32 @@ class NetproxyDuplicates:
 
     def _check(self, now: float) -> CopyVerdict:
         valid = [report for at, report in self._reports.values() if now - at <= REPORT_VALID_S]
-        there = {(n.node_id, n.instance_id) for report in valid for n in report if n.instance_id}
-        at_home = {n.instance_id for report in valid for n in report if n.is_at_node_address}
-        for node_id, instance_id in sorted(there):
-            own = self._own.get(node_id)
+        present = {(n.node_id, n.instance_id) for report in valid for n in report if n.instance_id}
+        at_node_address = {
+            n.instance_id for report in valid for n in report if n.is_at_node_address
+        }
+        for node_id, instance_id in sorted(present):
+            owner = self._own.get(node_id)
             if (
-                own is None
-                or (instance_id in at_home and own.instance_id not in at_home)
-                or (now - own.at > AWAY_S and instance_id not in self._refused)
+                owner is None
+                or (instance_id in at_node_address and owner.instance_id not in at_node_address)
+                or (now - owner.at > AWAY_S and instance_id not in self._refused)
             ):
                 self._refused.pop(instance_id, None)
-                own = self._own[node_id] = _Own(instance_id, now)
-            if own.instance_id == instance_id:
-                own.at = now
-        others = {
+                owner = self._own[node_id] = _Own(instance_id, now)
+            if owner.instance_id == instance_id:
+                owner.at = now
+        contenders = {
             (node_id, instance_id)
-            for node_id, instance_id in there
+            for node_id, instance_id in present
             if self._own[node_id].instance_id != instance_id and self._own[node_id].at == now
         }
-        self._beside = {other: self._beside.get(other, now) for other in others}
+        self._beside = {contender: self._beside.get(contender, now) for contender in contenders}
         for (node_id, instance_id), since in self._beside.items():
             if now - since > BESIDE_S:
                 self._refused[instance_id] = node_id
         self._refused = {i: n for i, n in self._refused.items() if now - self._own[n].at <= GONE_S}
         return CopyVerdict(
-            contested=tuple(sorted({node_id for node_id, _ in others})),
+            contested=tuple(sorted({node_id for node_id, _ in contenders})),
             refused=tuple(sorted(self._refused)),
         )

@@ -1,5 +1,7 @@
-"""Reads the heartbeats that arrive as datagrams, which anyone may have sent, and decides which
-workers may register now."""
+"""Authenticates heartbeat datagrams and decides which workers may register next.
+
+Datagrams are untrusted, because anyone can send them.
+"""
 
 from __future__ import annotations
 
@@ -23,26 +25,27 @@ from skep.manager.store.core.tables import View
 
 T = TypeVar("T")
 
-# A registration takes 5 to 10 ms of the leader's time. If all workers came at once, connections
-# would take longer than workers wait for them, and none would ever register.
+# A registration takes 5 to 10 ms of the leader's time. If all workers connected at once, their
+# connections would time out and none would ever register.
 INVITED_AT_ONCE = 32
-# A worker that was invited, and hasn't registered by then, may not have received the invitation.
+# A worker that has not registered within this time may not have received its invitation.
 INVITED_FOR_S = 5.0
-# The first heartbeat of a worker that has to wait is answered, and then one in so many.
+# The leader responds to a waiting worker's first heartbeat, and then to every nth heartbeat.
 HEARTBEATS_PER_ANSWER = 2
 
 
 def heartbeat_secret(view: View) -> bytes | None:
-    """The secret from which the keys of all sessions derive, the same on each manager; None without
-    an authority."""
+    """Return the secret from which all session keys are derived, or None if there is no CA.
+
+    The secret is the same on every manager.
+    """
     authority = next(iter(view.all(Authority)), None)
     return None if authority is None else hashlib.sha256(b"heartbeats" + authority.key).digest()
 
 
 @dataclass(slots=True)
 class _Session:
-    """A session's node and key, the number of its last heartbeat, and whether its worker knows that
-    it has to wait."""
+    """A session's node, key and last heartbeat number, and whether its worker was told to wait."""
 
     node_id: NodeId
     key: bytes
@@ -51,27 +54,29 @@ class _Session:
 
 
 class Heartbeats:
-    """The heartbeats of one term. `secret` is known to managers only."""
+    """Heartbeat authentication for one term. Only managers know `secret`."""
 
     def __init__(self, secret: bytes) -> None:
         self._secret = secret
         self._sessions: dict[SessionId, _Session] = {}
-        # The last session of each node that was active in this term.
+        # The latest session of each node that has been active in this term.
         self._latest: dict[NodeId, SessionId] = {}
-        # Ended sessions whose workers still send heartbeats, until they have another one.
+        # Closed sessions that workers still use for heartbeats until they get a new session.
         self._ended: dict[NodeId, SessionId] = {}
 
     def key(self, session_id: SessionId, node_id: NodeId) -> bytes:
-        """The key of a node's session."""
+        """Return the key of a node's session."""
         return session_key(self._secret, session_id, node_id)
 
     def close(self, session_id: SessionId) -> None:
-        """Forget a session that has ended."""
+        """Forget a closed session."""
         self._sessions.pop(session_id, None)
 
     def read(self, data: bytes) -> HeartbeatDatagram | None:
-        """A worker's heartbeat, also one of an earlier leader's session; None if it isn't genuine,
-        or an old one."""
+        """Parse and authenticate a worker's heartbeat, or return None if it is forged or stale.
+
+        The heartbeat may belong to a session with a previous leader.
+        """
         heartbeat = read_datagram(data)
         if heartbeat is None or heartbeat.sender not in (Sender.WORKER, Sender.SEEKER):
             return None
@@ -84,50 +89,52 @@ class Heartbeats:
             return None
         if heartbeat.sender is Sender.SEEKER:
             if self._latest.get(heartbeat.node_id, heartbeat.session_id) != heartbeat.session_id:
-                return None  # It was recorded, and is sent again.
+                return None  # This is a replayed datagram.
             self._ended[heartbeat.node_id] = heartbeat.session_id
         self._sessions[heartbeat.session_id] = session
         session.number = heartbeat.number
         return heartbeat
 
     def session_active(self, node_id: NodeId, session_id: SessionId) -> None:
-        """A node uses this session, and no longer any other one."""
+        """Record that this is now a node's only session."""
         self._latest[node_id] = session_id
-        ended = self._ended.pop(node_id, session_id)
-        if ended != session_id:
-            self.close(ended)
+        closed_id = self._ended.pop(node_id, session_id)
+        if closed_id != session_id:
+            self.close(closed_id)
 
     def is_answer_due(self, heartbeat: HeartbeatDatagram) -> bool:
-        """Whether to answer a heartbeat that was read, of a worker that has to wait."""
+        """Return whether to respond to an accepted heartbeat from a waiting worker."""
         session = self._sessions[heartbeat.session_id]
-        knew, session.knows_to_wait = session.knows_to_wait, True
-        return not knew or heartbeat.number % HEARTBEATS_PER_ANSWER == 0
+        was_told, session.knows_to_wait = session.knows_to_wait, True
+        return not was_told or heartbeat.number % HEARTBEATS_PER_ANSWER == 0
 
     def answer(self, heartbeat: HeartbeatDatagram, sender: Sender = Sender.LEADER) -> bytes:
-        """The answer to a heartbeat that was read."""
+        """Return the response datagram for an accepted heartbeat."""
         session = self._sessions.get(heartbeat.session_id)
         key = self.key(heartbeat.session_id, heartbeat.node_id) if session is None else session.key
         return write_datagram(key, replace(heartbeat, sender=sender))
 
 
 class Invitations(Generic[T]):
-    """The workers without a session that were invited to register, a few at a time, and those that
-    wait for it. A `T` is the way to reach one."""
+    """Queue that invites workers without a session to register, a few at a time.
+
+    `T` is the handle used to contact a worker.
+    """
 
     def __init__(self) -> None:
-        # In the order of the invitations.
+        # Outstanding invitations, oldest first.
         self._at: dict[NodeId, float] = {}
-        # Also those who didn't come. They must not keep others waiting.
+        # Includes workers that ignored an invitation, so that they cannot block the queue.
         self._invited: set[NodeId] = set()
-        # In the order of their first heartbeats, with the time of the last.
+        # Ordered by first heartbeat. Each value holds the time of the latest heartbeat.
         self._waiting: OrderedDict[NodeId, tuple[float, T]] = OrderedDict()
 
     def invite(self, now: float, node_id: NodeId) -> bool:
-        """Whether to invite this worker now."""
+        """Invite a worker if there is capacity, and return whether it was invited."""
         while self._at and now - next(iter(self._at.values())) >= INVITED_FOR_S:
             del self._at[next(iter(self._at))]
-        at_once = INVITED_AT_ONCE // 2 if node_id in self._invited else INVITED_AT_ONCE
-        if node_id in self._at or len(self._at) >= at_once:
+        limit = INVITED_AT_ONCE // 2 if node_id in self._invited else INVITED_AT_ONCE
+        if node_id in self._at or len(self._at) >= limit:
             return False
         self._at[node_id] = now
         self._invited.add(node_id)
@@ -135,25 +142,28 @@ class Invitations(Generic[T]):
         return True
 
     def enqueue(self, now: float, node_id: NodeId, way: T) -> None:
-        """This worker has to wait. It keeps the place that it has."""
+        """Add a worker to the queue. A worker that is already queued keeps its position."""
         self._waiting[node_id] = now, way
 
     def invite_next(self, now: float) -> T | None:
-        """The way to the worker that has waited longest, if it is invited now. Its next heartbeat
-        would be late: workers lose their leader together, and so they send in step."""
+        """Invite the longest-waiting worker and return its handle, or None if none can be invited.
+
+        Waiting for the worker's next heartbeat would be slow: workers lose their leader at the same
+        time, so their heartbeats are synchronized.
+        """
         while self._waiting:
-            node_id, (heard_at, way) = next(iter(self._waiting.items()))
-            if now - heard_at < SUSPICIOUS_S:
-                return way if self.invite(now, node_id) else None
+            node_id, (last_seen_at, handle) = next(iter(self._waiting.items()))
+            if now - last_seen_at < SUSPICIOUS_S:
+                return handle if self.invite(now, node_id) else None
             del self._waiting[node_id]
         return None
 
     def has_to_wait(self, node_id: NodeId) -> bool:
-        """Whether a worker has to wait for its first invitation."""
+        """Return whether a worker is still waiting for its first invitation."""
         return node_id not in self._invited
 
     def registered(self, node_id: NodeId) -> None:
-        """This worker has registered."""
+        """Record that a worker has registered."""
         self._at.pop(node_id, None)
         self._invited.discard(node_id)
         self._waiting.pop(node_id, None)

@@ -1,10 +1,9 @@
-"""Detects lost nodes by missing heartbeats.
+"""Detects lost nodes from missed heartbeats.
 
-The dispatcher compares the result with each node's state in the database, and writes the
-difference. Any kind of silence has the same grace period. A new leader can't know how long a node
-has been silent already, so it gives every node a full period.
-
-Time in which the leader itself didn't run isn't silence of the nodes.
+The dispatcher compares the result with each node's stored state and writes any difference. The
+grace period is the same regardless of why a node is silent. A new leader cannot know how long a
+node has already been silent, so it gives every node a full grace period. Time during which the
+leader itself was paused does not count against the nodes.
 """
 
 from __future__ import annotations
@@ -23,16 +22,17 @@ from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
 PERIOD_S = 2.0
-# One lost packet or a short pause must not move tasks.
+# A single lost packet or a short pause must not cause tasks to be rescheduled.
 MISSED_LIMIT = 3
 GRACE_S = PERIOD_S * MISSED_LIMIT
-# Live workers send something every period. One that has been silent for longer may be lost.
+# Live workers send a message every period, so a worker that is silent for longer may be lost.
 SUSPICIOUS_S = 1.5 * PERIOD_S
-# A worker that is alive may be without a session for this long, not counting the time in which the
-# leader had to register others first.
+# How long a live worker may go without a session, excluding time spent waiting for the leader to
+# register other workers.
 SEEKING_LIMIT_S = 60.0
-# Registrations take 5 to 10 ms each, so many workers return within a longer time. But where no
-# datagrams arrive, they must be back before they are considered lost.
+# Each registration takes 5 to 10 ms, so large clusters spread reconnections over a longer time. The
+# spread is capped because workers that cannot send datagrams must reconnect before they are
+# considered lost.
 FEW_WORKERS = 100
 RETURN_OF_EACH_S = 0.008
 RETURN_LIMIT_S = 4.0
@@ -40,7 +40,7 @@ RETURN_LIMIT_S = 4.0
 
 @dataclass(frozen=True, slots=True)
 class FoundState:
-    """The state of a node, and the reason."""
+    """A node's observed state and the reason for it."""
 
     state: NodeState
     why: str
@@ -52,24 +52,27 @@ class _Activity:
 
     at: float
     session_at: float
-    is_seen: bool  # by this leader; else `at` is when it could have been
+    is_seen: bool  # By this leader. If false, `at` is when the node was expected.
 
 
 class Liveness:
-    """Records when each node was last active."""
+    """Tracker for the last activity of each node."""
 
     def __init__(self) -> None:
-        # In the order of their activity, the latest last.
+        # Ordered by activity, most recent last.
         self._nodes: dict[NodeId, _Activity] = {}
         self._paused_s = 0.0
 
     def paused(self, pause_s: float) -> None:
-        """This leader couldn't receive anything for some time."""
+        """Record that this leader was unable to receive messages for `pause_s` seconds."""
         self._paused_s += pause_s
 
     def expect(self, now: float, node_id: NodeId) -> None:
-        """Wait for a node in the database to register. It gets one period more than the grace
-        period, because it may first have to notice that its former leader doesn't respond."""
+        """Start waiting for a stored node to register.
+
+        The node gets one extra heartbeat period, because it may first have to notice that its
+        previous leader is unresponsive.
+        """
         at = now - self._paused_s + PERIOD_S
         self._nodes.setdefault(node_id, _Activity(at, at, is_seen=False))
 
@@ -78,77 +81,84 @@ class Liveness:
         self._nodes.pop(node_id, None)
 
     def active(self, now: float, node_id: NodeId) -> None:
-        """Record that a node has sent something."""
+        """Record a message from a node."""
         at = now - self._paused_s
         self._nodes.pop(node_id, None)
         self._nodes[node_id] = _Activity(at, at, is_seen=True)
 
     def seeking(self, now: float, node_id: NodeId, *, has_to_wait: bool = False) -> None:
-        """Record that a worker is alive, but has no session yet. This doesn't bring back a lost
-        one."""
-        known, at = self._nodes.get(node_id), now - self._paused_s
+        """Record that a worker is alive but has no session yet. This does not revive a lost
+        node.
+        """
+        activity, at = self._nodes.get(node_id), now - self._paused_s
         if (
-            known is not None
-            and at - known.at < GRACE_S
-            and at - known.session_at < SEEKING_LIMIT_S
+            activity is not None
+            and at - activity.at < GRACE_S
+            and at - activity.session_at < SEEKING_LIMIT_S
         ):
-            known.at = max(known.at, at)
+            activity.at = max(activity.at, at)
             if has_to_wait:
-                known.session_at = known.at
+                activity.session_at = activity.at
                 self._nodes[node_id] = self._nodes.pop(node_id)
 
     def silent_s(self, now: float, node_id: NodeId) -> float:
-        """How long a node has been silent, as far as this leader knows."""
-        known = self._nodes.get(node_id)
-        return 0.0 if known is None else max(now - self._paused_s - known.at, 0.0)
+        """Return how many seconds a node has been silent, as observed by this leader."""
+        activity = self._nodes.get(node_id)
+        return 0.0 if activity is None else max(now - self._paused_s - activity.at, 0.0)
 
     def down(self, now: float) -> Iterator[NodeId]:
-        """The nodes whose grace period is over. Those that a new leader still waits for, which may
-        be thousands, are not among them."""
+        """Return the nodes that have exceeded their grace period.
+
+        This excludes the nodes that a new leader is still waiting for, of which there may be
+        thousands.
+        """
         return (id_ for id_, _ in self._silent(now, GRACE_S) if self.silent_s(now, id_) >= GRACE_S)
 
     def suspicious(self, now: float) -> Iterator[NodeId]:
-        """The nodes that may be lost: they have been silent for longer than live ones are."""
-        return (id_ for id_, known in self._silent(now, SUSPICIOUS_S) if known.is_seen)
+        """Return the nodes that have been silent for longer than a live node would be."""
+        return (id_ for id_, activity in self._silent(now, SUSPICIOUS_S) if activity.is_seen)
 
     def _silent(self, now: float, least_s: float) -> Iterator[tuple[NodeId, _Activity]]:
-        """The nodes that were silent for so long, and those not seen in this term."""
-        for node_id, known in self._nodes.items():
-            if not known.is_seen or now - self._paused_s - known.at >= least_s:
-                yield node_id, known
-            elif known.at == known.session_at:
-                return  # All others were active later.
+        """Yield the nodes that have been silent for at least `min_s` or not seen in this term."""
+        for node_id, activity in self._nodes.items():
+            if not activity.is_seen or now - self._paused_s - activity.at >= least_s:
+                yield node_id, activity
+            elif activity.at == activity.session_at:
+                return  # All remaining nodes were active more recently.
 
     def state_of(self, now: float, node_id: NodeId) -> FoundState | None:
-        """Whether a node is up or down; None while that is unknown."""
-        known = self._nodes.get(node_id)
-        if known is None:
+        """Return a node's observed state, or None if it is not known yet."""
+        activity = self._nodes.get(node_id)
+        if activity is None:
             return None
-        silent_s = now - self._paused_s - known.at
+        silent_s = now - self._paused_s - activity.at
         if silent_s >= GRACE_S:
             return FoundState(NodeState.DOWN, f"silent for {silent_s:.1f} s")
-        return FoundState(NodeState.READY, "heartbeat") if known.is_seen else None
+        return FoundState(NodeState.READY, "heartbeat") if activity.is_seen else None
 
 
 def return_within_s(workers: int) -> float:
-    """The time within which so many workers should look for the next leader."""
+    """Return the period over which this many workers should spread their reconnections."""
     return min(max(workers - FEW_WORKERS, 0) * RETURN_OF_EACH_S, RETURN_LIMIT_S)
 
 
-# Tasks of a lost node have certainly ended only if they are exclusive (`stop_after_disconnect_ns`):
-# their worker stops them after that time without a leader. Managers count from the last heartbeat
-# that the leader answered, or from the start of its term. Then the tasks may be replaced.
+# Tasks on a lost node are guaranteed to have stopped only if they are exclusive
+# (`stop_after_disconnect_ns`), because their worker stops them after that long without a leader.
+# Managers measure from the last heartbeat that the leader acknowledged, or from the start of its
+# term. After that, the tasks may be replaced.
 
-# Covers the worker's check interval (1 s), a late stop signal, the time that an engine takes to
-# kill, and a deposed leader that still answered heartbeats.
+# Covers the worker's check interval (1 s), a late stop signal, the time an engine takes to kill a
+# task, and a deposed leader that was still acknowledging heartbeats.
 MARGIN_S = 5.0
-# The largest difference in speed between two machines' clocks: ten times the usual one.
+# Maximum drift rate between two machines' clocks. This is ten times the typical value.
 PACE = 0.001
 
 
 def ended_after_s(task: TaskSpec) -> float | None:
-    """How long a node must be silent before such a task has certainly ended; None if that is
-    never certain."""
+    """Return how long a node must be silent before this task is guaranteed to have stopped.
+
+    Return None if there is no such guarantee.
+    """
     if task.stop_after_disconnect_ns is None:
         return None
     by_worker_s = (task.stop_after_disconnect_ns + task.run.stop_grace_ns) / SECOND_NS
@@ -156,7 +166,7 @@ def ended_after_s(task: TaskSpec) -> float | None:
 
 
 def certainly_ended(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
-    """The tasks that have certainly ended on a node that has been silent for `silent_s`."""
+    """Return the tasks that are guaranteed to have stopped after their node's silence."""
     return [
         task
         for task in view.tasks_of_node(node_id)
@@ -165,25 +175,25 @@ def certainly_ended(view: View, node_id: NodeId, silent_s: float) -> list[Task]:
 
 
 def mark_ended(tx: Transaction, node_id: NodeId, silent_s: float, limit: int) -> list[Task]:
-    """Record the end of up to `limit` such tasks."""
-    found, name = certainly_ended(tx, node_id, silent_s)[:limit], node_name(tx, node_id)
-    for task in found:
-        why = f"stopped by its node {name}, which has lost the leader"
-        tx.update(orphaned(task, why, tx.now_ns))
-    return found
+    """Mark up to `limit` fenced tasks on a silent node as orphaned, and return them."""
+    tasks, name = certainly_ended(tx, node_id, silent_s)[:limit], node_name(tx, node_id)
+    for task in tasks:
+        reason = f"stopped by node {name} after it lost contact with the leader"
+        tx.update(orphaned(task, reason, tx.now_ns))
+    return tasks
 
 
 def first_end_s(view: View, node_id: NodeId) -> float:
-    """How long a node must be silent before a task there has certainly ended; may be infinite."""
+    """Return the shortest fencing delay among a node's tasks, or infinity if there is none."""
     tasks = view.tasks_of_node(node_id)
     return min((_end_s(view, task) for task in tasks if not task.is_terminal), default=math.inf)
 
 
 def _end_s(view: View, task: Task) -> float:
-    # The worker uses the newest spec that it has received, which may be any of these.
-    spans_s = (
+    # The worker uses the latest spec that it has received, which may be any of these.
+    delays_s = (
         ended_after_s(row.spec.task)
         for row in view.revisions_of(task.service_id)
         if (row.task_revision or row.number) == task.revision
     )
-    return max((math.inf if span_s is None else span_s for span_s in spans_s), default=math.inf)
+    return max((math.inf if delay_s is None else delay_s for delay_s in delays_s), default=math.inf)

@@ -1,18 +1,18 @@
-"""Decides which machine is a node when its state directory has been copied to another one.
+"""Decides which machine represents a node after its state directory has been copied.
 
 A copy has the node's key, so three other signals are compared with the machine on record:
 
-- the address;
-- the fingerprint, a hash of the hardware ID and the state directory's inode;
-- the lineage. An agent saves a new start ID before it connects, so the state of the machine on
+- The address.
+- The fingerprint, a hash of the hardware ID and the state directory's inode.
+- The lineage. An agent saves a new start ID before it connects, so the state of the machine on
   record contains the recorded start ID. State that was copied before that start does not.
 
-Each signal can change for a legitimate reason: a new address, a new disk, a restored snapshot. A
-machine that differs in two is a duplicate. So is one that runs at the same time as the node, which
-`duplicates.WorkerDuplicates` detects. A recorded duplicate is recognized by its own start ID, so
-it stays out whatever else it changes, and the node's own lineage never matches it.
+Each signal can change for a legitimate reason: a new address, a new disk, or a restored snapshot. A
+machine that differs in two signals is a duplicate. So is a machine that runs concurrently with the
+node, which `duplicates.WorkerDuplicates` detects. A recorded duplicate is recognized by its start
+ID, so it stays rejected regardless of what else changes, and the node's lineage never matches it.
 
-Agents of release 0.2.0 send no fingerprint and no lineage. They are identified by their address.
+Agents from release 0.2.0 send neither a fingerprint nor a lineage, and are identified by address.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from skep.manager.services.revisions import spec_of
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Further duplicates of a node are rejected, but not recorded.
+# Additional duplicates of a node are rejected but not recorded.
 DUPLICATES_LIMIT = 16
 TEXT_LIMIT = 64
-# An exact copy looks like a change of address while the original is away, so the original gets the
-# node back if it returns within this time. After that, it is more likely to be an old snapshot.
+# While the original is offline, an exact copy looks like an address change, so the original
+# reclaims the node if it returns within this time. After that, it is more likely to be an old
+# snapshot.
 RETURN_WITHIN_NS = 3600 * SECOND_NS
 
 
@@ -45,14 +46,14 @@ class Verdict(enum.Enum):
     SAME = "same"
     """The machine on record."""
     CHANGED = "changed"
-    """Presumably the machine on record, with another address, fingerprint or lineage."""
+    """Presumably the machine on record, with a different address, fingerprint or lineage."""
     PREVIOUS = "previous"
-    """The machine that was on record before such a change."""
+    """The machine that was on record before the last change."""
     DUPLICATE = "duplicate"
 
 
 def claim_of(request: RegisterRequest) -> MachineClaim:
-    """Return the claim of a registering agent. Raises Rejected if too large."""
+    """Return the claim of a registering agent. Raises Rejected if it is too large."""
     description = request.description
     claim = replace(
         request.machine or MachineClaim(),
@@ -62,7 +63,8 @@ def claim_of(request: RegisterRequest) -> MachineClaim:
     texts = (claim.address, claim.boot_id, claim.fingerprint, request.instance_id, *claim.start_ids)
     if len(claim.start_ids) > START_IDS_LIMIT or any(len(text) > TEXT_LIMIT for text in texts):
         raise Rejected(
-            f"machine: the limits are {START_IDS_LIMIT} start IDs and {TEXT_LIMIT} characters"
+            f"invalid machine claim: must have at most {START_IDS_LIMIT} start IDs and "
+            f"{TEXT_LIMIT} characters per field"
         )
     # Without a lineage, at least the process can be recognized.
     return claim if claim.fingerprint else replace(claim, start_ids=(request.instance_id,))
@@ -70,22 +72,24 @@ def claim_of(request: RegisterRequest) -> MachineClaim:
 
 def classify(node: Node, claim: MachineClaim, now_ns: int) -> Verdict:
     """Compare a machine with the node's records."""
-    own = node.current_machine
+    current = node.current_machine
     if find_duplicate(node, claim) is not None:
         return Verdict.DUPLICATE
     if not _has_had_agent(node):
         return Verdict.SAME
-    is_moved = claim.address != own.address
-    is_copied = _has_other_fingerprint(claim, own)
+    is_moved = claim.address != current.address
+    is_copied = _has_other_fingerprint(claim, current)
     if _is_previous(node, claim, now_ns):
         return Verdict.PREVIOUS
-    if is_moved + is_copied + _is_forked(claim, own) > 1:
+    if is_moved + is_copied + _is_forked(claim, current) > 1:
         return Verdict.DUPLICATE
-    return Verdict.CHANGED if _has_changed(claim, own) else Verdict.SAME
+    return Verdict.CHANGED if _has_changed(claim, current) else Verdict.SAME
 
 
 def is_other_computer(claim: MachineClaim, machine: Machine) -> bool:
-    """Whether both the fingerprint and the boot ID are known, and differ from the machine's."""
+    """Return whether both the fingerprint and the boot ID are known and differ from the
+    machine's.
+    """
     has_other_boot = bool(claim.boot_id and machine.boot_id) and claim.boot_id != machine.boot_id
     return has_other_boot and _has_other_fingerprint(claim, machine)
 
@@ -121,60 +125,61 @@ def _has_other_fingerprint(claim: MachineClaim, machine: Machine) -> bool:
 
 
 def _is_previous(node: Node, claim: MachineClaim, now_ns: int) -> bool:
-    previous, own = node.previous_machine, node.current_machine
+    previous, current = node.previous_machine, node.current_machine
     return (
         previous is not None
         and _can_previous_return(node, now_ns)
         and claim.address == previous.address
         and not _has_other_fingerprint(claim, previous)
-        and not (own.start_id and own.start_id in claim.start_ids)
+        and not (current.start_id and current.start_id in claim.start_ids)
         and (not previous.start_id or previous.start_id in claim.start_ids)
     )
 
 
 def find_duplicate(node: Node, claim: MachineClaim) -> Duplicate | None:
     """Return the recorded duplicate that a machine is, or was copied from, if any."""
-    own, machine = node.current_machine, claim.machine
+    current, machine = node.current_machine, claim.machine
     for duplicate in node.duplicates:
-        if duplicate.machine == machine != own:
+        if duplicate.machine == machine != current:
             return duplicate
     # The latest known start decides: an accepted copy descends from the machine that it replaced.
     by_start_id = {duplicate.machine.start_id: duplicate for duplicate in node.duplicates}
     for start_id in filter(None, reversed(claim.start_ids)):
-        if start_id == own.start_id:
+        if start_id == current.start_id:
             break
         if start_id in by_start_id:
             return by_start_id[start_id]
     return next(
-        (record for record in node.duplicates if _resembles(claim, record.machine, own)), None
+        (record for record in node.duplicates if _resembles(claim, record.machine, current)), None
     )
 
 
 def _resembles(claim: MachineClaim, other: Machine, own: Machine) -> bool:
-    """Whether a machine of unknown lineage is `other` rather than `own`."""
+    """Return whether a machine of unknown lineage matches `duplicate` rather than `current`."""
     if claim.fingerprint and own.fingerprint:
         return claim.fingerprint == other.fingerprint != own.fingerprint
     return claim.address == other.address != own.address
 
 
 def why_must_wait(view: View, node: Node, claim: MachineClaim, verdict: Verdict) -> str:
-    """Return why a machine cannot be the node yet, or "".
+    """Return why a machine cannot register as the node yet, or "" if it can.
 
-    A machine that may not be the one that last ran the node's tasks would report them as lost, and
-    they would be replaced while they still run. It waits as a replacement on another node does.
+    If the machine is not the one that last ran the node's tasks, it would report them as lost, and
+    they would be replaced while still running. It must therefore wait, just like a replacement task
+    on another node.
     """
     is_same_kernel = _is_same_kernel(claim, node.current_machine)
     if not node.is_changing_machine and (verdict is Verdict.SAME or is_same_kernel):
         return ""
     if node.state is NodeState.READY:
-        return f"node {node.name} was just active on another machine or address"
+        return f"node {node.name} was recently active on another machine or address"
     if (task := find_unfenced_task(view, node)) is not None:
-        return f"{task.name} must never run twice, and may still run on the node's previous machine"
+        return f"{task.name} is exclusive and may still be running on the node's previous machine"
     return ""
 
 
 def find_unfenced_task(view: View, node: Node) -> Task | None:
-    """Return a task of the node that must never run twice and may still be running."""
+    """Return an exclusive task that may still be running on the node, if any."""
     for task in view.tasks_of_node(node.id):
         if task.is_terminal:
             continue
@@ -189,31 +194,35 @@ def record_machine(tx: Transaction, node_id: NodeId, claim: MachineClaim) -> Non
     node = tx.get(Node, node_id)
     if node is None:
         return
-    own = node.current_machine
+    current = node.current_machine
     changed = replace(
         node, machine=claim.machine if claim.fingerprint else None, is_changing_machine=False
     )
     if _is_previous(node, claim, tx.now_ns):
         changed = replace(changed, previous_machine=None)
-    # Under the same kernel, no other machine is left that could return. After several changes, the
-    # oldest machine is the original: a copy must not erase it by changing again.
-    is_replaced = _has_changed(claim, own) and not _is_same_kernel(claim, own)
+    # If the kernel is the same, there is no other machine that could return. After several changes,
+    # the oldest machine is the original, and a copy must not erase it by changing again.
+    is_replaced = _has_changed(claim, current) and not _is_same_kernel(claim, current)
     if is_replaced and _has_had_agent(node) and not _can_previous_return(changed, tx.now_ns):
-        changed = replace(changed, previous_machine=own, machine_changed_at_ns=tx.now_ns)
+        changed = replace(changed, previous_machine=current, machine_changed_at_ns=tx.now_ns)
     if node.is_changing_machine:
         for task in tx.tasks_of_node(node.id):
             if not task.is_terminal:
-                tx.update(orphaned(task, f"node {node.name} is now another machine", tx.now_ns))
+                tx.update(
+                    orphaned(
+                        task, f"node {node.name} has been taken over by another machine", tx.now_ns
+                    )
+                )
     if changed != node:
         tx.update(changed)
 
 
 def with_duplicate(node: Node, claim: MachineClaim, now_ns: int, new_id: Callable[[], str]) -> Node:
     """Return the node with a machine recorded as its duplicate, or with that record updated."""
-    known = find_duplicate(node, claim)
-    if known is not None and not _has_other_fingerprint(claim, known.machine):
-        updated = replace(known, machine=claim.machine)
-        duplicates = tuple(updated if record is known else record for record in node.duplicates)
+    existing = find_duplicate(node, claim)
+    if existing is not None and not _has_other_fingerprint(claim, existing.machine):
+        updated = replace(existing, machine=claim.machine)
+        duplicates = tuple(updated if record is existing else record for record in node.duplicates)
         return replace(node, duplicates=duplicates)
     if len(node.duplicates) >= DUPLICATES_LIMIT:
         return node

@@ -1,4 +1,4 @@
-"""Writes the rows of nodes when workers register, managers change, and nodes are lost or return."""
+"""Updates node rows when workers register, managers change, and nodes go down or recover."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from skep.manager.store.core.command import Change
 from skep.manager.store.core.tables import View
 from skep.manager.store.core.transaction import Transaction
 
-# Of the reason why a volume's files can't be deleted.
+# Maximum length of the error reported when a volume's files cannot be deleted.
 PROBLEM_LIMIT = 500
 
 
 @dataclass(frozen=True)
 class ManagerRow:
-    """A manager, as listed in the cluster's members."""
+    """A manager, as listed in the cluster membership."""
 
     node_id: NodeId
     name: str
@@ -44,7 +44,7 @@ class ManagerRow:
 
 
 def manager_node(manager: ManagerRow) -> Node:
-    """The row of a manager that runs no tasks."""
+    """Build the node row for a manager that runs no tasks."""
     address = manager.control_address.rpartition(":")[0]
     return Node(
         id=manager.node_id,
@@ -74,58 +74,63 @@ def record_managers(tx: Transaction, managers: Sequence[ManagerRow]) -> None:
         if node.control_address and node.id not in present:
             remove_manager_role(tx, node.id)
     for manager in managers:
-        known = tx.get(Node, manager.node_id)
-        if known is None:
+        existing = tx.get(Node, manager.node_id)
+        if existing is None:
             new = manager_node(manager)
             # Names are unique, and a worker may have taken this one.
             tx.create(new if tx.named(Node, new.name) is None else replace(new, name=str(new.id)))
             continue
-        changed = replace(known, role=NodeRole.MANAGER, control_address=manager.control_address)
-        if changed != known:
+        changed = replace(existing, role=NodeRole.MANAGER, control_address=manager.control_address)
+        if changed != existing:
             tx.update(changed)
 
 
 def directive_for(view: View, node_id: NodeId) -> NodeDirective | None:
-    """The role, authority and storage that a node should have, and the volumes that it shouldn't;
-    None if there is nothing to say."""
+    """Return a node's directive, or None if it does not need one.
+
+    The directive holds the node's desired role, CA serial, storage configuration and images, and
+    the volumes that it must delete.
+    """
     node = view.get(Node, node_id)
     authority = next(iter(view.all(Authority)), None)
     role = None if node is None else node.desired_role
     serial = 0 if authority is None else authority.serial
     storage = storage_directive(view, node_id)
-    removed = () if node is None else node.removed_volumes
+    removed_volumes = () if node is None else node.removed_volumes
     has_images = node is not None and lookup(node.description.notes, PORT_NOTE) is not None
-    if role is None and serial <= 1 and storage is None and not removed and not has_images:
+    if role is None and serial <= 1 and storage is None and not removed_volumes and not has_images:
         return None
     return NodeDirective(
         role=role,
         authority_serial=serial,
         storage=storage,
-        removed_volumes=removed,
+        removed_volumes=removed_volumes,
         images=images_on(view, node_id),
     )
 
 
 def images_on(view: View, node_id: NodeId) -> tuple[KeptImage, ...]:
-    """The images that a node should keep. The same one may have several names."""
-    found: dict[str, bool] = {}
+    """Return the images that a node should store, by digest. An image may have several names."""
+    is_complete: dict[str, bool] = {}
     for image in view.all(Image):
         for copy in image.copies:
             if copy.node_id == node_id:
-                found[image.digest] = found.get(image.digest, True) and copy.is_complete
-    return tuple(KeptImage(digest=each, is_known=found[each]) for each in sorted(found))
+                is_complete[image.digest] = is_complete.get(image.digest, True) and copy.is_complete
+    return tuple(
+        KeptImage(digest=digest, is_known=is_complete[digest]) for digest in sorted(is_complete)
+    )
 
 
 def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
-    """The directive about the cluster's storage for a node; None if there is none."""
+    """Return a node's shared storage directive, or None if the cluster has no storage pool."""
     pool = view.get(StoragePool, POOL_ID)
     if pool is None or not pool.bricks:
         return None
-    # A new node doesn't know the others yet.
-    unable = {*(each.node_id for each in pool.lost), *pool.new}
-    storing = [brick.node_id for brick in pool.bricks]
+    # A new node cannot coordinate, because it does not know its peers yet.
+    ineligible = {*(each.node_id for each in pool.lost), *pool.new}
+    storage_nodes = [brick.node_id for brick in pool.bricks]
     members: tuple[Brick, ...] = ()
-    if node_id in storing:
+    if node_id in storage_nodes:
         reachable = (node for node in view.all(Node) if node.description.ip_address)
         nodes = sorted(reachable, key=lambda node: node.id)
         members = tuple(Brick(node_id=node.id, address=node.description.address) for node in nodes)
@@ -134,7 +139,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
         serial=pool.serial,
         applied=pool.applied,
         round=pool.round,
-        coordinator_id=next((each for each in storing if each not in unable), None),
+        coordinator_id=next((each for each in storage_nodes if each not in ineligible), None),
         members=members,
     ).without_invalid_addresses()
 
@@ -142,10 +147,10 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
 def nodes_with_new_directive(
     changes: Sequence[Change], nodes: Iterable[NodeId]
 ) -> tuple[NodeId, ...]:
-    """Those of the given nodes whose directive has changed."""
+    """Return the subset of `nodes` that need a new directive after these changes."""
     if any(isinstance(change.row, Authority | StoragePool) for change in changes):
         return tuple(nodes)
-    found = {
+    changed = {
         change.row.id: None
         for change in changes
         if isinstance(change.row, Node)
@@ -157,9 +162,9 @@ def nodes_with_new_directive(
         if isinstance(change.row, Image):
             before = set() if change.old is None else _nodes_of(change.old)
             after = set() if change.row is change.old else _nodes_of(change.row)
-            found.update(dict.fromkeys(sorted(before ^ after)))
+            changed.update(dict.fromkeys(sorted(before ^ after)))
     present = set(nodes)
-    return tuple(node_id for node_id in found if node_id in present)
+    return tuple(node_id for node_id in changed if node_id in present)
 
 
 def _nodes_of(image: Any) -> set[NodeId]:
@@ -167,7 +172,7 @@ def _nodes_of(image: Any) -> set[NodeId]:
 
 
 def changes_members(changes: Sequence[Change]) -> bool:
-    """Whether nodes came, went or moved, which those that store must know."""
+    """Return whether a node joined, left or changed address, which storage nodes need to know."""
     return any(
         isinstance(change.row, Node)
         and (
@@ -180,27 +185,36 @@ def changes_members(changes: Sequence[Change]) -> bool:
 
 
 def node_name(view: View, node_id: NodeId | None) -> str:
-    """A node's name, or its id if it was removed."""
+    """Return a node's name, or its ID if the node was removed."""
     node = None if node_id is None else view.get(Node, node_id)
     return node.name if node is not None else node_id or ""
 
 
 def register(tx: Transaction, request: RegisterRequest) -> None:
-    """Write the row of a worker that registers. It keeps the name that it joined with, whatever it
-    says: services may be pinned to the names of other nodes, and would bring it their secrets.
-    Raises CallError if its name is taken or the node was removed, and Rejected if its name is
-    invalid."""
+    """Create or update the row of a registering worker.
+
+    A worker keeps the name that it joined with, regardless of the name it reports. Otherwise it
+    could take a name that services are pinned to, and receive their secrets.
+
+    Raises:
+        CallError: The name is already in use, or the node was removed.
+        Rejected: The name is invalid.
+    """
     if is_revoked(tx, Role.WORKER, request.node_id):
         raise removed(f"worker {request.node_id} was removed from this cluster")
     check_name(request.name)
-    known = tx.get(Node, request.node_id)
-    # A manager without a worker has no name of its own yet.
-    name = known.name if known is not None and known.runs_tasks else request.name
-    other = tx.named(Node, name)
-    if other is not None and other.id != request.node_id:
-        raise already_exists(f"another node is named {name!r}; remove it or choose another name")
+    existing = tx.get(Node, request.node_id)
+    # A manager without a worker has not chosen a name yet.
+    name = existing.name if existing is not None and existing.runs_tasks else request.name
+    same_name = tx.named(Node, name)
+    if same_name is not None and same_name.id != request.node_id:
+        raise already_exists(
+            f"a node named {name!r} already exists; remove it or choose another name"
+        )
     description = replace(sanitize_description(request.description), hostname=name)
-    node = known or Node(id=request.node_id, name=name, role=request.role, description=description)
+    node = existing or Node(
+        id=request.node_id, name=name, role=request.role, description=description
+    )
     changed = replace(
         node,
         name=name,
@@ -209,49 +223,62 @@ def register(tx: Transaction, request: RegisterRequest) -> None:
         message="",
         runs_tasks=True,
     )
-    if known is None:
+    if existing is None:
         tx.create(changed)
-    elif changed != known:
+    elif changed != existing:
         tx.update(changed)
 
 
 def _described(old: NodeDescription, new: NodeDescription) -> NodeDescription:
-    """The node's new description. If it lacks the note on encryption, the netproxy didn't
-    answer; the old notes are kept then, since what it applied still works."""
+    """Return the node's new description, retaining the old netproxy notes if necessary.
+
+    A missing encryption note means that the netproxy did not respond. The configuration that it
+    applied earlier is still in effect, so the old notes remain valid.
+    """
     if lookup(new.notes, ENCRYPTION_NOTE) is not None:
         return new
-    kept = (ENCRYPTION_NOTE, WIREGUARD_KEY_NOTE, SUBNETS_NOTE)
-    former = (note for note in old.notes if note[0] in kept)
-    return replace(new, notes=pairs((*former, *new.notes)))
+    retained = (ENCRYPTION_NOTE, WIREGUARD_KEY_NOTE, SUBNETS_NOTE)
+    previous_notes = (note for note in old.notes if note[0] in retained)
+    return replace(new, notes=pairs((*previous_notes, *new.notes)))
 
 
 def nodes_with_engine_of(view: View, node_id: NodeId, engine: str) -> list[Node]:
-    """A node, if it is there, and others that run this engine's tasks by the very same engine."""
+    """Return a node and all nodes that share its engine instance, or [] if the node is unknown."""
     node = view.get(Node, node_id)
     if node is None:
         return []
-    others = view.all(Node) if engine == DOCKER else ()
-    return [node, *(each for each in others if each.id != node_id and have_one_engine(each, node))]
+    candidates = view.all(Node) if engine == DOCKER else ()
+    return [
+        node,
+        *(
+            candidate
+            for candidate in candidates
+            if candidate.id != node_id and have_one_engine(candidate, node)
+        ),
+    ]
 
 
 def volume_deleted(tx: Transaction, node_id: NodeId, deleted: VolumeDeleted) -> None:
-    """Note that a node has deleted the files of a removed volume, or why it hasn't. Others with the
-    same engine must not do it again: there may be a newer volume by then."""
-    concerned = (deleted.id, deleted.engine)
+    """Record that a node deleted a removed volume's files, or why it failed to.
+
+    Other nodes that share the engine must not repeat the deletion, because a new volume with the
+    same name may exist by then.
+    """
+    key = (deleted.id, deleted.engine)
     for node in nodes_with_engine_of(tx, node_id, deleted.engine):
-        left = tuple(
-            replace(each, problem=deleted.problem[:PROBLEM_LIMIT])
-            if (each.id, each.engine) == concerned
-            else each
-            for each in node.removed_volumes
-            if (each.id, each.engine) != concerned or deleted.problem
+        remaining = tuple(
+            replace(volume, problem=deleted.problem[:PROBLEM_LIMIT])
+            if (volume.id, volume.engine) == key
+            else volume
+            for volume in node.removed_volumes
+            if (volume.id, volume.engine) != key or deleted.problem
         )
-        if left != node.removed_volumes:
-            tx.update(replace(node, removed_volumes=left))
+        if remaining != node.removed_volumes:
+            tx.update(replace(node, removed_volumes=remaining))
 
 
 def set_state(tx: Transaction, node_id: NodeId, state: NodeState, why: str) -> bool:
-    """Write a node's state. Returns whether the node exists."""
+    """Set a node's state, and return whether the node exists."""
     node = tx.get(Node, node_id)
     if node is not None and node.state is not state:
         tx.update(replace(node, state=state, message=why if state is NodeState.DOWN else ""))

@@ -1,8 +1,9 @@
 """Stores the task statuses that workers report.
 
-A status is accepted if it comes from the task's node, has a higher counter than the stored one, and
-doesn't move the task back. Late, repeated and reordered reports therefore change nothing. If the
-task's node was lost, a repeated status is accepted, since it confirms that the task still runs.
+A status is accepted if it comes from the task's node, has a higher counter than the stored status,
+and does not move the task to an earlier state. Late, duplicate and reordered reports therefore have
+no effect. If the task's node was lost, a repeated status is accepted, because it confirms that the
+task is still running.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from skep.domain.rows.states import TaskState, Writer, check_move, order
 from skep.domain.storage import ANONYMOUS_VOLUMES_LIMIT
 from skep.manager.store.core.transaction import Transaction
 
-# Statuses are short texts for users, not logs.
+# Statuses are short messages for users, not logs.
 TEXT_LIMIT = 1000
-# Of Docker and Podman.
+# Length of a Docker or Podman container ID.
 CONTAINER_ID_BYTES = 32
 # About 36 years. Added to a wall time, it still fits in 64 bits.
 START_BOUND_LIMIT_NS = 1 << 60
-# Only managers can know these, and they come with facts that readers rely on.
+# Only managers may set these codes, because readers rely on the details that come with them.
 _MANAGER_CODES = (ProblemCode.NO_NODE, ProblemCode.NO_ADDRESS, ProblemCode.PROCESSES_KILLED)
 _TEXT = re.compile(f".{{0,{TEXT_LIMIT}}}")
 _FACTS = {
@@ -39,7 +40,7 @@ _FACTS = {
 def store_reports(
     tx: Transaction, node_id: NodeId, session_id: SessionId, reports: Sequence[TaskReport]
 ) -> list[Task]:
-    """Store the reports that are accepted. Returns the changed tasks as they were before."""
+    """Store the accepted reports, and return the previous versions of the changed tasks."""
     changed = []
     for report in reports:
         task = tx.get(Task, report.task_id)
@@ -49,7 +50,7 @@ def store_reports(
             continue
         container_id = report.status.container_id[:CONTAINER_ID_BYTES]
         if container_id == task.status.container_id:
-            # Former statuses are kept for a while: they share one copy.
+            # Old statuses stay in memory for a while, so share one copy of the ID.
             container_id = task.status.container_id
         status = replace(
             report.status,
@@ -68,7 +69,7 @@ def store_reports(
 
 
 def _valid_cause(cause: Cause | None) -> Cause | None:
-    """The cause that a worker reports, without unknown or malformed facts."""
+    """Return a worker-reported cause without unknown or malformed details."""
     if cause is None or cause.code in _MANAGER_CODES:
         return None
     facts = (
@@ -80,7 +81,7 @@ def _valid_cause(cause: Cause | None) -> Cause | None:
 
 
 def _valid_volumes(volumes: Pairs) -> Pairs:
-    """The anonymous volumes that a worker reports, without malformed entries."""
+    """Return the anonymous volumes that a worker reported, without malformed entries."""
     if not volumes:
         return ()
     return tuple(
@@ -91,18 +92,22 @@ def _valid_volumes(volumes: Pairs) -> Pairs:
 
 
 def orphaned(task: Task, why: str, now_ns: int) -> Task:
-    """Ends a task whose end no worker will report."""
+    """Return the task in the orphaned state, for when no worker will report its termination."""
     check_move(task.id, task.status.state, TaskState.ORPHANED, Writer.DISPATCHER)
     status = replace(task.status, state=TaskState.ORPHANED, since_ns=now_ns, error=why)
     return replace(task, status=status)
 
 
 def _stamped(task: Task, now_ns: int) -> Task:
-    """Sets the times at which a task first became healthy, first became unhealthy, and ended. A
-    task whose first healthy status arrives with its end was never healthy."""
+    """Set the times at which a task first became healthy, first became unhealthy, and finished.
+
+    A task that is first reported healthy in its terminal status counts as never having been
+    healthy.
+    """
     status = task.status
     if not task.is_terminal:
-        # An ended task stays marked as lost: it didn't fail, so this doesn't count as an attempt.
+        # A terminated task stays marked as lost. It did not fail, so it does not count as an
+        # attempt.
         task = replace(task, lost_ns=None)
     if status.state is TaskState.RUNNING and status.is_healthy and task.healthy_ns is None:
         return replace(task, healthy_ns=now_ns)
@@ -114,13 +119,13 @@ def _stamped(task: Task, now_ns: int) -> Task:
 
 
 def _is_confirmed_after_loss(task: Task, report: TaskReport) -> bool:
-    """Whether a repeated status is the first one since the task's node was lost."""
+    """Return whether a repeated status is the first report since the task's node was lost."""
     is_same = report.status.counter == task.status.counter > 0
     return task.lost_ns is not None and not task.is_terminal and is_same
 
 
 def is_newer(task: Task, report: TaskReport) -> bool:
-    """Whether a report is newer than the stored status."""
+    """Return whether a report is newer than the stored status."""
     return (
         not task.is_terminal
         and report.status.counter > task.status.counter

@@ -1,1 +1,1 @@
-"""The rules of replicated services, as pure functions of the cluster's state."""
+"""Orchestration logic for services and jobs, as pure functions of the cluster state."""

@@ -1,12 +1,12 @@
 """Determines which slots a service should have, and on which nodes.
 
-`reconcile` calls `desired_slots` at the start of each pass. A replicated service has a number of
-slots, placed by the scheduler. A global service has one slot on each suitable node, which never
-moves:
+`reconcile` calls `desired_slots` at the start of each pass. A replicated service has a fixed number
+of slots, which the scheduler places. A global service has one slot on each eligible node, and that
+slot never moves:
 
-- its task stops when the node is drained, no longer meets the constraints, or is removed;
-- a paused node keeps its task, but gets no new one;
-- if the node is down, the task stays wanted and continues when the node returns.
+- Its task stops when the node is drained, is removed, or no longer meets the constraints.
+- A paused node keeps its task but does not get a new one.
+- If the node is down, the task remains desired and resumes when the node recovers.
 """
 
 from __future__ import annotations
@@ -25,15 +25,14 @@ from skep.manager.scheduler.core.filters import takes_tasks
 
 @dataclass(frozen=True)
 class DesiredSlots:
-    """The slots that a service should have.
-
-    `kept` slots exist already. `missing` slots need a task, on the given node or on any (None).
-    `surplus` slots are to be removed, for the given reasons.
-    """
+    """The slots that a service should have."""
 
     kept: Mapping[int, Slot]
+    """Existing slots to retain."""
     missing: Mapping[int, NodeId | None] = field(default_factory=dict)
+    """Slots that need a task, each with its required node, or None for any node."""
     surplus: Mapping[int, str] = field(default_factory=dict)
+    """Slots to remove, each with the reason."""
 
     @property
     def count(self) -> int:
@@ -42,14 +41,17 @@ class DesiredSlots:
 
 
 def desired_slots(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
-    """Determines the slots that a service should have."""
+    """Return the slots that a service should have."""
     is_global = snapshot.spec.mode is ServiceMode.GLOBAL
     return _global(snapshot, slots) if is_global else _replicated(snapshot, slots)
 
 
 def revision_for_new_slots(snapshot: Snapshot) -> int:
-    """The task revision of new slots. While an update is paused, that is the one from before it,
-    unless a later one has already had the service's data."""
+    """Return the task revision for new slots.
+
+    While an update is paused, this is the revision from before the update, unless a later revision
+    has already had access to the service's data.
+    """
     status = snapshot.service.update
     if status is not None and status.state is UpdateState.PAUSED:
         earlier = snapshot.protected_task_revision() or snapshot.base_task_revision
@@ -62,36 +64,40 @@ def revision_for_new_slots(snapshot: Snapshot) -> int:
 
 def _replicated(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
     count = snapshot.spec.replicas
-    kept = _slots_to_keep(snapshot, slots, count)
-    new = itertools.islice(_free_numbers(slots), count - len(kept))
+    retained = _slots_to_keep(snapshot, slots, count)
+    new = itertools.islice(_free_numbers(slots), count - len(retained))
     return DesiredSlots(
-        {number: slot for number, slot in slots.items() if number in kept},
+        {number: slot for number, slot in slots.items() if number in retained},
         dict.fromkeys(new),
-        {number: f"scaled down to {count}" for number in slots if number not in kept},
+        {number: f"scaled down to {count}" for number in slots if number not in retained},
     )
 
 
 def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) -> frozenset[int]:
-    """Chooses the slots to keep. As in Swarm, slots that were given up are removed first, then
-    unplaced ones, then those on the nodes with the most replicas, then the highest numbers.
+    """Choose which slots to keep when scaling down.
 
-    Slots with local data are kept by number instead, since scaling up reuses the lowest numbers: a
-    service must not continue with another slot's data. Retained anonymous volumes come first."""
+    As in Swarm, slots that have stopped restarting are removed first, then unscheduled slots, then
+    slots on the nodes with the most replicas, and finally the highest numbers.
+
+    If any slot has local data, slots are kept by number instead, preferring those with retained
+    anonymous volumes. Scaling up reuses the lowest numbers, and a service must not continue with
+    another slot's data.
+    """
     if len(slots) <= count:
         return frozenset(slots)
     pinned = [number for number, slot in slots.items() if snapshot.is_pinned(slot.current)]
     if pinned:
         return frozenset(sorted(slots, key=lambda number: (number not in pinned, number))[:count])
-    copies: dict[NodeId, int] = {}
+    replicas: dict[NodeId, int] = {}
     ranked: list[tuple[int, int, int, int]] = []
-    by_life = sorted(slots, key=lambda number: (not slots[number].is_serving, number))
-    for number in by_life:
+    serving_first = sorted(slots, key=lambda number: (not slots[number].is_serving, number))
+    for number in serving_first:
         representative = slots[number].representative
         if representative.node_id is None or representative.is_terminal:
             ranked.append((1, 0, len(ranked), number))
             continue
-        copies[representative.node_id] = copies.get(representative.node_id, 0) + 1
-        ranked.append((0, copies[representative.node_id], len(ranked), number))
+        replicas[representative.node_id] = replicas.get(representative.node_id, 0) + 1
+        ranked.append((0, replicas[representative.node_id], len(ranked), number))
     return frozenset(entry[-1] for entry in sorted(ranked)[:count])
 
 
@@ -99,35 +105,40 @@ def _slots_to_keep(snapshot: Snapshot, slots: Mapping[int, Slot], count: int) ->
 
 
 def _global(snapshot: Snapshot, slots: Mapping[int, Slot]) -> DesiredSlots:
-    kept: dict[int, Slot] = {}
+    retained: dict[int, Slot] = {}
     surplus: dict[int, str] = {}
     revision = revision_for_new_slots(snapshot)
     for number, slot in slots.items():
         node = snapshot.nodes.get(slot.current.pinned_node_id or NodeId(""))
-        own = slot.current.revision if slot.current.is_wanted else revision
+        slot_revision = slot.current.revision if slot.current.is_wanted else revision
         is_placed = slot.was_ever_placed
-        why = (
+        reason = (
             "node removed"
             if node is None
-            else snapshot.unfit_reason(node, own, is_placed=is_placed)
+            else snapshot.unfit_reason(node, slot_revision, is_placed=is_placed)
         )
-        if why is None:
-            kept[number] = slot
+        if reason is None:
+            retained[number] = slot
         elif node is None or not is_given_up(slot.current):
-            surplus[number] = why
-        # Completed and given-up slots stay that way when their node is suitable again.
+            surplus[number] = reason
+        # Slots that completed or stopped restarting stay that way when their node becomes eligible
+        # again.
     has_slot = {slot.current.pinned_node_id for slot in slots.values()}
-    lacking = nodes_without(snapshot, has_slot, revision)
-    # A node whose slot was just removed gets the same number again, since the old task may still be
+    nodes_without_slot = nodes_without(snapshot, has_slot, revision)
+    # If a node's slot was just removed, reuse its number, because the old task may still be
     # stopping.
     numbers = {task.pinned_node_id: task.slot for task in snapshot.tasks}
     free = _free_numbers({task.slot for task in snapshot.tasks})
-    return DesiredSlots(kept, {numbers.get(id_) or next(free): id_ for id_ in lacking}, surplus)
+    return DesiredSlots(
+        retained, {numbers.get(id_) or next(free): id_ for id_ in nodes_without_slot}, surplus
+    )
 
 
 def nodes_without(snapshot: Snapshot, had: Container[NodeId | None], revision: int) -> list[NodeId]:
-    """The nodes that can run tasks of a revision, except those in `had`. Whether they have
-    enough resources is left to the scheduler."""
+    """Return the nodes that can run tasks of a revision, except those in `excluded`.
+
+    Resources are not checked here; the scheduler does that.
+    """
     return [
         node.id
         for node in snapshot.nodes.values()
@@ -139,5 +150,5 @@ def nodes_without(snapshot: Snapshot, had: Container[NodeId | None], revision: i
 
 
 def _free_numbers(taken: Container[int]) -> Iterator[int]:
-    """Unused slot numbers, from 1."""
+    """Yield unused slot numbers, starting at 1."""
     return (number for number in itertools.count(1) if number not in taken)

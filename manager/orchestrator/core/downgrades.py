@@ -25,7 +25,9 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def may_have_started(task: Task) -> bool:
-    """Whether a task's process has run, is running, or can start without another decision."""
+    """Return whether a task's process has run, is running, or can start with no further
+    decision.
+    """
     if task.node_id is None or task.desired_state is DesiredState.READY or task.is_canceled:
         return False
     status = task.status
@@ -35,12 +37,12 @@ def may_have_started(task: Task) -> bool:
 
 
 def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether two specs run the same tasks. A forced restart is not a new version."""
+    """Return whether two specs run the same tasks. A forced restart is not a new version."""
     return identity(with_kept(old, new)) == identity(with_kept(new, old))
 
 
 def allows_downgrade(spec: ServiceSpec) -> bool:
-    """Whether a spec explicitly sets `failure_action: rollback`."""
+    """Return whether a spec explicitly sets `failure_action: rollback`."""
     return spec.update.failure_action is FailureAction.ROLLBACK
 
 
@@ -65,8 +67,10 @@ def protected_revision(view: View, service: Service, target: Revision | None) ->
 
 
 def protected_task_revision(view: View, service: Service) -> int | None:
-    """Return the task revision that new slots must have instead of the one from before the
-    service's update; None if that one would downgrade no data."""
+    """Return the task revision that new slots must use instead of the pre-update revision.
+
+    Return None if the pre-update revision would not downgrade any data.
+    """
     if service.update is None or allows_downgrade(service.spec):
         return None
     base = view.get(Revision, revision_id(service.id, service.update.base_revision))
@@ -86,7 +90,7 @@ def last_started(view: View, service: Service) -> Revision | None:
 
 
 def record_starts(tx: Transaction, service: Service, deleted: Sequence[Task]) -> Service:
-    """Record in the service what tasks that are about to be deleted have started."""
+    """Record on the service the latest revision that was started by tasks about to be deleted."""
     if not deleted or service.is_removing:
         return service
     tasks = tuple(tx.tasks_of_service(service.id))
@@ -116,9 +120,11 @@ def cancel_unstarted(tx: Transaction, service: Service) -> None:
 
 
 def _started_by(revisions: Sequence[Revision], tasks: Sequence[Task], known: Sequence[Task]) -> int:
-    """The number of the latest revision with writable storage that one of `tasks` may have run, or
-    0. `known` are all tasks of the service, which reveal an image's volumes."""
-    # The reaper calls this for stateless services with thousands of tasks, too.
+    """Return the latest revision with writable storage that any of `tasks` may have run, or 0.
+
+    `all_tasks` are all tasks of the service. They reveal the volumes that an image declares.
+    """
+    # Keep this cheap: the reaper also calls it for stateless services with thousands of tasks.
     with_volumes = [task for task in known if task.volumes]
     for row in revisions:
         # Task revisions are reused, so a task that exited before this revision doesn't count.

@@ -1,7 +1,7 @@
-"""Replaces tasks on other nodes: those of lost nodes, and those that must leave a working one.
+"""Replaces tasks that are on lost nodes or that must be evicted from healthy nodes.
 
-`reconcile` calls these functions for the slots whose current task can't stay. See there for the
-order of events.
+`reconcile` calls these functions for each slot with a current task that cannot stay on its node.
+The order of events is described in that module.
 """
 
 from __future__ import annotations
@@ -24,17 +24,20 @@ def successor(
     start_at_ns: int | None = None,
     stopped: Task | None = None,
 ) -> Task:
-    """The next task of a slot. It waits until `start_at_ns`, and until the tasks that block it
-    have ended, `stopped` among them; or for its turn in an update, if the current one does. It has
-    the revision of the wanted task that it replaces, or else the target revision, unless that is on
-    trial."""
+    """Build the next task for a slot.
+
+    The task waits until `start_at_ns` and until its blockers, including `stopped`, have terminated.
+    If the current task is waiting for its turn in an update, the new task does too. It has the
+    revision of the desired task that it replaces. Otherwise it has the target revision, unless that
+    revision is still on trial.
+    """
     revision = slot.current.revision if slot.current.is_wanted else slot.target
     status = snapshot.service.update
     if slot.current.revision == snapshot.base_task_revision and status and status.state.is_on_trial:
         revision = slot.current.revision
     new = snapshot.new_task(slot.number, revision, slot.current.pinned_node_id)
-    is_same = revision == slot.current.revision
-    steady_ns = steady_after_ns(snapshot, slot.chain) if is_same else 0
+    is_same_revision = revision == slot.current.revision
+    steady_ns = steady_after_ns(snapshot, slot.chain) if is_same_revision else 0
     is_stopped_alive = stopped is not None and snapshot.is_alive(stopped)
     is_waiting = start_at_ns is not None or is_stopped_alive or bool(snapshot.blockers(new))
     is_waiting = is_waiting or is_held_back(snapshot, slot)
@@ -48,12 +51,14 @@ def successor(
 
 
 def replace_lost(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
-    """Replace the current task, whose node is lost. The old task stays wanted until its
-    successor is healthy, unless it hadn't started, a predecessor still runs, or its node was
-    removed."""
+    """Replace a slot's current task after its node was lost.
+
+    The old task remains desired until its successor is healthy, unless it had not started, a
+    predecessor is still running, or its node was removed.
+    """
     old = slot.current
     if old.pinned_node_id is not None:
-        # It may run only on this node, so wait for the node to return.
+        # The task is pinned to this node, so wait for the node to recover.
         if old.lost_ns is None:
             plan.decide().mark_lost(old, snapshot.now_ns, why)
         return
@@ -70,9 +75,12 @@ def replace_lost(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
 
 
 def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> None:
-    """Replace a task that must leave its node. This doesn't count as a restart attempt, and a
-    pending delay still applies. If the node is lost, don't wait for the old task to stop, since
-    the node can't report that."""
+    """Stop and replace a task that must leave its node.
+
+    This does not count as a restart attempt, and any pending restart delay still applies. If the
+    node is lost, the successor does not wait for the old task to stop, since the node cannot report
+    that.
+    """
     old = slot.current
     is_delayed = old.start_at_ns is not None and old.start_at_ns > snapshot.now_ns
     new = successor(
@@ -88,10 +96,13 @@ def replace_at_once(snapshot: Snapshot, slot: Slot, why: str, plan: Plan) -> Non
 
 
 def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> int:
-    """Move a slot to another node. If its task is running, the successor starts first, or is
-    prepared first if the two must not overlap. No more slots move at a time than an update may
-    change. A task that must leave for maintenance, but whose data can't, stops at once: to wait
-    would only delay the operator."""
+    """Move a slot to another node. Return 1 if a gradual move was started, or 0 otherwise.
+
+    If the slot's task is running, its successor starts first, or is prepared first if the two must
+    not overlap. The number of concurrent moves is limited by the update parallelism. A task on a
+    drained node is stopped immediately if its data cannot move, because waiting would only delay
+    the operator.
+    """
     old = slot.current
     if not is_running(old) or snapshot.is_held_on_drained_node(old):
         replace_at_once(snapshot, slot, why, plan)
@@ -99,25 +110,27 @@ def move(snapshot: Snapshot, slot: Slot, why: str, plan: Plan, moving: int) -> i
     if _move_successors(snapshot, slot, old):
         # The restart policy gave up on the successor. Keep the old task for as long as the move
         # might have taken; then try again, unless the node is drained.
-        ends_ns = move_deadline_ns(snapshot, slot, old)
-        if snapshot.now_ns < ends_ns:
-            plan.recheck(ends_ns)
+        deadline_ns = move_deadline_ns(snapshot, slot, old)
+        if snapshot.now_ns < deadline_ns:
+            plan.recheck(deadline_ns)
             return 0
         if snapshot.is_draining(old):
             plan.decide().set_desired(
-                old, DesiredState.SHUTDOWN, f"{why}, and no successor came up"
+                old, DesiredState.SHUTDOWN, f"{why}, and no replacement became healthy"
             )
             return 0
     parallelism = snapshot.spec.update.parallelism
     if parallelism and moving >= parallelism:
         return 0
-    plan.decide().create(successor(snapshot, slot, attempt=old.attempt), f"to move: {why}")
+    plan.decide().create(successor(snapshot, slot, attempt=old.attempt), f"moving: {why}")
     return 1
 
 
 def is_moving(snapshot: Snapshot, slot: Slot) -> bool:
-    """Whether a predecessor runs only until its successor on another node is healthy. Slots
-    whose successor can't be placed don't count."""
+    """Return whether a predecessor is running only until its successor elsewhere is healthy.
+
+    A slot does not count as moving if its successor cannot be scheduled.
+    """
     if len(slot.tasks) == 1:
         return False
     current = slot.current
@@ -129,9 +142,11 @@ def is_moving(snapshot: Snapshot, slot: Slot) -> bool:
 
 
 def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
-    """Keep a task that had to leave its node, or whose node was lost, and that may now stay. Its
-    successor is removed unless it is healthy: it might wait forever for resources that the old
-    task holds."""
+    """Cancel the move of a task that can stay on its node after all, and return whether it did.
+
+    The successor is removed unless it is already healthy, because it might wait forever for
+    resources that the old task holds.
+    """
     current = slot.current
     if is_running(current):
         return False
@@ -140,7 +155,7 @@ def cancel_move(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
         if old.revision == current.revision and is_running(old) and is_fit:
             decision = plan.decide()
             for task in _successors(slot, old):
-                # Removed, so that it doesn't count as the successor of a later move.
+                # Remove the task so that it does not count as the successor in a later move.
                 decision.set_desired(task, DesiredState.REMOVE, "its predecessor may stay")
             return True
     return False
@@ -152,20 +167,22 @@ def _successors(slot: Slot, old: Task) -> list[Task]:
 
 
 def _move_successors(snapshot: Snapshot, slot: Slot, old: Task) -> list[Task]:
-    """The successors that were created for this move, not for an earlier one."""
+    """Return the successors that were created for the current move rather than an earlier one."""
     since_ns = snapshot.node_changed_ns(old)
     if not snapshot.is_draining(old):
-        # The service's placement may have been corrected since.
+        # The service's placement may have been corrected in the meantime.
         since_ns = max(since_ns, snapshot.service.updated_ns)
     return [task for task in _successors(slot, old) if task.is_wanted or task.created_ns > since_ns]
 
 
 def move_deadline_ns(snapshot: Snapshot, slot: Slot, old: Task) -> int:
-    """Until when a task that must leave its node waits for a healthy successor. An update may
-    have created that before the move began. On a node that isn't drained, each attempt has as much
-    time."""
+    """Return the deadline for an evicted task's successor to become healthy.
+
+    An update may have created the successor before the move started. If the node is not drained,
+    each attempt gets the full timeout.
+    """
     first_or_last = min if snapshot.is_draining(old) else max
     created = [task.created_ns for task in _move_successors(snapshot, slot, old)]
-    began_ns = first_or_last(created, default=snapshot.now_ns)
-    patience_ns = snapshot.start_bound_ns(slot.current) + snapshot.spec.update.healthy_deadline_ns
-    return max(began_ns, snapshot.node_changed_ns(old)) + patience_ns
+    started_at_ns = first_or_last(created, default=snapshot.now_ns)
+    timeout_ns = snapshot.start_bound_ns(slot.current) + snapshot.spec.update.healthy_deadline_ns
+    return max(started_at_ns, snapshot.node_changed_ns(old)) + timeout_ns

@@ -1,15 +1,16 @@
-"""Jobs: creates and replaces the tasks of each run.
+"""Creates and replaces the tasks of job runs.
 
-The orchestrator's actor calls `reconcile_job` in every pass over a job. It starts due runs
-(`schedule`), continues each active run slot by slot, and ends runs whose slots have all finished.
+The orchestrator calls `reconcile_job` in every pass over a job. It starts the runs that are due
+(see `schedule`), advances each active run slot by slot, and finishes a run once all its slots have
+finished.
 
 A run of a replicated job has slots 0 to N - 1, of which up to `max_concurrent` run at a time. A run
-of a global job has a slot on each suitable node. A slot is done once any of its tasks has
-completed; if it fails for good, it isn't retried. Only the end of a run is stored; progress is
-derived from the tasks.
+of a global job has one slot on each eligible node. A slot is done once any of its tasks has
+completed, and is not retried once it has failed permanently. Only the outcome of a run is stored;
+its progress is derived from the tasks.
 
-A task that has begun its work isn't moved like that of a service, since it would begin again. It
-may end where it is, on a drained node up to the drain's deadline.
+Unlike a service task, a job task is not moved once it has started, since it would have to start
+over. It is allowed to finish on its node, or on a drained node until the drain deadline.
 """
 
 from __future__ import annotations
@@ -34,25 +35,25 @@ from skep.manager.orchestrator.core.slots import in_order
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.services.runs import NODE_RETURN_LIMIT_NS, with_newest_spec, with_run
 
-# The pause before the second attempt of a scheduled job's task, doubled for each further one. All
-# attempts together take ten minutes, as in Kubernetes, so that a database which restarts costs no
-# planned run.
+# Delay before the second attempt of a scheduled job's task, doubled for each further attempt. As in
+# Kubernetes, the attempts span ten minutes in total, so that a database restart does not fail a
+# scheduled run.
 FIRST_PAUSE_NS = 10 * SECOND_NS
-# How often to compare a schedule with the clock, which may have been changed.
+# How often to compare a schedule with the clock, in case the clock has been changed.
 CLOCK_RECHECK_NS = 30 * SECOND_NS
 
 
 class Phase(enum.Enum):
-    """How far a slot of a run is."""
+    """The progress of one slot in a run."""
 
     BUSY = "busy"
     DONE = "done"
     FAILED = "failed"
-    GONE = "gone"  # Its only node can no longer run it.
+    GONE = "gone"  # The node that the slot is pinned to can no longer run it.
 
 
 def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
-    """Decides what to change about a job now. `clock_ns` is the leader's own clock."""
+    """Compute the next changes for a job. `clock_ns` is the leader's wall clock."""
     plan = Plan()
     tasks: dict[int, list[Task]] = {}
     for task in snapshot.tasks:
@@ -66,8 +67,8 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
     active = {run.number for run in job.active}
     for task in snapshot.tasks:
         if task.run not in active and task.is_wanted and not task.is_terminal:
-            plan.decide().set_desired(task, DesiredState.SHUTDOWN, f"run {task.run} is over")
-    # If anything is being stopped, start nothing now; the next pass waits for it.
+            plan.decide().set_desired(task, DesiredState.SHUTDOWN, f"run {task.run} has finished")
+    # If any task is being stopped, do not start anything now. The next pass waits for it.
     if not plan.decisions:
         last = next((run for run in reversed(job.runs) if not run.is_waiting), None)
         if last is not None and job.waiting is None and _continues_on_new_nodes(snapshot, last):
@@ -89,8 +90,10 @@ def reconcile_job(snapshot: Snapshot, clock_ns: int) -> Plan:
 
 
 def _continues_on_new_nodes(snapshot: Snapshot, run: Run) -> bool:
-    """Whether an ended run continues on new nodes. Scheduled runs don't, nor do those of a spec
-    that the job no longer has."""
+    """Return whether a finished run should continue on new nodes.
+
+    This never applies to scheduled runs, or to runs of an outdated spec.
+    """
     if snapshot.spec.mode is not ServiceMode.GLOBAL_JOB or snapshot.spec.schedule is not None:
         return False
     if run.revision != snapshot.service.task_revision or run.state is RunState.REPLACED:
@@ -99,48 +102,48 @@ def _continues_on_new_nodes(snapshot: Snapshot, run: Run) -> bool:
 
 
 def _nodes_without(snapshot: Snapshot, run: Run) -> list[NodeId]:
-    """The nodes that are suitable for a global job and have no slot of the run yet."""
-    had = {task.pinned_node_id for task in snapshot.tasks if task.run == run.number}
-    return nodes_without(snapshot, had, run.revision)
+    """Return the nodes that are eligible for a global job and have no slot in this run yet."""
+    used = {task.pinned_node_id for task in snapshot.tasks if task.run == run.number}
+    return nodes_without(snapshot, used, run.revision)
 
 
 @dataclass(frozen=True)
 class _RunReconciler:
-    """One pass over one active run."""
+    """A single pass over one active run."""
 
     snapshot: Snapshot
     run: Run
     job: JobStatus
 
     def reconcile(self, plan: Plan) -> Run:
-        """Continue the run, and return its new record."""
+        """Advance the run and return its updated record."""
         by_slot: dict[int, list[Task]] = {}
         for task in self.snapshot.tasks:
             if task.run == self.run.number:
                 by_slot.setdefault(task.slot, []).append(task)
-        found: dict[int, Phase] = {}
+        phases: dict[int, Phase] = {}
         for slot, tasks in sorted(by_slot.items()):
-            found[slot] = self._reconcile_slot(in_order(tasks), plan)
-        busy = sum(1 for phase in found.values() if phase is Phase.BUSY)
-        new = self._new_slots(found)
-        most = self._spec.max_concurrent or busy + len(new)
-        for slot, node_id in tuple(new.items())[: max(most - busy, 0)]:
+            phases[slot] = self._reconcile_slot(in_order(tasks), plan)
+        busy = sum(1 for phase in phases.values() if phase is Phase.BUSY)
+        new = self._new_slots(phases)
+        max_concurrent = self._spec.max_concurrent or busy + len(new)
+        for slot, node_id in tuple(new.items())[: max(max_concurrent - busy, 0)]:
             plan.decide().create(self._new_task(slot, node_id), f"run {self.run.number}")
-        counted: Mapping[int, Phase] = {k: v for k, v in found.items() if v is not Phase.GONE}
+        counted: Mapping[int, Phase] = {k: v for k, v in phases.items() if v is not Phase.GONE}
         is_global = self._spec.mode is ServiceMode.GLOBAL_JOB
         run = replace(self.run, wanted=len(counted) + len(new)) if is_global else self.run
-        # A global job without suitable nodes waits for one.
-        if busy or new or (is_global and not found):
+        # A global job with no eligible nodes waits for one.
+        if busy or new or (is_global and not phases):
             return run
         return self._ended(counted, by_slot)
 
     def _new_slots(self, found: Mapping[int, Phase]) -> dict[int, NodeId | None]:
-        """The slots without a task, each with the only node that may run it, or None for any."""
+        """Return the slots that have no task, each with its required node, or None for any node."""
         if self._spec.mode is ServiceMode.REPLICATED_JOB:
             return {slot: None for slot in range(self.run.wanted) if slot not in found}
         free = (slot for slot in itertools.count() if slot not in found)
-        lacking = _nodes_without(self.snapshot, self.run)
-        return dict(zip(free, lacking, strict=False))
+        node_ids = _nodes_without(self.snapshot, self.run)
+        return dict(zip(free, node_ids, strict=False))
 
     @property
     def _spec(self) -> ServiceSpec:
@@ -148,21 +151,24 @@ class _RunReconciler:
 
     @property
     def _is_last_attempt(self) -> bool:
-        """Whether what fails isn't tried again, since another run waits for the end of this one, or
-        a rollback has restored another spec."""
+        """Whether failed tasks are not retried.
+
+        This is the case if another run is waiting for this one, or a rollback has restored a
+        different spec.
+        """
         is_outdated = self.run.revision != self.snapshot.service.task_revision
         return self.job.waiting is not None or (is_outdated and self.snapshot.spec.schedule is None)
 
     @property
     def _has_growing_pauses(self) -> bool:
-        """Whether the user has left it to the schedule how often and how soon to try again."""
+        """Whether this is a scheduled job with the default attempt limit and restart delay."""
         policy, default = self._spec.task.restart, RestartPolicy()
         is_default = (policy.max_attempts, policy.delay_ns) == (None, default.delay_ns)
         return self._spec.schedule is not None and is_default
 
     def _ended(self, found: Mapping[int, Phase], by_slot: Mapping[int, list[Task]]) -> Run:
         failed = [slot for slot, phase in found.items() if phase is Phase.FAILED]
-        ended = replace(
+        finished = replace(
             self.run,
             state=RunState.FAILED if failed else RunState.COMPLETE,
             wanted=len(found),
@@ -170,93 +176,101 @@ class _RunReconciler:
             ended_ns=self.snapshot.now_ns,
         )
         if not failed:
-            return ended
+            return finished
         last = _last_end(in_order(by_slot[failed[0]])).status
-        why = last.error or last.message or last.state.value
+        reason = last.error or last.message or last.state.value
         more = f", and {len(failed) - 1} more" if len(failed) > 1 else ""
         return replace(
-            ended, exit_code=last.exit_code, message=f"slot {failed[0]} has failed: {why}{more}"
+            finished, exit_code=last.exit_code, message=f"slot {failed[0]} failed: {reason}{more}"
         )
 
     # --------------------------------------------------------------------------- one slot
 
     def _reconcile_slot(self, tasks: Sequence[Task], plan: Plan) -> Phase:
-        """Continue one slot."""
+        """Advance one slot and return its phase."""
         live = [task for task in tasks if task.is_wanted and not task.is_terminal]
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             for task in live:
                 plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its slot has completed")
             return Phase.DONE
         pinned_id = tasks[-1].pinned_node_id
-        may_end = any(self._may_end_there(task, plan) for task in live)
+        may_finish = any(self._may_end_there(task, plan) for task in live)
         if (
             pinned_id is not None
-            and not may_end
-            and (why := self._unfit_reason(pinned_id, tasks)) is not None
+            and not may_finish
+            and (reason := self._unfit_reason(pinned_id, tasks)) is not None
         ):
             for task in live:
-                plan.decide().set_desired(task, DesiredState.SHUTDOWN, why)
+                plan.decide().set_desired(task, DesiredState.SHUTDOWN, reason)
             return Phase.GONE
         if self._is_last_attempt and _has_ended(tasks) and not any(map(_is_started, live)):
             for task in live:
-                plan.decide().set_desired(task, DesiredState.SHUTDOWN, "its run isn't continued")
+                plan.decide().set_desired(
+                    task, DesiredState.SHUTDOWN, "its run is not being retried"
+                )
             return Phase.FAILED
-        known = [task for task in live if self.snapshot.loss_reason(task) is None]
-        if not known:
+        reachable = [task for task in live if self.snapshot.loss_reason(task) is None]
+        if not reachable:
             return self._replace(tasks, live, plan)
-        current = next((each for each in known if _is_started(each)), known[0])
-        for task in known:
+        current = next(
+            (candidate for candidate in reachable if _is_started(candidate)), reachable[0]
+        )
+        for task in reachable:
             if task is not current:
                 plan.decide().set_desired(
                     task, DesiredState.REMOVE, "another task of its slot is running"
                 )
-        why = self.snapshot.eviction_reason(current)
-        if why is not None and not self._may_end_there(current, plan):
-            self._evict(current, why, plan)
+        reason = self.snapshot.eviction_reason(current)
+        if reason is not None and not self._may_end_there(current, plan):
+            self._evict(current, reason, plan)
         elif current.desired_state is DesiredState.READY and self._may_start(current):
             start_when_due(self.snapshot, current, self._blockers(current), plan)
         return Phase.BUSY
 
     def _replace(self, tasks: Sequence[Task], live: Sequence[Task], plan: Plan) -> Phase:
-        """Continue a slot of which all tasks have ended, or are lost."""
-        # A replacement that was given up when the node returned says nothing.
-        lasting = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
-        newest = lasting[-1] if lasting else tasks[-1]
-        if newest not in live:
+        """Advance a slot in which every task has terminated or is lost."""
+        # Ignore replacements that were removed when the lost node recovered.
+        retained = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
+        latest = retained[-1] if retained else tasks[-1]
+        if latest not in live:
             if self.run.is_exclusive and any(map(_is_started, live)):
-                # It may complete yet, whatever became of its replacement.
+                # The started task may still complete, regardless of what happened to its
+                # replacement.
                 return Phase.BUSY
             return self._replace_ended(tasks, plan)
-        if newest.pinned_node_id is not None:
-            return self._wait_for_node(newest, plan)
+        if latest.pinned_node_id is not None:
+            return self._wait_for_node(latest, plan)
         self._replace_lost(live, plan)
         return Phase.BUSY
 
     def _may_start(self, task: Task) -> bool:
-        """Whether a task is as ready as it has to be. That of an exclusive run starts only once it
-        is, so that managers know whether it may be running."""
+        """Return whether a task is prepared enough to start.
+
+        A task of an exclusive run must be ready first, so that managers know whether it may be
+        running.
+        """
         return not self.run.is_exclusive or task.status.state is TaskState.READY
 
     def _may_end_there(self, task: Task, plan: Plan) -> bool:
-        """Whether a task has begun its work, and may end it on its node."""
+        """Return whether a task has started and is allowed to finish on its node."""
         node = self.snapshot.nodes.get(task.node_id) if task.node_id is not None else None
         if self.run.is_exclusive:
-            # If its node is lost, its end will be known.
-            is_at_work = _is_started(task)
+            # Even if the node is lost, fencing will establish when the task has stopped.
+            is_in_progress = _is_started(task)
         else:
-            is_at_work = task.is_at_work and self.snapshot.loss_reason(task) is None
-        if node is None or not is_at_work:
+            is_in_progress = task.is_at_work and self.snapshot.loss_reason(task) is None
+        if node is None or not is_in_progress:
             return False
         if node.availability is not Availability.DRAIN:
             return True
-        ends_ns = node.jobs_end_ns or 0
-        if self.snapshot.now_ns >= ends_ns:
+        deadline_ns = node.jobs_end_ns or 0
+        if self.snapshot.now_ns >= deadline_ns:
             return False
-        plan.recheck(ends_ns)
+        plan.recheck(deadline_ns)
         return True
 
     def _replace_ended(self, tasks: Sequence[Task], plan: Plan) -> Phase:
-        """Replace the ended task of a slot, or give up the slot."""
+        """Replace a slot's terminated task, or fail the slot."""
         chain = [task for task in tasks if task.desired_state is not DesiredState.REMOVE]
         old = chain[-1] if chain else tasks[-1]
         node = self.snapshot.nodes.get(old.pinned_node_id or NodeId(""))
@@ -265,15 +279,13 @@ class _RunReconciler:
         is_failure = old.status.state in (TaskState.FAILED, TaskState.REJECTED)
         if is_failure and not may_restart(self._spec.restart, chain or tasks, self.snapshot.now_ns):
             if old.is_wanted:
-                plan.decide().set_desired(
-                    old, DesiredState.SHUTDOWN, "restart policy allows no more"
-                )
+                plan.decide().set_desired(old, DesiredState.SHUTDOWN, "restart policy exhausted")
             return Phase.FAILED
         if is_failure and old.start_at_ns is not None and self.snapshot.now_ns < old.start_at_ns:
-            # It failed during preparation, before its own restart delay was over.
+            # The task failed during preparation, before its restart delay had elapsed.
             plan.recheck(old.start_at_ns)
             return Phase.BUSY
-        # A task that something else stopped, or whose node was lost, doesn't count as an attempt.
+        # A task that was stopped externally or lost with its node does not count as an attempt.
         attempt = old.attempt + 1 if is_failure else old.attempt
         at_ns = None
         if is_failure or (old.is_wanted and old.status.state is TaskState.SHUTDOWN):
@@ -282,7 +294,9 @@ class _RunReconciler:
             at_ns = max(at_ns or 0, self.snapshot.now_ns + (FIRST_PAUSE_NS << old.attempt))
         decision = plan.decide()
         if old.is_wanted:
-            decision.set_desired(old, DesiredState.SHUTDOWN, f"ended: {old.status.state.value}")
+            decision.set_desired(
+                old, DesiredState.SHUTDOWN, f"terminated: {old.status.state.value}"
+            )
         new = self._new_task(old.slot, old.pinned_node_id)
         new = replace(new, attempt=attempt, start_at_ns=at_ns)
         if at_ns is not None:
@@ -298,32 +312,34 @@ class _RunReconciler:
         return self.snapshot.unfit_reason(node, self.run.revision, is_placed=is_placed)
 
     def _wait_for_node(self, task: Task, plan: Plan) -> Phase:
-        """Wait for the only node that may run the task, up to `NODE_RETURN_LIMIT_NS`."""
+        """Wait up to `NODE_RETURN_LIMIT_NS` for the node that a task is pinned to."""
         if task.lost_ns is None:
             plan.decide().mark_lost(
                 task, self.snapshot.now_ns, self.snapshot.loss_reason(task) or ""
             )
             return Phase.BUSY
-        ends_ns = task.lost_ns + NODE_RETURN_LIMIT_NS
+        deadline_ns = task.lost_ns + NODE_RETURN_LIMIT_NS
         if self.run.is_exclusive and _is_started(task) and not task.is_terminal:
-            # Its end will be known, and it may complete until then.
+            # Fencing will establish when the task has stopped, and it may complete before then.
             return Phase.BUSY
-        if self.snapshot.now_ns < ends_ns:
-            plan.recheck(ends_ns)
+        if self.snapshot.now_ns < deadline_ns:
+            plan.recheck(deadline_ns)
             return Phase.BUSY
         return Phase.FAILED
 
     def _replace_lost(self, lost: Sequence[Task], plan: Plan) -> None:
-        """Replace tasks whose node is lost. Started ones stay wanted, since they may still
-        complete, unless the node was removed."""
+        """Replace tasks that are on a lost node.
+
+        Started tasks remain desired because they may still complete, unless the node was removed.
+        """
         decision = plan.decide()
         for task in lost:
-            why = self.snapshot.loss_reason(task) or ""
+            reason = self.snapshot.loss_reason(task) or ""
             if task.node_id in self.snapshot.nodes and _is_started(task):
                 if task.lost_ns is None:
-                    decision.mark_lost(task, self.snapshot.now_ns, why)
+                    decision.mark_lost(task, self.snapshot.now_ns, reason)
             else:
-                decision.set_desired(task, DesiredState.SHUTDOWN, why)
+                decision.set_desired(task, DesiredState.SHUTDOWN, reason)
         new = replace(self._new_task(lost[-1].slot), attempt=lost[-1].attempt)
         decision.create(new, "its node is lost")
 
@@ -340,7 +356,7 @@ class _RunReconciler:
         return replace(new, desired_state=DesiredState.READY) if is_held else new
 
     def _blockers(self, new: Task) -> list[Task]:
-        """The tasks that must end before a new one may start. Other active runs don't block it."""
+        """Return the tasks that must stop before a new task starts, ignoring other active runs."""
         active = {run.number for run in self.job.active}
         return [
             old
@@ -350,13 +366,13 @@ class _RunReconciler:
 
 
 def _has_ended(tasks: Sequence[Task]) -> bool:
-    """Whether a slot has had a task that ended, or is being stopped."""
-    lasting = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
-    return any(task.is_terminal or not task.is_wanted for task in lasting)
+    """Return whether a slot has a task that has terminated or is being stopped."""
+    retained = (task for task in tasks if task.desired_state is not DesiredState.REMOVE)
+    return any(task.is_terminal or not task.is_wanted for task in retained)
 
 
 def _last_end(tasks: Sequence[Task]) -> Task:
-    """The task whose end shows why a slot has failed; the newest one, if none has an error."""
+    """Return the latest task with an error, or the latest task if none has one."""
     return next((task for task in reversed(tasks) if task.status.error), tasks[-1])
 
 

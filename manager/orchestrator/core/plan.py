@@ -1,4 +1,4 @@
-"""The output of one pass over a service: the changes to write to the database."""
+"""The output of one pass over a service: the changes to write to the store."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from skep.manager.store.core.command import task_weight
 
 @dataclass
 class Decision:
-    """Changes that are written together or not at all, such as stopping a task and creating its
-    successor. `notes` are log lines."""
+    """A set of changes that is written atomically.
+
+    An example is stopping a task and creating its successor. `notes` holds log lines.
+    """
 
     created: list[Task] = field(default_factory=list)
     updated: dict[str, Task] = field(default_factory=dict)
@@ -28,7 +30,7 @@ class Decision:
         self.notes.append(f"task={task.id} slot={task.name} to=new why={why}")
 
     def set_desired(self, task: Task, desired: DesiredState, why: str) -> None:
-        """Change a task's desired state. Stopping a task that has no node ends it immediately."""
+        """Set a task's desired state. An unassigned task that is stopped terminates immediately."""
         changed = replace(task, desired_state=desired)
         is_stopped = desired in (DesiredState.SHUTDOWN, DesiredState.REMOVE)
         if is_stopped and task.desired_state is DesiredState.READY:
@@ -50,43 +52,43 @@ class Decision:
         )
 
     def mark_lost(self, task: Task, now_ns: int, why: str) -> None:
-        """Mark a task whose node is lost. It stays wanted, since it may still be running."""
+        """Mark a task as lost. It remains desired, since it may still be running."""
         self.updated[task.id] = replace(task, lost_ns=now_ns)
         self.notes.append(f"task={task.id} slot={task.name} to=lost why={why}")
 
     def mark_steady(self, task: Task) -> None:
-        """Note that a task has been healthy for long enough after the failures before it."""
+        """Record that a task has been healthy for long enough to end a restart loop."""
         self.updated[task.id] = replace(task, steady_after_ns=0)
         self.notes.append(f"task={task.id} slot={task.name} to=steady restarts={task.attempt}")
 
     @property
     def size(self) -> int:
-        """The number of rows to write; large ones count more than once."""
+        """The number of rows to write, with large rows counting as several."""
         created = len(self.created)
         return created + sum(map(task_weight, self.updated.values())) if self.updated else created
 
 
 @dataclass
 class Plan:
-    """Decisions about one service. Those that don't fit into one transaction are made again by the
-    next pass.
+    """The decisions about one service.
 
-    `is_settled`: once all decisions are written, no pass is needed until something else happens
-    than tasks getting on.
-    `recheck_at_ns` is when to run the next pass even if nothing changes, by the database's time.
-    `update` and `job` are the service's new update status and job status. `rollback_why` requests a
-    rollback to the spec from before the update.
+    Decisions that do not fit into one transaction are made again in the next pass.
     """
 
     decisions: list[Decision] = field(default_factory=list)
     is_settled: bool = False
+    """Whether, once all decisions are written, normal task progress needs no further pass."""
     recheck_at_ns: int | None = None
+    """Store time at which to run another pass even if nothing changes."""
     update: UpdateStatus | None = None
+    """The service's new update status."""
     rollback_why: str | None = None
+    """If set, requests a rollback to the spec from before the update, for this reason."""
     job: JobStatus | None = None
+    """The service's new job status."""
 
     def decide(self) -> Decision:
-        """Add an empty decision."""
+        """Add an empty decision and return it."""
         self.decisions.append(Decision())
         return self.decisions[-1]
 
@@ -95,13 +97,13 @@ class Plan:
         self.recheck_at_ns = at_ns if self.recheck_at_ns is None else min(at_ns, self.recheck_at_ns)
 
     def first(self, limit: int) -> Iterator[Decision]:
-        """The first decisions that together change up to `limit` rows; at least one."""
-        room = limit
+        """Yield decisions in order until they total `limit` rows. The first is always included."""
+        remaining = limit
         for decision in self.decisions:
             size = decision.size
-            if size > room and room < limit:
+            if size > remaining and remaining < limit:
                 return
-            room -= size
+            remaining -= size
             yield decision
 
     @property
@@ -111,7 +113,7 @@ class Plan:
 
     @property
     def updated(self) -> dict[str, Task]:
-        """All changed tasks, by id."""
+        """All changed tasks, by ID."""
         return {k: task for decision in self.decisions for k, task in decision.updated.items()}
 
     @property

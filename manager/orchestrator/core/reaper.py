@@ -1,5 +1,7 @@
-"""Chooses the ended tasks to delete. A task's row is deleted only when the task can't be running
-any more."""
+"""Selects terminated tasks for deletion.
+
+A task's row is deleted only when the task can no longer be running.
+"""
 
 from __future__ import annotations
 
@@ -18,33 +20,35 @@ def reapable(
     history_limit: int,
     is_exclusive: Callable[[Task], bool] = lambda _: False,
 ) -> list[Task]:
-    """The tasks of one service that may be deleted now. Exclusive ones are kept until they have
-    ended for certain. `nodes` are those of unwanted tasks.
+    """Return the tasks of one service that can be deleted now.
 
-    Each slot keeps its newest `history_limit` ended tasks, or as many as its restart policy counts.
-    A removed service keeps none. Slots of active job runs have their own histories, and keep all
-    completed tasks.
+    Each slot retains its latest `history_limit` terminated tasks, or as many as its restart policy
+    needs to count attempts. A removed service retains none. Slots of active job runs have separate
+    histories, and retain all completed tasks. Exclusive tasks are retained until they are known to
+    have terminated.
+
+    `nodes` must include the nodes of all tasks that are no longer desired.
     """
     job = service.job if service is not None and not service.is_removing else None
     active = {run.number for run in job.active} if job is not None else set()
     if service is not None:
         attempts = service.spec.task.restart.max_attempts
-        # Always keep the newest task: it shows that its slot was given up.
+        # Always keep the latest task, which shows that its slot has stopped restarting.
         history_limit = max(history_limit, attempts + 1 if attempts else 1)
-    gone: list[Task] = []
+    reapable: list[Task] = []
     slots: dict[tuple[int, int], list[Task]] = {}
-    serving_ns: dict[tuple[int, int], int] = {}
+    serving_since_ns: dict[tuple[int, int], int] = {}
     for task in tasks:
         slot = (task.run if task.run in active else 0, task.slot)
         if task.is_wanted and task.status.state is TaskState.RUNNING:
-            oldest_ns = serving_ns.get(slot, task.created_ns)
-            serving_ns[slot] = min(task.created_ns, oldest_ns)
+            oldest_ns = serving_since_ns.get(slot, task.created_ns)
+            serving_since_ns[slot] = min(task.created_ns, oldest_ns)
         if task.is_wanted:
             continue
-        is_over = task.is_terminal or (
+        is_finished = task.is_terminal or (
             _is_out_of_reach(task, nodes) and not (task.node_id and is_exclusive(task))
         )
-        if not is_over:
+        if not is_finished:
             continue
         is_counted = (
             task.status.state is TaskState.COMPLETE or task.desired_state is DesiredState.REMOVE
@@ -52,25 +56,30 @@ def reapable(
         if task.run in active and task.is_terminal and is_counted:
             continue
         if service is None or task.desired_state is DesiredState.REMOVE:
-            gone.append(task)
+            reapable.append(task)
         elif task.is_terminal:
             slots.setdefault(slot, []).append(task)
     for slot, history in slots.items():
         history.sort(key=lambda task: (task.created_ns, task.version, task.id))
-        gone += _forgotten(history, serving_ns.get(slot), history_limit)
-    return gone
+        reapable += _forgotten(history, serving_since_ns.get(slot), history_limit)
+    return reapable
 
 
 def _forgotten(history: list[Task], since_ns: int | None, limit: int) -> list[Task]:
-    """The ended tasks of a slot, oldest first, that exceed the limit. The first one after a
-    running task is kept, because it shows since when that task is to be replaced."""
+    """Return a slot's terminated tasks that exceed the limit, oldest first.
+
+    The first task created after a running task is retained, because it shows when the replacement
+    of that task started.
+    """
     first = next((task for task in history if since_ns and task.created_ns > since_ns), None)
     return [task for task in history[: max(len(history) - limit, 0)] if task is not first]
 
 
 def _is_out_of_reach(task: Task, nodes: Mapping[NodeId, Node]) -> bool:
-    """Whether a task's node is lost. If the node returns, it isn't assigned the task and stops
-    it."""
+    """Return whether a task's node is lost.
+
+    If the node recovers, it finds that the task is no longer assigned to it and stops the task.
+    """
     if task.node_id is None:
         return task.status.state is not TaskState.RUNNING
     node = nodes.get(task.node_id)

@@ -1,27 +1,29 @@
 """Keeps the slots of a replicated or global service running.
 
-The orchestrator's actor calls `reconcile` whenever the service, one of its tasks or one of their
-nodes has changed. A pass
+The orchestrator calls `reconcile` whenever the service, one of its tasks, or one of their nodes
+changes. Each pass:
 
-1. removes surplus slots and creates missing ones (`desired_slots`);
-2. takes the next step of an update or rollback (`rollout`);
-3. restarts, moves or replaces tasks in all other slots.
+1. Removes surplus slots and creates missing slots (`desired_slots`).
+2. Takes the next step of an update or rollback (`rollout`).
+3. Restarts, moves or replaces tasks in all other slots.
 
-Nothing is remembered between passes. In step 3, the current task of a slot (see `slots`) decides:
+No state is kept between passes. Step 3 depends on the slot's current task (see `slots`):
 
-- running: left alone, unless its node is lost or it must leave its node;
-- ended: replaced as the restart policy says; leaving a node doesn't count as an attempt;
-- given up (unwanted, ended by itself): the policy allows no more attempts until the spec changes.
+- A running task is left alone, unless its node is lost or it must be evicted.
+- A terminated task is replaced according to the restart policy. Eviction does not count as an
+  attempt.
+- A task that exited and is no longer desired has exhausted the restart policy. It is not replaced
+  until the spec changes.
 
-If a task's node is lost, the task is replaced immediately, but stays wanted until its successor is
-healthy. If the node returns before that, the task is kept and the successor is stopped. A task that
-must leave a working node (drained, or no longer suitable) also runs until its successor is healthy.
-Only a drained node stops it without one, after a deadline. A task that forbids overlap
-(`Snapshot.forbids_overlap`) stops as soon as its successor is prepared.
+If a task's node is lost, the task is replaced immediately but remains desired until its successor
+is healthy. If the node recovers first, the task is kept and the successor is stopped. A task that
+is evicted from a healthy node (drained, or no longer eligible) also runs until its successor is
+healthy. Only on a drained node is it stopped without a successor, after a deadline. A task that
+forbids overlap (`Snapshot.forbids_overlap`) stops as soon as its successor is prepared.
 
 A replacement waits with desired state READY until its predecessor has stopped and the restart delay
-is over. Unless the predecessor forbids overlap, it waits only for a limited time, so that an
-unresponsive node can't block the slot.
+has elapsed. Unless the predecessor forbids overlap, the wait has a timeout, so that an unresponsive
+node cannot block the slot.
 """
 
 from __future__ import annotations
@@ -70,12 +72,12 @@ from skep.manager.orchestrator.core.slots import (
 from skep.manager.orchestrator.core.snapshot import Snapshot
 from skep.manager.store.core.command import COMMAND_CHANGES_LIMIT
 
-# No transaction has room for more; the next pass creates the rest.
+# No more fit into one transaction. The next pass creates the rest.
 CREATED_LIMIT = COMMAND_CHANGES_LIMIT
 
 
 def reconcile(snapshot: Snapshot) -> Plan:
-    """Decides what to change about a service now."""
+    """Compute the next changes for a service."""
     plan = Plan()
     if snapshot.service.is_removing:
         for task in snapshot.tasks:
@@ -84,38 +86,41 @@ def reconcile(snapshot: Snapshot) -> Plan:
         return plan
     slots = slots_of(snapshot.tasks, snapshot.service.task_revision)
     desired = desired_slots(snapshot, slots)
-    kept = desired.kept
+    retained = desired.kept
     _remove_surplus(slots, desired, plan)
     _create_missing(snapshot, desired, plan)
-    step = advance_update(snapshot, kept, desired.count, plan)
+    step = advance_update(snapshot, retained, desired.count, plan)
     if plan.rollback_why is not None:
-        # The next pass uses the rolled-back spec, so start nothing for this one.
+        # The next pass uses the rolled-back spec, so do not start anything for the current spec.
         return Plan(update=plan.update, rollback_why=plan.rollback_why)
-    # Most slots need nothing.
-    others = [slot for slot in kept.values() if not _is_well(snapshot, slot)]
-    moving = sum(1 for slot in others if is_moving(snapshot, slot))
-    for slot in others:
+    # Most slots need no action.
+    unconverged = [slot for slot in retained.values() if not _is_well(snapshot, slot)]
+    moving = sum(1 for slot in unconverged if is_moving(snapshot, slot))
+    for slot in unconverged:
         if slot.number not in step.handled:
             moving += _reconcile_slot(snapshot, slot, plan, moving)
     if step.completed is not None and not plan.decisions:
         # Don't complete the update while decisions remain. They may not all fit into this pass, and
         # a slot left over from them would get a task of the old revision.
         plan.update = step.completed
-    plan.is_settled = _is_settled(snapshot, kept, others, plan)
+    plan.is_settled = _is_settled(snapshot, retained, unconverged, plan)
     return plan
 
 
 def _is_well(snapshot: Snapshot, slot: Slot) -> bool:
-    """Whether a slot has just the task that it should have."""
+    """Return whether a slot has exactly one task, and that task is up to date and healthy."""
     return len(slot.tasks) == 1 and is_right(snapshot, slot.tasks[0])
 
 
 def _is_settled(
     snapshot: Snapshot, kept: Mapping[int, Slot], others: Iterable[Slot], plan: Plan
 ) -> bool:
-    """Whether no task has to be compared with others, or with the progress of an update, and the
-    only decisions are to create first tasks that may run at once. `others` are the kept slots that
-    aren't well."""
+    """Return whether normal task progress can be ignored after this plan is written.
+
+    That requires that no task depends on other tasks or on an update, and that the plan only
+    creates initial tasks that may run immediately. `unconverged` are the retained slots that have
+    not converged.
+    """
     if plan.update is not None or plan.recheck_at_ns is not None:
         return False
     for decision in plan.decisions:
@@ -125,20 +130,20 @@ def _is_settled(
             return False
     status = snapshot.service.update
     is_changing = status is not None and (status.state.is_active or status.state.is_paused)
-    most = snapshot.spec.task.placement.max_replicas_per_node
-    return not is_changing and most is None and all(slot.is_plain for slot in others)
+    max_per_node = snapshot.spec.task.placement.max_replicas_per_node
+    return not is_changing and max_per_node is None and all(slot.is_plain for slot in others)
 
 
-# ------------------------------------------------------------------------ which slots
+# ------------------------------------------------------------------------ slot membership
 
 
 def _remove_surplus(slots: Mapping[int, Slot], desired: DesiredSlots, plan: Plan) -> None:
     """Remove the slots that the service shouldn't have."""
-    for number, why in desired.surplus.items():
+    for number, reason in desired.surplus.items():
         for task in slots[number].tasks:
-            # Decide about each task separately, oldest first. If not all fit into the transaction,
-            # the slot keeps its newest task until the next pass.
-            plan.decide().set_desired(task, DesiredState.REMOVE, why)
+            # Make a separate decision for each task, oldest first. If they do not all fit into the
+            # transaction, the slot keeps its latest task until the next pass.
+            plan.decide().set_desired(task, DesiredState.REMOVE, reason)
 
 
 def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> None:
@@ -154,15 +159,17 @@ def _create_missing(snapshot: Snapshot, desired: DesiredSlots, plan: Plan) -> No
 
 
 def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> int:
-    """Keep one slot running: take the first step that applies, and leave the rest to the next
-    pass. Returns 1 if the slot starts moving to another node, else 0; `moving` slots already
-    are."""
+    """Take the first applicable step for one slot, leaving any others to the next pass.
+
+    `moving` is the number of slots that are already moving to another node. Return 1 if this slot
+    starts moving, or 0 otherwise.
+    """
     if continue_restart(snapshot, slot, plan) or cancel_move(snapshot, slot, plan):
         return 0
     current = slot.current
     status = snapshot.service.update
     if is_held_back(snapshot, slot) and status is not None and status.state.is_paused:
-        # The update is paused, so the slot keeps the task that serves.
+        # The update is paused, so the slot keeps its serving task.
         plan.decide().set_desired(current, DesiredState.SHUTDOWN, "the update is paused")
         return 0
     if _stop_predecessors(snapshot, slot, plan):
@@ -178,9 +185,9 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
     if loss is not None:
         replace_lost(snapshot, slot, loss, plan)
         return 0
-    why = snapshot.eviction_reason(current)
-    if why is not None:
-        return move(snapshot, slot, why, plan, moving)
+    reason = snapshot.eviction_reason(current)
+    if reason is not None:
+        return move(snapshot, slot, reason, plan, moving)
     if current.desired_state is DesiredState.READY and not is_held_back(snapshot, slot):
         start_when_due(snapshot, current, snapshot.blockers(current), plan)
     elif current.steady_after_ns and is_running(current):
@@ -189,26 +196,28 @@ def _reconcile_slot(snapshot: Snapshot, slot: Slot, plan: Plan, moving: int) -> 
 
 
 def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
-    """Stop predecessors of the current task once it is healthy, or if they can't continue
-    anyway. Returns whether one is to stop. The next pass does the rest, and starts nothing
-    before that task has stopped."""
+    """Stop predecessors once the current task is healthy, or if they cannot continue anyway.
+
+    Return whether a task was marked to stop. If so, the next pass continues, and starts nothing
+    until that task has stopped.
+    """
     current, is_changed = slot.current, False
     for old in slot.predecessors:
         is_succeeded = is_running(current) and snapshot.loss_reason(current) is None
         if is_succeeded and not is_kept_until_proven(snapshot, slot, old):
-            why = "its successor is healthy"
+            reason = "its successor is healthy"
         elif old.is_terminal:
-            why = f"ended: {old.status.state.value}"
+            reason = f"terminated: {old.status.state.value}"
         elif (loss := snapshot.loss_reason(old)) is not None:
             if current.revision == old.revision or _is_start_first(snapshot):
                 if old.lost_ns is None:
                     plan.decide().mark_lost(old, snapshot.now_ns, loss)
                 continue
-            why = loss
+            reason = loss
         elif (misplaced := snapshot.eviction_reason(old)) is not None:
             if current.revision != old.revision and not _is_late_update(snapshot, slot):
-                # The old task needs a successor of its own revision to move. During an update, wait
-                # for the outcome; afterwards, drop a replacement that never became healthy.
+                # To move, the old task needs a successor of the same revision. During an update,
+                # wait for the outcome. Afterward, drop a replacement that never became healthy.
                 status = snapshot.service.update
                 if status is None or not status.state.is_active:
                     plan.decide().set_desired(
@@ -219,33 +228,34 @@ def _stop_predecessors(snapshot: Snapshot, slot: Slot, plan: Plan) -> bool:
             must_stop = _must_stop_to_move(snapshot, slot, old, plan)
             if not must_stop:
                 continue
-            why = f"{misplaced}, and {must_stop}"
+            reason = f"{misplaced}, and {must_stop}"
         else:
             continue
-        plan.decide().set_desired(old, DesiredState.SHUTDOWN, why)
+        plan.decide().set_desired(old, DesiredState.SHUTDOWN, reason)
         is_changed = True
     return is_changed
 
 
 def _must_stop_to_move(snapshot: Snapshot, slot: Slot, old: Task, plan: Plan) -> str:
-    """Why a task that must leave its node stops before its successor is healthy; "" if it doesn't
-    yet."""
+    """Return why an evicted task must stop before its successor is healthy, or "" to keep it."""
     is_ready = slot.current.status.state is TaskState.READY
     if snapshot.forbids_overlap(old) and is_ready and snapshot.loss_reason(slot.current) is None:
         return "its successor is ready"
     if not snapshot.is_draining(old):
-        # A wrong constraint may fit no node at all. It must not end the whole service.
+        # An incorrect constraint may match no nodes, and must not take down the whole service.
         return ""
-    ends_ns = move_deadline_ns(snapshot, slot, old)
-    if snapshot.now_ns < ends_ns:
-        plan.recheck(ends_ns)
+    deadline_ns = move_deadline_ns(snapshot, slot, old)
+    if snapshot.now_ns < deadline_ns:
+        plan.recheck(deadline_ns)
         return ""
     return "no successor became healthy in time"
 
 
 def _is_late_update(snapshot: Snapshot, slot: Slot) -> bool:
-    """Whether the current task belongs to an update that couldn't place it at first. The old
-    task then moves by being updated."""
+    """Return whether the current task belongs to an update that initially could not place it.
+
+    In that case, updating the slot also moves it.
+    """
     status, current = snapshot.service.update, slot.current
     return (
         status is not None
@@ -263,36 +273,36 @@ def _is_start_first(snapshot: Snapshot) -> bool:
 
 
 def _replace_ended(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
-    """Replace an ended task, unless the restart policy allows no more attempts."""
+    """Replace a terminated task, unless the restart policy is exhausted."""
     old = slot.current
     new = _replacement(snapshot, slot)
     if not old.is_wanted and new is None:
         return
     is_restart = new is not None and new.attempt > old.attempt
     if is_restart and old.start_at_ns is not None and snapshot.now_ns < old.start_at_ns:
-        # It failed during preparation, before its own restart delay was over.
+        # The task failed during preparation, before its restart delay had elapsed.
         plan.recheck(old.start_at_ns)
         return
     decision = plan.decide()
     if old.is_wanted:
-        decision.set_desired(old, DesiredState.SHUTDOWN, f"ended: {old.status.state.value}")
+        decision.set_desired(old, DesiredState.SHUTDOWN, f"terminated: {old.status.state.value}")
     if new is None:
-        decision.notes.append(f"task={old.id} slot={old.name} why=restart policy allows no more")
+        decision.notes.append(f"task={old.id} slot={old.name} why=restart policy exhausted")
         return
-    why = f"restart, attempt {new.attempt}" if new.attempt > old.attempt else "not a failure"
-    decision.create(new, why)
+    reason = f"restart, attempt {new.attempt}" if new.attempt > old.attempt else "not a failure"
+    decision.create(new, reason)
 
 
 def _replacement(snapshot: Snapshot, slot: Slot) -> Task | None:
-    """The task that replaces an ended one; None if the restart policy allows no more attempts."""
+    """Build the replacement for a terminated task, or return None if the policy is exhausted."""
     old, policy = slot.current, snapshot.spec.task.restart
-    must_go = snapshot.loss_reason(old) is not None or snapshot.eviction_reason(old) is not None
-    if old.status.state is TaskState.ORPHANED or (old.is_wanted and must_go):
+    must_leave = snapshot.loss_reason(old) is not None or snapshot.eviction_reason(old) is not None
+    if old.status.state is TaskState.ORPHANED or (old.is_wanted and must_leave):
         return successor(snapshot, slot, attempt=old.attempt)
     if old.status.state is TaskState.SHUTDOWN:
-        # Something else stopped it and may do so again, so the restart delay applies.
-        later_ns = start_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
-        return successor(snapshot, slot, attempt=old.attempt, start_at_ns=later_ns)
+        # The task was stopped externally, which may happen again, so apply the restart delay.
+        start_at_ns = start_ns(policy, slot.chain, snapshot.now_ns) if old.is_wanted else None
+        return successor(snapshot, slot, attempt=old.attempt, start_at_ns=start_at_ns)
     if not may_restart(policy, slot.chain, snapshot.now_ns):
         return None
     at_ns = start_ns(policy, slot.chain, snapshot.now_ns)

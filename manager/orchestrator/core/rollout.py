@@ -1,19 +1,19 @@
-"""Rolling updates and rollbacks: replaces the tasks of a few slots at a time until all have the
-target revision.
+"""Rolling updates and rollbacks.
 
-`reconcile` calls `advance_update` in every pass over a service, after it has determined the
-service's slots and before it restarts or moves single tasks. Each call
+Tasks are replaced a few slots at a time until all slots have the target revision. `reconcile` calls
+`advance_update` in every pass over a service, after determining the service's slots and before
+restarting or moving individual tasks. Each call:
 
-1. determines how far each slot is (`progress`);
-2. records failed slots, and pauses or rolls back if there are too many;
-3. records whether the release is proven;
-4. updates as many further slots as the policy allows;
-5. returns the final status once every slot is updated.
+1. Determines the progress of each slot (`progress`).
+2. Records failed slots, and pauses or rolls back if there are too many.
+3. Records whether the release is proven.
+4. Updates as many additional slots as the policy allows.
+5. Returns the final status once every slot is updated.
 
-All of this is derived from the tasks. Only what they can't show, such as which slots failed, is
-stored in the service's update status.
+All of this is derived from the tasks. The service's update status stores only what the tasks cannot
+show, such as which slots failed.
 
-While an update is in progress or paused, slots that it hasn't reached keep their revision even if
+While an update is in progress or paused, slots that it has not reached keep their revision even if
 their task is replaced for another reason. An unproven release therefore never spreads faster than
 the policy allows.
 """
@@ -43,7 +43,7 @@ from skep.manager.orchestrator.core.progress import (
 from skep.manager.orchestrator.core.slots import Slot, is_given_up, is_running
 from skep.manager.orchestrator.core.snapshot import Snapshot
 
-# The most slots to name in a message; the status lists them all.
+# Maximum number of slots named in a message. The status lists all of them.
 NAMED_LIMIT = 5
 # How often to re-check whether a slot can be placed.
 PLACEMENT_RECHECK_NS = 10 * SECOND_NS
@@ -51,20 +51,22 @@ PLACEMENT_RECHECK_NS = 10 * SECOND_NS
 
 @dataclass(frozen=True)
 class UpdateStep:
-    """The result of one pass. `handled` slots must not be changed again in this pass.
-    `completed` is the final status of an update that is complete if the pass changes nothing
-    else."""
+    """The result of advancing an update by one pass."""
 
     handled: frozenset[int] = frozenset()
+    """Slots that must not be changed again in this pass."""
     completed: UpdateStatus | None = None
+    """Final status of the update, to be written if the pass changes nothing else."""
 
 
 def advance_update(
     snapshot: Snapshot, slots: Mapping[int, Slot], count: int, plan: Plan
 ) -> UpdateStep:
-    """Take the next step of the service's update or rollback; `count` is the number of slots
-    that the service should have. After completion, slots that couldn't be placed are still
-    updated when there is room."""
+    """Take the next step of the service's update or rollback.
+
+    `count` is the desired number of slots. After the update completes, slots that could not be
+    placed are still updated once there is capacity.
+    """
     status = snapshot.service.update
     if status is None or status.state.is_paused:
         return UpdateStep()
@@ -102,27 +104,34 @@ def _update_late_slots(
     return UpdateStep(frozenset(_hand_over(snapshot, status, updates, plan)))
 
 
-# ---------------------------------------------------------------------------- all of them
+# ---------------------------------------------------------------------------- overall status
 
 
 def _with_failures(status: UpdateStatus, updates: list[SlotUpdate]) -> UpdateStatus:
-    here = {update.slot.number for update in updates}
+    present = {update.slot.number for update in updates}
     failed = {update.slot.number for update in updates if update.phase is Phase.FAILED}
-    kept = tuple(sorted(failed | (set(status.failed_slots) & here)))
-    return status if kept == status.failed_slots else replace(status, failed_slots=kept)
+    failed_slots = tuple(sorted(failed | (set(status.failed_slots) & present)))
+    return (
+        status
+        if failed_slots == status.failed_slots
+        else replace(status, failed_slots=failed_slots)
+    )
 
 
 def _with_proof(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
 ) -> UpdateStatus:
-    """Record that a release is proven: its first slots have passed their health check, or have
-    run for the monitor period without one."""
+    """Return the status, marked as proven if the release's first slots have succeeded.
+
+    A slot succeeds by passing its health check or, if it has none, by running for the monitor
+    period.
+    """
     if not status.is_unproven:
         return status
-    good = [update for update in updates if update.phase is Phase.DONE]
+    done = [update for update in updates if update.phase is Phase.DONE]
     is_late = any(update.phase is Phase.IN_FLIGHT and update.is_busy for update in updates)
-    is_monitored = not snapshot.has_health_test and any(update.is_monitored for update in good)
-    return replace(status, is_proven=True) if good and not is_late and not is_monitored else status
+    is_monitored = not snapshot.has_health_test and any(update.is_monitored for update in done)
+    return replace(status, is_proven=True) if done and not is_late and not is_monitored else status
 
 
 def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> bool:
@@ -133,32 +142,34 @@ def _has_failed(status: UpdateStatus, updates: list[SlotUpdate], count: int) -> 
 
 
 def _excused(updates: list[SlotUpdate]) -> set[int]:
-    """The slots of a global service whose nodes can't get the release ready, while others can:
-    those nodes lack something. A second one shows whether the release does."""
-    refused = {update.slot.number for update in updates if refusal(update.slot) is not None}
+    """Return the slots of a global service that failed because of their node, not the release.
+
+    These are slots on nodes that cannot prepare the release while other nodes can. A single
+    rejection is excused until a second node shows whether the release is at fault.
+    """
+    rejected = {update.slot.number for update in updates if refusal(update.slot) is not None}
     phases = {update.phase for update in updates}
-    may_show = phases & {Phase.OUTDATED, Phase.CROWDED, Phase.IN_FLIGHT, *HELD_BACK}
-    is_excused = Phase.DONE in phases or (len(refused) == 1 and may_show)
-    return refused if is_excused else set()
+    pending_phases = phases & {Phase.OUTDATED, Phase.CROWDED, Phase.IN_FLIGHT, *HELD_BACK}
+    is_excused = Phase.DONE in phases or (len(rejected) == 1 and pending_phases)
+    return rejected if is_excused else set()
 
 
 def _failed(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate]
 ) -> tuple[UpdateStatus, str | None]:
-    """The status of an update with too many failed slots, and the reason for a rollback if the
-    policy asks for one."""
+    """Return the status of a failed update, and the rollback reason if the policy requires one."""
     reasons = [update.why for update in updates if update.why]
-    whom = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_names(snapshot, status)}"
-    reason = f"failure or early termination of {whom}"
+    subjects = "; ".join(reasons[:NAMED_LIMIT]) or f"slots {_names(snapshot, status)}"
+    reason = f"failure or early termination of {subjects}"
     cause = next((update.cause for update in updates if update.cause is not None), None)
     status = replace(status, reason=reason, cause=cause)
-    why = f"due to {reason}"
+    explanation = f"due to {reason}"
     if status.state is UpdateState.ROLLBACK_STARTED:
-        paused, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {why}"
+        paused, message = UpdateState.ROLLBACK_PAUSED, f"rollback paused {explanation}"
     else:
-        paused, message = UpdateState.PAUSED, f"update paused {why}"
+        paused, message = UpdateState.PAUSED, f"update paused {explanation}"
         if status.policy.failure_action is FailureAction.ROLLBACK:
-            return status, f"update rolled back {why}"
+            return status, f"update rolled back {explanation}"
     return replace(status, state=paused, message=message, ended_ns=snapshot.now_ns), None
 
 
@@ -186,14 +197,14 @@ def _completed(snapshot: Snapshot, status: UpdateStatus) -> UpdateStatus:
     else:
         state, message = UpdateState.COMPLETED, "update completed"
     if status.failed_slots:
-        failed = f"slots that failed: {_names(snapshot, status)}"
+        failed = f"failed slots: {_names(snapshot, status)}"
         message = f"{message}; {failed}"
         status = replace(status, reason="; ".join(filter(None, (status.reason, failed))))
     return replace(status, state=state, message=message, ended_ns=snapshot.now_ns)
 
 
 def _names(snapshot: Snapshot, status: UpdateStatus) -> str:
-    """The names of the failed slots."""
+    """Return the names of the failed slots, for display."""
     names = {task.slot: task.slot_name for task in snapshot.tasks}
     more = ", ..." if len(status.failed_slots) > NAMED_LIMIT else ""
     return ", ".join(names.get(n, str(n)) for n in status.failed_slots[:NAMED_LIMIT]) + more
@@ -205,8 +216,11 @@ def _names(snapshot: Snapshot, status: UpdateStatus) -> str:
 def _update_next_slots(
     snapshot: Snapshot, status: UpdateStatus, updates: list[SlotUpdate], plan: Plan, created: int
 ) -> set[int]:
-    """Update as many slots as the policy allows. This pass has `created` further ones, which prove
-    the release before any serving task is replaced."""
+    """Update as many slots as the policy allows, and return the changed slot numbers.
+
+    `created` is the number of new slots in this pass. They prove the release before any serving
+    task is replaced.
+    """
     changed: set[int] = set()
     for update in updates:
         if update.phase is Phase.REVERTIBLE:
@@ -215,20 +229,21 @@ def _update_next_slots(
     outdated = [update.slot for update in updates if update.phase is Phase.OUTDATED]
     for slot in outdated:
         if not slot.was_ever_placed:
-            # It has no task to lose, and it may need the very room that updating other slots makes.
+            # The slot has no running task to lose, and it may need the capacity that updating other
+            # slots frees.
             _update_slot(snapshot, slot, status.policy, plan)
             changed.add(slot.number)
-    rest = [slot for slot in outdated if slot.number not in changed]
-    trying = created if status.is_unproven else 0
-    handed_over = _hand_over(snapshot, status, updates, plan, trying)
+    remaining = [slot for slot in outdated if slot.number not in changed]
+    on_trial = created if status.is_unproven else 0
+    handed_over = _hand_over(snapshot, status, updates, plan, on_trial)
     changed |= handed_over
-    room = _free_parallelism(status, updates, len(handed_over) + trying)
+    budget = _free_parallelism(status, updates, len(handed_over) + on_trial)
     if status.state is UpdateState.ROLLBACK_STARTED:
         # Slots that the failed release took down are restored regardless of parallelism.
-        down = sum(1 for slot in rest if not slot.is_serving)
-        room = None if room is None else max(room, down)
-    preparing = sum(1 for each in updates if each.phase in HELD_BACK) - len(handed_over)
-    for slot in _next_slots(snapshot, status.policy, rest, room, preparing):
+        down = sum(1 for slot in remaining if not slot.is_serving)
+        budget = None if budget is None else max(budget, down)
+    preparing = sum(1 for slot_state in updates if slot_state.phase in HELD_BACK) - len(handed_over)
+    for slot in _next_slots(snapshot, status.policy, remaining, budget, preparing):
         _update_slot(snapshot, slot, status.policy, plan)
         changed.add(slot.number)
     return changed
@@ -237,9 +252,12 @@ def _update_next_slots(
 def _next_slots(
     snapshot: Snapshot, policy: UpdatePolicy, rest: list[Slot], room: int | None, preparing: int
 ) -> list[Slot]:
-    """Chooses the next of the outdated slots: those that aren't serving first, those that lose
-    their task last. With stop-first, as many others get ready ahead as may change at a time, of
-    which `preparing` already do; they serve until it is their turn."""
+    """Choose which outdated slots to update next.
+
+    Slots that are not serving come first, and slots that will be removed come last. With
+    stop-first, up to `parallelism` serving slots are also prepared in advance, including the
+    `preparing` slots that already are. They keep serving until their turn.
+    """
     down: list[Slot] = []
     serving: list[Slot] = []
     leaving: list[Slot] = []
@@ -259,8 +277,10 @@ def _hand_over(
     plan: Plan,
     handled: int = 0,
 ) -> set[int]:
-    """Stop old tasks whose successors are ready, as many at a time as the policy allows besides the
-    `handled` slots of this pass."""
+    """Stop the old tasks that have a ready successor, and return the changed slot numbers.
+
+    The policy's parallelism applies, minus the `handled` slots that this pass has already changed.
+    """
     held_back = [update.slot for update in updates if is_held_back(snapshot, update.slot)]
     if any(slot.current.node_id is None for slot in held_back):
         # Nothing notifies us when other services free capacity.
@@ -273,56 +293,60 @@ def _hand_over(
         _replace_crowded(snapshot, slot, plan)
     due = [update.slot for update in updates if update.phase is Phase.PREPARED]
     due.sort(key=lambda slot: slot.is_serving)
-    room = _free_parallelism(status, updates, handled)
-    if room is not None and status.state is UpdateState.ROLLBACK_STARTED:
-        room = max(room, sum(1 for slot in due if not slot.is_serving))
-    for slot in due[:room]:
+    budget = _free_parallelism(status, updates, handled)
+    if budget is not None and status.state is UpdateState.ROLLBACK_STARTED:
+        budget = max(budget, sum(1 for slot in due if not slot.is_serving))
+    for slot in due[:budget]:
         decision = plan.decide()
         for old in slot.predecessors:
             decision.set_desired(old, DesiredState.SHUTDOWN, "its successor is ready")
-    # It isn't their turn, but the old task has ended. It is replaced by one of its own revision.
-    early = [] if room is None else [slot for slot in due[room:] if not slot.is_serving]
+    # The old task terminated before the slot's turn, so it is replaced at the old revision.
+    early = [] if budget is None else [slot for slot in due[budget:] if not slot.is_serving]
     for slot in early:
-        why = "its predecessor has ended, and other slots are being updated"
-        plan.decide().set_desired(slot.current, DesiredState.SHUTDOWN, why)
-    return {slot.number for slot in (*due[:room], *early, *crowded)}
+        reason = "its predecessor terminated while other slots are being updated"
+        plan.decide().set_desired(slot.current, DesiredState.SHUTDOWN, reason)
+    return {slot.number for slot in (*due[:budget], *early, *crowded)}
 
 
 def _replace_crowded(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
-    """Replace a task that found no room beside its predecessor by one that gets its place."""
+    """Replace a task that does not fit alongside its predecessor with an in-place replacement."""
     old, decision = slot.current, plan.decide()
     new = snapshot.new_task(slot.number, old.revision, old.pinned_node_id)
     new = replace(new, desired_state=DesiredState.READY, start_at_ns=TAKES_PLACE_NS)
-    why = "no node has room for it beside its predecessor"
-    decision.set_desired(old, DesiredState.SHUTDOWN, why)
-    decision.create(replace(new, attempt=old.attempt), why)
+    reason = "no node has capacity for both it and its predecessor"
+    decision.set_desired(old, DesiredState.SHUTDOWN, reason)
+    decision.create(replace(new, attempt=old.attempt), reason)
 
 
 def _free_parallelism(
     status: UpdateStatus, updates: Collection[SlotUpdate], handled: int = 0
 ) -> int | None:
-    """How many more slots may change now, besides the `handled` ones of this pass; None for any
-    number. Until the release is proven, slots that run it count as busy even if they are
-    healthy."""
+    """Return how many more slots may change now, or None if there is no limit.
+
+    `handled` slots have already been changed in this pass. Until the release is proven, slots that
+    run it count as busy even if they are healthy.
+    """
     if status.policy.parallelism == 0:
         return None
-    trying = (Phase.DONE,) if status.is_unproven else ()
-    busy = sum(1 for update in updates if update.is_busy or update.phase in trying)
+    trial_phases = (Phase.DONE,) if status.is_unproven else ()
+    busy = sum(1 for update in updates if update.is_busy or update.phase in trial_phases)
     return max(status.policy.parallelism - busy - handled, 0)
 
 
 def _revert(snapshot: Snapshot, slot: Slot, plan: Plan) -> None:
-    """Return to a task of the target revision that is still running, and stop its replacement."""
+    """Revert to a task of the target revision that is still running, and stop its replacement."""
     target = snapshot.service.task_revision
     decision = plan.decide()
     for task in slot.tasks:
         if task.is_wanted and task.revision != target:
-            decision.set_desired(task, DesiredState.SHUTDOWN, f"back to revision {target}")
+            decision.set_desired(task, DesiredState.SHUTDOWN, f"reverting to revision {target}")
 
 
 def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Plan) -> None:
-    """Create a task of the target revision in a slot, and stop those that don't serve. If the slot
-    belongs to a node that can't run it, remove the slot."""
+    """Create a task of the target revision in a slot, and stop the tasks that are not serving.
+
+    If the slot is pinned to a node that cannot run that revision, remove the slot instead.
+    """
     target = snapshot.service.task_revision
     decision = plan.decide()
     unfit_reason = _unfit_reason(snapshot, slot)
@@ -330,16 +354,16 @@ def _update_slot(snapshot: Snapshot, slot: Slot, policy: UpdatePolicy, plan: Pla
         for task in slot.tasks:
             decision.set_desired(task, DesiredState.REMOVE, unfit_reason)
         return
-    # The newest serving task runs until its successor is healthy or, with stop-first, ready.
-    kept = next((task for task in reversed(slot.tasks) if _is_serving(snapshot, task)), None)
+    # The latest serving task runs until its successor is healthy or, with stop-first, ready.
+    serving = next((task for task in reversed(slot.tasks) if _is_serving(snapshot, task)), None)
     for task in reversed(slot.tasks):
-        if task.is_wanted and task is not kept:
-            why = f"replaced by revision {target}"
-            decision.set_desired(task, DesiredState.SHUTDOWN, why)
+        if task.is_wanted and task is not serving:
+            reason = f"replaced by revision {target}"
+            decision.set_desired(task, DesiredState.SHUTDOWN, reason)
     new = snapshot.new_task(slot.number, target, slot.current.pinned_node_id)
     is_stop_first = effective_order(snapshot, policy) is UpdateOrder.STOP_FIRST
     is_waiting = (
-        (is_stop_first and kept is not None)
+        (is_stop_first and serving is not None)
         or bool(snapshot.blockers(new))
         or any(snapshot.is_stopping(decision.updated.get(task.id, task)) for task in slot.tasks)
     )
@@ -355,8 +379,10 @@ def _is_serving(snapshot: Snapshot, task: Task) -> bool:
 
 
 def _unfit_reason(snapshot: Snapshot, slot: Slot) -> str | None:
-    """Why the only node that a slot may use can't run the target revision; None if it can, or if
-    the slot may use any node."""
+    """Return why a pinned slot's node cannot run the target revision.
+
+    Return None if it can, or if the slot is not pinned.
+    """
     node_id = slot.current.pinned_node_id
     if node_id is None:
         return None

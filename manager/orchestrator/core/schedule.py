@@ -1,9 +1,9 @@
 """Starts the runs of scheduled jobs.
 
-For each planned time, the leader's clock decides whether a run starts or the time is recorded as a
-gap. Either is written together with the next planned time, so a new leader neither misses nor
-repeats a run. After a clock that was ahead is corrected, planned times that were recorded as gaps
-get their runs; a planned time never gets two.
+For each scheduled time, the leader's clock determines whether a run starts or the time is recorded
+as a gap. Either outcome is written together with the next scheduled time, so a new leader neither
+misses nor repeats a run. If the clock was ahead and is corrected, scheduled times that were
+recorded as gaps get their runs. A scheduled time never gets two runs.
 """
 
 from __future__ import annotations
@@ -21,16 +21,21 @@ TasksByRun = Mapping[int, Sequence[Task]]
 
 MINUTE_NS = 60 * SECOND_NS
 DAY_NS = 24 * 60 * MINUTE_NS
-# The most runs of one job at a time, if its schedule allows them to overlap.
+# Maximum concurrent runs of one job, if its schedule allows overlap.
 ACTIVE_LIMIT = 100
-# The most planned times handled in one pass; the next pass continues.
+# Maximum scheduled times handled in one pass. The next pass handles the rest.
 CATCH_UP_LIMIT = 100
 
 
 def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: int) -> Service:
-    """The job with runs started for all times up to `clock_ns`, the leader's clock. Their start
-    time is `now_ns`, the database's time, which never goes back. `tasks` are those of its active
-    runs."""
+    """Return the job with runs started for all scheduled times up to `clock_ns`.
+
+    Args:
+        service: The job.
+        tasks: Tasks of the job's active runs, by run number.
+        clock_ns: The leader's wall clock.
+        now_ns: The store's time, which never decreases. Used as the start time of new runs.
+    """
     schedule, job = service.spec.schedule, service.job or JobStatus()
     if schedule is None or job.is_paused:
         return service if job.next_ns is None else _with(service, next_ns=None)
@@ -45,83 +50,93 @@ def start_due_runs(service: Service, tasks: TasksByRun, clock_ns: int, now_ns: i
 
 
 def without_old_runs(service: Service, clock_ns: int) -> Service:
-    """The job without runs and gaps beyond its history limit. It keeps the newest run of all, of
-    its present spec, and of those that have completed."""
+    """Return the job without the runs and gaps that exceed its history limit.
+
+    The latest run, the latest run of the current spec, and the latest completed run are always
+    retained.
+    """
     job = service.job or JobStatus()
     limit = (service.spec.schedule or Schedule(cron="")).history
-    ended = [run.number for run in job.runs if not run.is_active]
-    remembered = (*job.runs[-1:], service.newest_run, job.last_complete)
-    newest = {*ended[-limit:], *(run.number for run in remembered if run is not None)}
+    finished = [run.number for run in job.runs if not run.is_active]
+    required = (*job.runs[-1:], service.newest_run, job.last_complete)
+    retained = {*finished[-limit:], *(run.number for run in required if run is not None)}
     runs = tuple(
         run
         for run in job.runs
-        # Kept, so that it isn't repeated if the clock is set back.
-        if run.is_active or run.number in newest or (run.planned_ns or 0) > clock_ns
+        # Retain future runs so that they are not repeated after the clock is set back.
+        if run.is_active or run.number in retained or (run.planned_ns or 0) > clock_ns
     )
     return _with(service, runs=runs, gaps=job.gaps[-limit:])
 
 
 def _set_back(schedule: Schedule, job: JobStatus, clock_ns: int) -> JobStatus:
-    """The job with its next planned time, recalculated if the clock was set back."""
+    """Return the job with its next scheduled time, recalculated if the clock was set back."""
     if job.next_ns is None:
         return replace(job, next_ns=_after(schedule, job, clock_ns))
     ahead = [gap for gap in job.gaps if gap.last_ns > clock_ns]
     if ahead and _is_known_since(job, ahead[0]):
         from_ns = max(clock_ns, ahead[0].first_ns - 1)
-        over = [
+        elapsed = [
             replace(gap, last_ns=_last_before(schedule, gap.first_ns, clock_ns + 1))
             for gap in ahead
             if gap.first_ns <= clock_ns
         ]
-        kept = (*(gap for gap in job.gaps if gap not in ahead), *over)
-        return replace(job, next_ns=_after(schedule, job, from_ns), gaps=kept)
+        gaps = (*(gap for gap in job.gaps if gap not in ahead), *elapsed)
+        return replace(job, next_ns=_after(schedule, job, from_ns), gaps=gaps)
     soon_ns = _after(schedule, job, clock_ns + DAY_NS)
     if soon_ns is not None and soon_ns < job.next_ns:
-        # The clock was ahead by a day or more. Waiting until then would stop the schedule.
+        # The clock was ahead by a day or more. Waiting until then would stall the schedule.
         return replace(job, next_ns=_after(schedule, job, clock_ns))
     return job
 
 
 def _is_known_since(job: JobStatus, gap: Gap) -> bool:
-    """Whether all runs since a gap are still recorded, so that none can be repeated."""
+    """Return whether all runs since a gap are still recorded, so that none can be repeated."""
     since = [run for run in job.runs if run.number > gap.after_run]
     return not since or len(since) == since[-1].number - gap.after_run
 
 
 def _stuck_runs(service: Service, tasks: TasksByRun, now_ns: int) -> dict[int, Run]:
-    """The active runs that must not keep the next one from starting, as they are recorded then. If
-    the user has set a number of attempts, a run is left to make them."""
+    """Return the active runs that must not block the next run, already marked as failed.
+
+    If the user has set a maximum number of attempts, a run is allowed to use them.
+    """
     stuck: dict[int, Run] = {}
     for run in (service.job or JobStatus()).active:
-        own = tasks.get(run.number, ())
+        run_tasks = tasks.get(run.number, ())
         is_delayed = any(
             task.start_at_ns is not None and task.desired_state is DesiredState.READY
-            for task in own
+            for task in run_tasks
         )
-        is_as_set = is_delayed and service.spec.task.restart.max_attempts is not None
-        if not is_as_set and not is_under_way(run, own, now_ns):
-            stuck[run.number] = _given_up(run, own, now_ns)
+        has_attempts_left = is_delayed and service.spec.task.restart.max_attempts is not None
+        if not has_attempts_left and not is_under_way(run, run_tasks, now_ns):
+            stuck[run.number] = _given_up(run, run_tasks, now_ns)
     return stuck
 
 
 def _given_up(run: Run, tasks: Sequence[Task], now_ns: int) -> Run:
     done = {task.slot for task in tasks if task.status.state is TaskState.COMPLETE}
-    left = [task for task in tasks if task.slot not in done]
-    ended = [task for task in left if task.status.state in (TaskState.FAILED, TaskState.REJECTED)]
-    last = max(ended or left or tasks, key=lambda task: (task.created_ns, task.attempt))
-    why = last.status.error or last.status.message or last.status.state.value
+    incomplete = [task for task in tasks if task.slot not in done]
+    failed = [
+        task for task in incomplete if task.status.state in (TaskState.FAILED, TaskState.REJECTED)
+    ]
+    last = max(failed or incomplete or tasks, key=lambda task: (task.created_ns, task.attempt))
+    reason = last.status.error or last.status.message or last.status.state.value
     return replace(
         run,
         state=RunState.FAILED,
         completed=len(done),
         exit_code=last.status.exit_code,
         ended_ns=now_ns,
-        message=f"slot {last.slot} had not completed when the next run was due: {why}",
+        message=f"slot {last.slot} had not completed when the next run was due: {reason}",
     )
 
 
 def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_ns: int) -> Service:
-    """Start the run that is due, or record why there is none. Runs that are `stuck` end then."""
+    """Start the run that is due, or record why it was not started.
+
+    Runs in `stuck` are failed at this point.
+    """
     schedule, job = service.spec.schedule, service.job or JobStatus()
     assert schedule is not None
     assert job.next_ns is not None
@@ -129,19 +144,19 @@ def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_n
     first_ns = _first_in_time(schedule, due_ns, clock_ns)
     if first_ns > due_ns:
         last_ns = _last_before(schedule, due_ns, first_ns)
-        reason, why = GapReason.MISSED, "no manager began it in time"
+        reason, message = GapReason.MISSED, "no manager started it in time"
         if schedule.overlap is Overlap.REPLACE and first_ns <= clock_ns:
-            reason, why = GapReason.SKIPPED, "the next one was due as well"
-        job = _with_gap(job, (due_ns, last_ns), reason, why)
+            reason, message = GapReason.SKIPPED, "the next run was also due"
+        job = _with_gap(job, (due_ns, last_ns), reason, message)
         return replace(service, job=replace(job, next_ns=_after(schedule, job, last_ns)))
     if schedule.overlap is Overlap.FORBID:
         runs = tuple(stuck.get(run.number, run) if run.is_active else run for run in job.runs)
         if not any(run.is_active for run in runs):
             job = replace(job, runs=runs)
             service = replace(service, job=job)
-    why = _obstacle(schedule, job.active)
-    if why:
-        job = _with_gap(job, (due_ns, due_ns), GapReason.SKIPPED, why)
+    message = _obstacle(schedule, job.active)
+    if message:
+        job = _with_gap(job, (due_ns, due_ns), GapReason.SKIPPED, message)
         return replace(service, job=replace(job, next_ns=_after(schedule, job, due_ns)))
     if schedule.overlap is Overlap.REPLACE:
         service = replaced(service, now_ns)
@@ -150,46 +165,46 @@ def _handle_due(service: Service, stuck: Mapping[int, Run], clock_ns: int, now_n
 
 
 def _obstacle(schedule: Schedule, active: tuple[Run, ...]) -> str:
-    """Why no run may start now; empty if one may."""
+    """Return why a run cannot start now, or "" if it can."""
     if active and schedule.overlap is Overlap.FORBID:
-        return f"run {active[-1].number} had not ended"
-    return f"{len(active)} runs had not ended" if len(active) >= ACTIVE_LIMIT else ""
+        return f"run {active[-1].number} had not finished"
+    return f"{len(active)} runs had not finished" if len(active) >= ACTIVE_LIMIT else ""
 
 
 def _first_in_time(schedule: Schedule, due_ns: int, clock_ns: int) -> int:
-    """The first planned time from `due_ns` on that can still be kept."""
-    newest_ns = _last_before(schedule, due_ns, clock_ns + 1)
+    """Return the first scheduled time at or after `due_ns` that can still be run."""
+    latest_ns = _last_before(schedule, due_ns, clock_ns + 1)
     if schedule.deadline_ns is None or schedule.overlap is Overlap.REPLACE:
-        due_ns = newest_ns
+        due_ns = latest_ns
     if schedule.deadline_ns is None or due_ns >= clock_ns - schedule.deadline_ns:
         return due_ns
-    found = next_run_ns(schedule.cron, schedule.zone, clock_ns - schedule.deadline_ns - 1)
-    return newest_ns + 1 if found is None else found
+    next_at_ns = next_run_ns(schedule.cron, schedule.zone, clock_ns - schedule.deadline_ns - 1)
+    return latest_ns + 1 if next_at_ns is None else next_at_ns
 
 
 def _last_before(schedule: Schedule, known_ns: int, end_ns: int) -> int:
-    """The last planned time before `end_ns`; `known_ns` is an earlier one."""
+    """Return the last scheduled time before `end_ns`, given an earlier scheduled time."""
     while end_ns - known_ns > MINUTE_NS:
         middle_ns = (known_ns + end_ns) // 2
-        found = next_run_ns(schedule.cron, schedule.zone, middle_ns)
-        if found is not None and found < end_ns:
-            known_ns = found
+        next_at_ns = next_run_ns(schedule.cron, schedule.zone, middle_ns)
+        if next_at_ns is not None and next_at_ns < end_ns:
+            known_ns = next_at_ns
         else:
             end_ns = middle_ns + 1
     return known_ns
 
 
 def _after(schedule: Schedule, job: JobStatus, after_ns: int) -> int | None:
-    """The next planned time after `after_ns` that hasn't had a run."""
+    """Return the first scheduled time after `after_ns` that has not had a run."""
     had_run = {run.planned_ns for run in job.runs}
-    found = next_run_ns(schedule.cron, schedule.zone, after_ns)
-    while found in had_run and found is not None:
-        found = next_run_ns(schedule.cron, schedule.zone, found)
-    return found
+    next_at_ns = next_run_ns(schedule.cron, schedule.zone, after_ns)
+    while next_at_ns in had_run and next_at_ns is not None:
+        next_at_ns = next_run_ns(schedule.cron, schedule.zone, next_at_ns)
+    return next_at_ns
 
 
 def _with_gap(job: JobStatus, times: tuple[int, int], reason: GapReason, message: str) -> JobStatus:
-    """The job with another gap, or with the last one extended if the reason is the same."""
+    """Return the job with a new gap, or with its last gap extended if the reason is the same."""
     first_ns, last_ns = times
     number = job.runs[-1].number if job.runs else 0
     last = job.gaps[-1] if job.gaps else None

@@ -1,12 +1,12 @@
-"""The slots of a service, and what their tasks say about them.
+"""A service's slots, and the state derived from their tasks.
 
-Read by everything else in this package: `desired_slots` decides which slots a service should have,
-`progress` and `rollout` update them, `reconcile` replaces their tasks.
+The rest of this package builds on slots: `desired_slots` decides which slots a service should have,
+`progress` and `rollout` update them, and `reconcile` replaces their tasks.
 
-The **current** task of a slot is the newest wanted one. If none is wanted, it is the newest one of
-the target revision, or else the newest one. Its **predecessors**, older tasks that are still
-wanted, run until it is healthy: during a start-first update, or because their node is lost and may
-return.
+A slot's **current** task is its latest desired task. If no task is desired, it is the latest task
+of the target revision, or else the latest task. Its **predecessors** are older tasks that are still
+desired, either during a start-first update or because their node is lost and may recover. They run
+until the current task is healthy.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from skep.manager.orchestrator.core.snapshot import Snapshot
 
 
 class Slot(Struct, frozen=True, dict=True, gc=True):
-    """The tasks of one slot, oldest first, without those marked for removal. `target` is the
-    task revision that they should have."""
+    """The tasks of one slot, oldest first, excluding tasks marked for removal.
+
+    `target` is the task revision that the slot should run.
+    """
 
     number: int
     tasks: tuple[Task, ...]
@@ -31,27 +33,27 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def representative(self) -> Task:
-        """The newest task that serves, or else the current task."""
+        """The latest serving task, or else the current task."""
         return next((task for task in reversed(self.tasks) if is_running(task)), self.current)
 
     @property
     def current(self) -> Task:
-        """The task that the slot is meant to run; see the module."""
-        # Most slots have one task. Services may have thousands of them.
+        """The task that the slot is meant to run, normally its latest desired task."""
+        # Fast path: most slots have one task, and a service may have thousands of slots.
         return self.tasks[0] if len(self.tasks) == 1 else self._current
 
     @functools.cached_property
     def _current(self) -> Task:
-        # If no task is wanted, prefer the target revision: newer tasks belong to a release that was
-        # rolled back.
-        of_target = [task for task in self.tasks if task.revision == self.target]
-        fallback = (of_target or self.tasks)[-1]
-        wanted = next((task for task in reversed(self.tasks) if task.is_wanted), fallback)
-        # If its node is lost, the newest replacement is the current task.
-        return (self.replacements(wanted) or (wanted,))[-1]
+        # If no task is desired, prefer the target revision, because newer tasks belong to a release
+        # that was rolled back.
+        target_tasks = [task for task in self.tasks if task.revision == self.target]
+        fallback = (target_tasks or self.tasks)[-1]
+        desired = next((task for task in reversed(self.tasks) if task.is_wanted), fallback)
+        # If the task's node is lost, its latest replacement is the current task.
+        return (self.replacements(desired) or (desired,))[-1]
 
     def replacements(self, lost: Task) -> tuple[Task, ...]:
-        """The tasks created since a task's node was lost to replace it, oldest first."""
+        """Return the tasks that were created to replace a lost task, oldest first."""
         since_ns = lost.lost_ns
         if since_ns is None or not lost.is_wanted:
             return ()
@@ -60,7 +62,7 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def predecessors(self) -> tuple[Task, ...]:
-        """Wanted tasks older than the current one, which run until that is healthy."""
+        """Desired tasks that are older than the current task and run until it is healthy."""
         if len(self.tasks) == 1:
             return ()
         current = self.current
@@ -68,24 +70,25 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
     @property
     def chain(self) -> tuple[Task, ...]:
-        """The current task and the tasks of the same revision right before it, oldest first."""
-        found: list[Task] = []
+        """The current task and the consecutive tasks of the same revision before it, oldest
+        first.
+        """
+        tasks: list[Task] = []
         current = self.current
         for task in reversed(self.tasks[: self.tasks.index(current) + 1]):
             if task.revision != current.revision:
                 break
-            found.append(task)
-        return tuple(reversed(found))
+            tasks.append(task)
+        return tuple(reversed(tasks))
 
     @property
     def is_serving(self) -> bool:
-        """Whether a wanted task of the slot is running and healthy."""
+        """Whether the slot has a desired task that is running and healthy."""
         return any(is_running(task) for task in self.tasks)
 
     @property
     def is_plain(self) -> bool:
-        """Whether the slot has one task, which is to run and hasn't ended. However far that task
-        gets, there is nothing to decide."""
+        """Whether the slot has a single task that is progressing normally."""
         return len(self.tasks) == 1 and is_on_its_way(self.tasks[0])
 
     @property
@@ -95,8 +98,10 @@ class Slot(Struct, frozen=True, dict=True, gc=True):
 
 
 def slots_of(tasks: Iterable[Task], target: int) -> dict[int, Slot]:
-    """Groups tasks by slot, without those marked for removal. `target` is the task revision that
-    they should have."""
+    """Group tasks by slot, excluding tasks marked for removal.
+
+    `target` is the task revision that the slots should run.
+    """
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         if task.desired_state is not DesiredState.REMOVE:
@@ -108,12 +113,12 @@ def slots_of(tasks: Iterable[Task], target: int) -> dict[int, Slot]:
 
 
 def in_order(tasks: Iterable[Task]) -> list[Task]:
-    """Sorts the tasks of one slot, oldest first."""
+    """Sort the tasks of one slot, oldest first."""
     return sorted(tasks, key=lambda task: (task.created_ns, task.version, task.attempt, task.id))
 
 
 def is_on_its_way(task: Task) -> bool:
-    """Whether a task is to run, hasn't ended, isn't lost, and follows no restart loop."""
+    """Return whether a task is desired to run and is not terminal, lost or in a restart loop."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.lost_ns is None
@@ -123,7 +128,7 @@ def is_on_its_way(task: Task) -> bool:
 
 
 def is_running(task: Task) -> bool:
-    """Whether a task is wanted, running and healthy."""
+    """Return whether a task is desired, running and healthy."""
     return (
         task.desired_state is DesiredState.RUNNING
         and task.status.state is TaskState.RUNNING
@@ -133,20 +138,19 @@ def is_running(task: Task) -> bool:
 
 
 def is_right(snapshot: Snapshot, task: Task) -> bool:
-    """Whether a task runs as the spec says, where the spec and the operator allow it, and isn't
-    just a moment between two failures."""
+    """Return whether a task runs the current revision on an eligible node, and is steady."""
     is_current = task.revision == snapshot.service.task_revision
     is_steady = is_running(task) and not task.steady_after_ns
     return is_current and is_steady and snapshot.may_stay(task)
 
 
 def is_given_up(task: Task) -> bool:
-    """Whether a task has ended and won't be replaced."""
+    """Return whether a task has terminated and will not be replaced."""
     return task.is_terminal and not task.is_wanted
 
 
 def is_done(snapshot: Snapshot, task: Task) -> bool:
-    """Whether a task has completed and shouldn't be repeated."""
+    """Return whether a task has completed and should not be restarted."""
     return (
         task.status.state is TaskState.COMPLETE
         and snapshot.spec.task.restart.condition is not RestartCondition.ANY

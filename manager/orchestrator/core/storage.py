@@ -1,6 +1,6 @@
-"""Records storage that placed tasks hold and that the database does not list yet.
+"""Records storage that placed tasks use but that is not in the store yet.
 
-The scheduler records what it knows when it places a task. This adds what is learned later:
+The scheduler records what it knows when it places a task. This module adds what is learned later:
 anonymous volumes that a worker reports, bind mounts of tasks from before an upgrade, and bind
 mounts that turn out to be on a network file system. The orchestrator calls it before each pass, so
 that no task is replaced while its data is unaccounted for.
@@ -30,7 +30,7 @@ from skep.manager.store.core.transaction import Transaction
 
 
 def may_have_unrecorded_storage(service: Service, tasks: Iterable[Task]) -> bool:
-    """Whether `record_storage` may have anything to write. This is cheap for stateless services."""
+    """Return whether `record_storage` may have anything to write. Cheap for stateless services."""
     if service.is_removing:
         return False
     return _has_bind_mounts(service) or any(_is_unrecorded(service, task) for task in tasks)
@@ -41,31 +41,31 @@ def record_storage(tx: Transaction, service_id: str, new_id: Callable[[], str]) 
     service = tx.get(Service, service_id)
     if service is None or service.is_removing:
         return
-    # The oldest task of a slot has the data.
+    # The oldest task in a slot holds the data.
     tasks = sorted(tx.tasks_of_service(service.id), key=lambda task: (task.created_ns, task.id))
-    wanted = [task for task in tasks if task.is_wanted and task.node_id is not None]
+    desired = [task for task in tasks if task.is_wanted and task.node_id is not None]
     # After a scale-down, wait until it is known which slot remains.
-    has_one_slot = len({task.slot for task in wanted}) == 1
+    has_one_slot = len({task.slot for task in desired}) == 1
     unrecorded = [
         task
-        for task in wanted
+        for task in desired
         if _is_unrecorded(service, task) and (task.retains_volumes or has_one_slot)
     ]
     for task in unrecorded:
         if _adopt_from_predecessor(tx, task, tasks, new_id):
             record_volumes(tx, task, new_id)
     if _has_bind_mounts(service):
-        _record_bind_mounts(tx, wanted, new_id)
+        _record_bind_mounts(tx, desired, new_id)
 
 
 def _adopt_from_predecessor(
     tx: Transaction, new: Task, tasks: Iterable[Task], new_id: Callable[[], str]
 ) -> bool:
-    """Retain the volumes of the slot's last task in preference to the empty ones of a `new` task.
-    Return False while they are unknown, so that the new task keeps waiting.
+    """Retain the volumes of the slot's previous task instead of the new task's empty volumes.
 
-    A task from before an upgrade can be replaced before its agent has reported its volumes. It is
-    then stopped first, because its final status lists them.
+    Return False while those volumes are unknown, so that the new task keeps waiting. A task from
+    before an upgrade can be replaced before its agent has reported its volumes. In that case it is
+    stopped first, because its final status lists them.
     """
     started = (task for task in tasks if task.slot == new.slot and _has_started(task))
     last = max(started, key=lambda task: task.created_ns, default=new)
@@ -97,8 +97,10 @@ def _is_unrecorded(service: Service, task: Task) -> bool:
 
 
 def _has_bind_mounts(service: Service) -> bool:
-    """Whether it has bind mounts, or volumes named after their node. Release 0.2.0 recorded
-    neither."""
+    """Return whether a service has bind mounts, or volumes named after their node.
+
+    Release 0.2.0 recorded neither.
+    """
     spec = service.spec
     return spec.mode.is_counted and any(
         storage.kind is StorageKind.BIND or is_named_after_node(spec, storage)
@@ -107,31 +109,33 @@ def _has_bind_mounts(service: Service) -> bool:
 
 
 def _record_bind_mounts(tx: Transaction, tasks: Iterable[Task], new_id: Callable[[], str]) -> None:
-    demands = Demands(tx)
-    known: dict[str, dict[tuple[str, int], VolumePlace]] = {}
+    reader = Demands(tx)
+    locations: dict[str, dict[tuple[str, int], VolumePlace]] = {}
     changed: set[str] = set()
     for task in tasks:
-        demand, node = demands.of(task), tx.get(Node, task.node_id or "")
-        if demand is None or node is None or task.lost_ns is not None:
+        requirements, node = reader.of(task), tx.get(Node, task.node_id or "")
+        if requirements is None or node is None or task.lost_ns is not None:
             continue
-        for use in demand.volumes:
+        for use in requirements.volumes:
             if use.kind is not StorageKind.BIND and use.name_on is None:
                 continue
             path = use.name
-            if path not in known:
+            if path not in locations:
                 row = tx.named(Volume, path)
                 places = () if row is None else row.places
-                known[path] = {(place.service_name, place.slot): place for place in places}
-            here = VolumePlace(
+                locations[path] = {(place.service_name, place.slot): place for place in places}
+            location = VolumePlace(
                 service_name=task.service_name,
                 slot=task.slot,
                 node_id=node.id,
-                engine=demand.spec.engine,
+                engine=requirements.spec.engine,
                 is_network=filesystem_of(node, path) is Filesystem.NETWORK,
                 is_read_only=use.is_read_only,
             )
-            before = known[path].get((task.service_name, task.slot))
-            if before is None or (here.is_network and before == replace(here, is_network=False)):
-                known[path][task.service_name, task.slot] = here
+            recorded = locations[path].get((task.service_name, task.slot))
+            if recorded is None or (
+                location.is_network and recorded == replace(location, is_network=False)
+            ):
+                locations[path][task.service_name, task.slot] = location
                 changed.add(path)
-    write_places(tx, {path: tuple(known[path].values()) for path in sorted(changed)}, new_id)
+    write_places(tx, {path: tuple(locations[path].values()) for path in sorted(changed)}, new_id)

@@ -1,1 +1,1 @@
-"""Filters nodes, chooses among them, and explains why none is suitable."""
+"""Scheduling logic: filters nodes, ranks them, and explains why none is suitable."""

@@ -1,9 +1,9 @@
 """Limits the work of one scheduler pass on tasks with many constraints, host ports or volumes.
 
 The leader does nothing else during a pass. Once the budget is spent, such tasks are postponed to
-the next pass. Tasks without any of these cost nothing here and are never postponed.
+the next pass. Tasks without any of these are free and are never postponed.
 
-Work is counted in steps, each about as long as evaluating one constraint on one node.
+Work is counted in steps. A step takes about as long as evaluating one constraint on one node.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from skep.manager.scheduler.core.filters import Demand
 from skep.manager.scheduler.core.requirements import Demands
 from skep.manager.scheduler.core.volumes import VolumePlaces
 
-# For examining all nodes, which is done once for each task revision.
+# Budget for examining all nodes, which is done once per task revision.
 REVISION_STEPS_LIMIT = 40_000
-# For single tasks. One service gets only a part, so that it cannot starve newer ones.
+# Budget for individual tasks. One service gets only part of it, so that it cannot starve newer
+# services.
 TASK_STEPS_LIMIT = 60_000
 SERVICE_STEPS_LIMIT = 30_000
 _MOUNT_STEPS = 16
@@ -36,7 +37,11 @@ class _Account:
 
 
 class PassBudget:
-    """Hands out the demands of tasks while the pass can afford them. `postponed` are the others."""
+    """Work budget for one pass.
+
+    `admit` returns task requirements while budget remains. Tasks that exceed it are collected in
+    `postponed`.
+    """
 
     def __init__(self, demands: Demands, places: VolumePlaces, node_count: int) -> None:
         self.postponed: list[Task] = []
@@ -44,22 +49,25 @@ class PassBudget:
         self._places = places
         self._node_count = node_count
         self._revisions: set[tuple[ServiceId, int]] = set()
-        # Tasks that fit nowhere are older and come back again and again, so they have their own.
+        # Unschedulable tasks are older and are retried repeatedly, so they have a separate budget.
         self._first_tries, self._retries = _Account(), _Account()
         self._last_task: Task | None = None
         self._charged_effort = 0
 
     def admit(self, task: Task) -> Demand | None:
-        """Return a task's demand and charge for it; None if the task is postponed or its revision
-        was deleted. The first task of a pass is always admitted."""
-        plain = self._demands.without_storage(task)
-        if plain is None:
+        """Return a task's requirements and charge them to the budget.
+
+        Return None if the task is postponed or its revision was deleted. The first task of a pass
+        is always admitted.
+        """
+        base = self._demands.without_storage(task)
+        if base is None:
             return None
-        steps = _count_steps(plain)
+        steps = _count_steps(base)
         if not steps:
             return self._demands.of(task)
         if self._last_task is not None:
-            # The work on a task's volumes is known only after its placement.
+            # The cost of a task's volumes is known only after it has been placed.
             effort, self._charged_effort = self._charged_effort, self._places.effort
             self._charge(self._last_task, (self._places.effort - effort) // _EFFORT_PER_STEP)
         account, revision = self._account_of(task), (task.service_id, task.revision)
@@ -71,13 +79,13 @@ class PassBudget:
         ):
             self.postponed.append(task)
             return None
-        demand = self._demands.of(task)
+        requirements = self._demands.of(task)
         if is_new:
             self._revisions.add(revision)
-            account.revision_steps += steps * self._node_count + _count_group_steps(demand)
+            account.revision_steps += steps * self._node_count + _count_group_steps(requirements)
         self._last_task = task
-        self._charge(task, steps + _MOUNT_STEPS * len(plain.spec.run.mounts))
-        return demand
+        self._charge(task, steps + _MOUNT_STEPS * len(base.spec.run.mounts))
+        return requirements
 
     def _account_of(self, task: Task) -> _Account:
         return self._retries if task.status.error else self._first_tries
@@ -89,13 +97,13 @@ class PassBudget:
 
 
 def _count_steps(demand: Demand) -> int:
-    """The steps to check one node for a task."""
+    """Return the steps needed to check one node for a task."""
     placement = demand.spec.placement
     lists = placement.constraints, placement.preferences, placement.platforms
     return sum(map(len, (*lists, demand.host_ports, demand.spec.run.mounts)))
 
 
 def _count_group_steps(demand: Demand | None) -> int:
-    """The steps to find the services that share storage with a task's service."""
+    """Return the steps needed to find the services that share storage with a task's service."""
     services = () if demand is None or demand.group is None else demand.group.services
     return _MOUNT_STEPS * sum(len(spec.task.run.mounts) for spec in services)

@@ -1,16 +1,16 @@
-"""Filters: the conditions that a node must meet to run a task, and the reasons shown to users if it
-doesn't.
+"""Scheduler filters: the conditions that a node must meet to run a task, and their error messages.
 
-To add a filter, add a row to
-- `COMPATIBILITY_FILTERS` if it depends only on the node;
-- `SINGLE_HOLDER_FILTERS` if it is about something that only one task at a time can have on a node.
-  Updates then stop the old task first; `_held` in `skep.domain.updates` explains that to users;
-- `FILTERS` otherwise. If it depends on what other tasks use, `NodeLoad` counts that.
+To add a filter, add an entry to one of these tables:
 
-The option that it reads is a row in `skep.domain.options.service`. Add an example to `FULL` in
+- `COMPATIBILITY_FILTERS`, if it depends only on the node.
+- `SINGLE_HOLDER_FILTERS`, if it concerns a resource that only one task on a node can hold at a
+  time. Updates then stop the old task first, which `skep.domain.updates` explains to users.
+- `FILTERS` otherwise. If it depends on what other tasks use, track that in `NodeLoad`.
+
+Define the option that it reads in `skep.domain.options.service`. Add an example to `FULL` in
 tests/trace/test_rollout_places.py, which tests it with updates and with lost and drained nodes.
 
-Order and wording follow Docker Swarm, since people and scripts rely on them.
+The order and wording follow Docker Swarm, because users and scripts rely on them.
 """
 
 from __future__ import annotations
@@ -34,18 +34,19 @@ HostPort = tuple[int, Protocol]
 
 
 class VolumeUse(Struct, frozen=True):
-    """A volume or bind mount that decides where a task may run."""
+    """A volume or bind mount that restricts where a task may run."""
 
     name: str
     """Volume name or host path, with templates expanded for the task's slot."""
     is_movable: bool = False
     kind: StorageKind = StorageKind.LOCAL
     is_common: bool = False
-    """Whether other services use it too, so that all replicas must go where they have it."""
+    """Whether other services also use it, so that all replicas must run where their data is."""
     is_read_only: bool = False
     name_on: Callable[[Node], str] | None = None
-    """For a source that depends on the node: returns its name on a node. `name` is then the one
-    that the slot has used, or else the template."""
+    """For a source that depends on the node, returns its name on a given node. `name` is then the
+    name that the slot has used, or else the template.
+    """
 
 
 class StorageGroup(Struct, frozen=True):
@@ -56,32 +57,34 @@ class StorageGroup(Struct, frozen=True):
 
 
 class Demand(Struct, frozen=True):
-    """A task and what it requires of a node.
-
-    `lacks_port`: a host-mode port has no number yet. `nodes`: the nodes that its volumes allow, or
-    its pinned node; None means any. `pins`: for each volume that restricts the nodes, an
-    explanation.
-    """
+    """A task and what it requires of a node."""
 
     task: Task
     spec: TaskSpec
     host_ports: tuple[HostPort, ...] = ()
     lacks_port: bool = False
+    """Whether a host-mode port has not been allocated yet."""
     is_encrypted: bool = False
     volumes: tuple[VolumeUse, ...] = ()
     nodes: frozenset[NodeId] | None = None
+    """The nodes that the task's volumes allow, or its pinned node. None means any node."""
     pins: tuple[str, ...] = ()
+    """An explanation for each volume that restricts the nodes."""
     group: StorageGroup | None = None
     inherits_data: bool = False
     """Whether the task may continue with another slot's data. A single replica restarts as slot 1
-    after a scale-down to zero, whichever number it had before."""
+    after scaling to zero, regardless of its previous slot number.
+    """
     retains_volumes: bool = False
+    """Becomes `Task.retains_volumes` when the task is placed."""
     retained: tuple[tuple[str, str], ...] = ()
-    """These two become `Task.retains_volumes` and `Task.volumes` when the task is placed."""
+    """Becomes `Task.volumes` when the task is placed."""
 
 
 Held = tuple[str, Hashable]
-"""Something that only one task at a time can have on a node: the name of its filter, and which."""
+"""A resource that only one task on a node can hold at a time, as a filter name and a resource
+key.
+"""
 
 RunSlot = tuple[int, int]
 """A slot of a service; see `skep.domain.rows.objects.Task.run_slot`."""
@@ -89,23 +92,25 @@ RunSlot = tuple[int, int]
 
 @dataclass
 class SlotCount:
-    """Counts the wanted tasks of one service on a node. Tasks of the slot being scheduled are
-    left out, since the new task replaces them."""
+    """The number of desired tasks of one service on a node, by slot.
+
+    Callers exclude the slot being scheduled, since the new task replaces that slot's tasks.
+    """
 
     total: int = 0
     by_slot: dict[RunSlot, int] = field(default_factory=dict)
 
     def add(self, slot: RunSlot, count: int = 1) -> None:
-        """Count more tasks in a slot; fewer with a negative `count`."""
+        """Add `count` tasks to a slot. A negative count removes tasks."""
         self.total += count
-        left = self.by_slot.get(slot, 0) + count
-        if left:
-            self.by_slot[slot] = left
+        remaining = self.by_slot.get(slot, 0) + count
+        if remaining:
+            self.by_slot[slot] = remaining
         else:
             del self.by_slot[slot]
 
     def others(self, slot: RunSlot) -> int:
-        """The number of tasks in all other slots."""
+        """Return the number of tasks in all other slots."""
         return self.total - self.by_slot.get(slot, 0)
 
 
@@ -114,45 +119,48 @@ K = TypeVar("K")
 
 
 def _add(counts: dict[K, int], key: K, count: int) -> None:
-    """Change a count, and forget it at 0."""
-    left = counts.get(key, 0) + count
-    if left:
-        counts[key] = left
+    """Adjust a count, and delete its entry when it reaches 0."""
+    remaining = counts.get(key, 0) + count
+    if remaining:
+        counts[key] = remaining
     else:
         del counts[key]
 
 
 @dataclass(eq=False)
 class NodeLoad:
-    """A node and what its tasks use.
+    """A node and the resources that its tasks use.
 
-    Tasks use resources, and hold things that only one task can have, until they have ended; `held`
-    counts the holders. `tasks` and `by_service` count only wanted ones. `failures` counts recent
-    failures by service and task revision. A node that `is_suspicious` may be lost.
+    Tasks use resources, including exclusive resources, until they terminate.
     """
 
     node: Node
     free_cpu_nano: int
     free_memory_bytes: int
     tasks: int = 0
+    """Number of desired tasks."""
     by_service: dict[ServiceId, SlotCount] = field(default_factory=dict)
+    """Desired tasks by service."""
     held: dict[Held, int] = field(default_factory=dict)
+    """Number of holders of each exclusive resource."""
     failures: dict[tuple[ServiceId, int], int] = field(default_factory=dict)
+    """Recent failures by service and task revision."""
     is_suspicious: bool = False
+    """Whether the node may be lost."""
 
     def add(self, demand: Demand) -> None:
-        """Count a task on the node."""
+        """Add a task to the node's load."""
         self.count(demand, demand.task, 1)
 
     def count(self, demand: Demand, task: Task, count: int) -> None:
-        """Count a task with this demand (1), or no longer (-1)."""
+        """Add a task to the node's load if `count` is 1, or remove it if `count` is -1."""
         reserved = demand.spec.reservations
         self.free_cpu_nano -= count * (reserved.cpu_nano or 0)
         self.free_memory_bytes -= count * (reserved.memory_bytes or 0)
-        # Not by `held_by`, which takes longer: this is done for every task.
-        for each in SINGLE_HOLDER_FILTERS:
-            for thing in each.held(demand):
-                _add(self.held, (each.name, thing), count)
+        # This runs for every task, so avoid `held_by`, which is slower.
+        for node_filter in SINGLE_HOLDER_FILTERS:
+            for resource in node_filter.held(demand):
+                _add(self.held, (node_filter.name, resource), count)
         if task.is_wanted:
             self.tasks += count
             service = self.by_service.get(task.service_id)
@@ -163,25 +171,26 @@ class NodeLoad:
                 del self.by_service[task.service_id]
 
     def add_failure(self, service_id: ServiceId, revision: int, weight: int) -> None:
-        """Count a failure; forget one with a negative `weight`."""
+        """Record a failure. A negative `weight` removes one."""
         _add(self.failures, (service_id, revision), weight)
 
     def active(self, service_id: ServiceId) -> SlotCount:
-        """The wanted tasks of a service on the node; read-only."""
+        """Return the counts of a service's desired tasks on the node. Do not modify the result."""
         return self.by_service.get(service_id, _NONE)
 
 
 @dataclass(frozen=True)
 class Filter:
-    """A condition that a node must meet. `explain` describes how many nodes don't. Only tasks that
-    it `concerns` can be refused. `held` returns the things that a task has on its node, and that
-    no other task can have there at the same time."""
+    """A condition that a node must meet to run a task."""
 
     name: str
     passes: Callable[[NodeLoad, Demand], bool]
     explain: Callable[[int], str]
+    """Returns the message for a given number of rejected nodes."""
     concerns: Callable[[Demand], object] = lambda demand: True
+    """Returns whether the filter applies to a task."""
     held: Callable[[Demand], tuple[Hashable, ...]] = lambda demand: ()
+    """Returns the resources that a task holds exclusively on its node."""
 
 
 def _compatibility(
@@ -190,7 +199,7 @@ def _compatibility(
     explain: Callable[[int], str],
     concerns: Callable[[Demand], object] = lambda demand: True,
 ) -> Filter:
-    """A filter that depends only on the node, not on the tasks there."""
+    """Build a filter that depends only on the node, not on its tasks."""
     return Filter(name, lambda load, demand: passes(load.node, demand), explain, concerns)
 
 
@@ -199,10 +208,10 @@ def _single_holder(
     held: Callable[[Demand], tuple[Hashable, ...]],
     explain: Callable[[int], str],
 ) -> Filter:
-    """A filter for things that only one task at a time can have on a node."""
+    """Build a filter for resources that only one task on a node can hold at a time."""
 
     def passes(load: NodeLoad, demand: Demand) -> bool:
-        return not any((name, thing) in load.held for thing in held(demand))
+        return not any((name, resource) in load.held for resource in held(demand))
 
     return Filter(name, passes, explain, held, held)
 
@@ -212,22 +221,27 @@ def _nodes(count: int) -> str:
 
 
 def takes_tasks(node: Node) -> bool:
-    """Whether a node accepts new tasks."""
+    """Return whether a node accepts new tasks."""
     return node.state is NodeState.READY and node.availability is Availability.ACTIVE
 
 
 def _has_room(load: NodeLoad, demand: Demand) -> bool:
-    wanted = demand.spec.reservations
-    has_cpu = (wanted.cpu_nano or 0) <= max(load.free_cpu_nano, 0)
-    return has_cpu and (wanted.memory_bytes or 0) <= max(load.free_memory_bytes, 0)
+    reserved = demand.spec.reservations
+    has_cpu = (reserved.cpu_nano or 0) <= max(load.free_cpu_nano, 0)
+    return has_cpu and (reserved.memory_bytes or 0) <= max(load.free_memory_bytes, 0)
 
 
 def _has_removed_volume(load: NodeLoad, demand: Demand) -> bool:
-    """Whether the node still has files of a removed volume that is named like one of the task's.
-    The task would find them, or lose its own with them."""
+    """Return whether the node still has files of a removed volume with a name that the task uses.
+
+    The task would either see the old files, or lose its data when they are deleted.
+    """
     mounts, task = demand.spec.run.mounts, demand.task
     return any(
-        any(at.kind is MountKind.VOLUME and may_become(at.source, removed.name) for at in mounts)
+        any(
+            mount.kind is MountKind.VOLUME and may_become(mount.source, removed.name)
+            for mount in mounts
+        )
         or (demand.retains_volumes and may_be_anonymous_volume_of(task, removed.name))
         for removed in load.node.removed_volumes
     )
@@ -239,10 +253,10 @@ def _has_platform(node: Node, demand: Demand) -> bool:
 
 
 def _is_below_max_replicas(load: NodeLoad, demand: Demand) -> bool:
-    most = demand.spec.placement.max_replicas_per_node
-    if most is None:
+    limit = demand.spec.placement.max_replicas_per_node
+    if limit is None:
         return True
-    return load.active(demand.task.service_id).others(demand.task.run_slot) < most
+    return load.active(demand.task.service_id).others(demand.task.run_slot) < limit
 
 
 COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
@@ -271,8 +285,9 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
         lambda demand: demand.spec.placement.platforms,
     ),
 )
-"""Filters that depend only on the node, not on the tasks there. The orchestrator uses them as
-well (`incompatibility`): a global service has no slots on nodes that one of them refuses."""
+"""Filters that depend only on the node, not on its tasks. The orchestrator also uses them (see
+`incompatibility`): a global service has no slots on nodes that they reject.
+"""
 
 SINGLE_HOLDER_FILTERS: tuple[Filter, ...] = (
     _single_holder(
@@ -281,8 +296,9 @@ SINGLE_HOLDER_FILTERS: tuple[Filter, ...] = (
         lambda count: f"host-mode port already in use on {_nodes(count)}",
     ),
 )
-"""Filters for things that only one task at a time can have on a node, such as a port. Updates stop
-a task that has one before its successor starts (`excludes_successor`)."""
+"""Filters for resources that only one task on a node can hold at a time, such as a port. Updates
+stop a task that holds one before starting its successor (see `excludes_successor`).
+"""
 
 FILTERS: tuple[Filter, ...] = (
     Filter(
@@ -295,7 +311,8 @@ FILTERS: tuple[Filter, ...] = (
         lambda load, demand: not load.node.description.is_disk_full_for(demand.spec.engine),
         lambda count: f"disk full on {_nodes(count)}",
     ),
-    # Not a matter of compatibility: a node whose storage is away for a while keeps its tasks.
+    # This is not a compatibility filter, because a node keeps its tasks while its storage is
+    # temporarily unavailable.
     Filter(
         "storage",
         lambda load, demand: has_storage(load.node.description.notes, demand.spec.run),
@@ -305,7 +322,7 @@ FILTERS: tuple[Filter, ...] = (
     Filter(
         "removed volumes",
         lambda load, demand: not _has_removed_volume(load, demand),
-        lambda count: f"files of a removed volume are yet to be deleted on {_nodes(count)}",
+        lambda count: f"deletion of a removed volume is pending on {_nodes(count)}",
         lambda demand: demand.spec.run.mounts or demand.retains_volumes,
     ),
     Filter(
@@ -316,7 +333,8 @@ FILTERS: tuple[Filter, ...] = (
     ),
     *COMPATIBILITY_FILTERS,
     *SINGLE_HOLDER_FILTERS,
-    # Keep this last: only it depends on the slot, and nodes that it refuses have passed all others.
+    # Keep this last. It is the only filter that depends on the slot, and nodes that it rejects must
+    # have passed all other filters.
     Filter(
         "max replicas",
         _is_below_max_replicas,
@@ -327,50 +345,61 @@ FILTERS: tuple[Filter, ...] = (
 
 
 def held_by(demand: Demand) -> list[Held]:
-    """The things that only this task can have on its node."""
-    return [(each.name, thing) for each in SINGLE_HOLDER_FILTERS for thing in each.held(demand)]
+    """Return the resources that a task holds exclusively on its node."""
+    return [
+        (node_filter.name, resource)
+        for node_filter in SINGLE_HOLDER_FILTERS
+        for resource in node_filter.held(demand)
+    ]
 
 
 def excludes_successor(demand: Demand) -> bool:
-    """Whether two tasks with this demand, such as the old and the new one of a slot, can never run
-    on one node."""
+    """Return whether two tasks with these requirements can never share a node.
+
+    This applies, for example, to the old and new task of a slot.
+    """
     return demand.lacks_port or bool(held_by(demand))
 
 
 def filters_for(demand: Demand) -> tuple[Filter, ...]:
-    """The filters that concern a task, and all others of its revision."""
-    return tuple(each for each in FILTERS if each.concerns(demand))
+    """Return the filters that apply to a task, and to all other tasks of its revision."""
+    return tuple(node_filter for node_filter in FILTERS if node_filter.concerns(demand))
 
 
 def first_refusal(
     load: NodeLoad, demand: Demand, filters: tuple[Filter, ...] = FILTERS
 ) -> Filter | None:
-    """The first filter that refuses a node; None if it passes all."""
-    for each in filters:
-        if not each.passes(load, demand):
-            return each
+    """Return the first filter that rejects a node, or None if the node passes them all."""
+    for node_filter in filters:
+        if not node_filter.passes(load, demand):
+            return node_filter
     return None
 
 
 def incompatibility(node: Node, demand: Demand) -> str | None:
-    """Why a node couldn't run a task even if it were empty; None if it could."""
+    """Return why a node could not run a task even if it were empty, or None if it could."""
     load = NodeLoad(node, 0, 0)
-    refusals = (each for each in COMPATIBILITY_FILTERS if not each.passes(load, demand))
-    refusal = next(refusals, None)
-    return None if refusal is None else refusal.explain(1)
+    failures = (
+        node_filter for node_filter in COMPATIBILITY_FILTERS if not node_filter.passes(load, demand)
+    )
+    failed = next(failures, None)
+    return None if failed is None else failed.explain(1)
 
 
 def explain(refused: Mapping[str, int], pins: tuple[str, ...] = ()) -> str:
-    """Explains why no node is suitable: first the volumes that restrict the nodes, then the
-    filters, starting with the one that refused the most nodes."""
-    texts = {each.name: each.explain for each in FILTERS}
+    """Return a message that explains why no node is suitable.
+
+    Volumes that restrict the nodes are listed first, followed by the filters in order of how many
+    nodes they rejected.
+    """
+    texts = {node_filter.name: node_filter.explain for node_filter in FILTERS}
     ranked = sorted(refused.items(), key=lambda item: (-item[1], item[0]))
     reasons = [*pins, *(texts[name](count) for name, count in ranked)]
     return f"no suitable node ({'; '.join(reasons)})" if reasons else "no suitable node"
 
 
 def loads_by_node(nodes: Mapping[NodeId, Node]) -> dict[NodeId, NodeLoad]:
-    """All nodes that run tasks, as if they were empty."""
+    """Return an empty load for each node that runs tasks."""
     return {
         node.id: NodeLoad(node, node.description.cpu_nano, node.description.memory_bytes)
         for node in nodes.values()

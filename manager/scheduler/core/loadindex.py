@@ -1,4 +1,4 @@
-"""Indexes of the nodes' loads, so that placing a task doesn't take a look at every node."""
+"""Indexes of node loads, so that placing a task does not require scanning every node."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ _Entry = tuple[int, str, NodeId, NodeLoad]
 
 
 class EmptiestFirst:
-    """The nodes that take tasks, in the order of their ranks for a service that has none there. It
-    notices by itself that a node has more tasks than before; other changes need `update`.
+    """The nodes that accept tasks, in rank order for a service that has no tasks on them.
 
-    Lost and drained nodes are left out: they are the emptiest, and may be thousands. `looked_at`
-    counts the nodes that it has ever yielded.
+    An increase in a node's task count is detected automatically; other changes require `update`.
+    Lost and drained nodes are excluded, because they are the least loaded and there may be
+    thousands. `visited` counts all nodes yielded so far.
     """
 
     def __init__(self, loads: Iterable[NodeLoad] = ()) -> None:
         self.looked_at = 0
         self._sorted: list[_Entry] = []
         self._entries: dict[NodeId, _Entry] = {}
-        # They are put in their places when the order is needed.
+        # These are sorted in lazily, on the next iteration.
         self._changed = {load.node.id: load for load in loads}
 
     def update(self, load: NodeLoad) -> None:
-        """A node is new, or has another row or number of tasks."""
+        """Record that a node is new, or that its row or task count has changed."""
         self._changed[load.node.id] = load
 
     def remove(self, node_id: NodeId) -> None:
-        """Forget a node, if it is known."""
+        """Remove a node, if it is present."""
         self._changed.pop(node_id, None)
         self._take_out(node_id)
 
@@ -61,7 +61,7 @@ class EmptiestFirst:
 
 
 class LoadIndex:
-    """Nodes by their numbers of tasks, and by the services that have wanted tasks there."""
+    """Index of nodes by task count, and by the services that have desired tasks on them."""
 
     def __init__(self, loads: Iterable[NodeLoad] = ()) -> None:
         self.emptiest_first = EmptiestFirst()
@@ -70,23 +70,23 @@ class LoadIndex:
             self.add(load)
 
     def with_service(self, service_id: ServiceId) -> Collection[NodeLoad]:
-        """The nodes where a service has wanted tasks, in no particular order."""
+        """Return the nodes on which a service has desired tasks, in no particular order."""
         return self._by_service.get(service_id, {}).values()
 
     def add(self, load: NodeLoad) -> None:
-        """Add a node with the tasks that are counted on it."""
+        """Add a node and its current tasks to the index."""
         self.emptiest_first.update(load)
         for service_id in load.by_service:
             self.counted(load, service_id)
 
     def remove(self, load: NodeLoad) -> None:
-        """Remove a node that was added."""
+        """Remove a node from the index."""
         self.emptiest_first.remove(load.node.id)
         for service_id in load.by_service:
             self._leave(service_id, load.node.id)
 
     def counted(self, load: NodeLoad, service_id: ServiceId) -> None:
-        """A task of this service was counted on a node, or no longer is."""
+        """Update the index after a task of a service was added to or removed from a node."""
         self.emptiest_first.update(load)
         if service_id in load.by_service:
             self._by_service.setdefault(service_id, {})[load.node.id] = load
@@ -100,7 +100,9 @@ class LoadIndex:
             del self._by_service[service_id]
 
     def check(self, loads: Collection[NodeLoad]) -> None:
-        """Compare with an index that is built from these. For tests and the simulator."""
+        """Assert that the index matches one rebuilt from `loads`. Used by tests and the
+        simulator.
+        """
         built = LoadIndex(loads)
         assert [*self.emptiest_first] == [*built.emptiest_first]
         assert self._by_service == built._by_service

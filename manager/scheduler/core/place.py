@@ -1,8 +1,9 @@
-"""Assigns pending tasks to nodes: filters the nodes, then chooses the best.
+"""Assigns pending tasks to nodes by filtering the nodes and choosing the best one.
 
-If the service spreads over labels, the least used branch is chosen first (`spread`). Among its
-suitable nodes, the scheduler prefers those that are certainly up and where tasks of this revision
-don't keep failing, then the fewest tasks of the service, the fewest tasks, and the lowest name.
+If the service spreads over labels, the least used branch is chosen first (see `spread`). Among that
+branch's suitable nodes, the scheduler prefers nodes that are known to be up and on which tasks of
+this revision are not failing repeatedly. Ties are broken by the fewest tasks of the service, then
+the fewest tasks overall, then by name.
 """
 
 from __future__ import annotations
@@ -27,14 +28,16 @@ from skep.manager.scheduler.core.volumes import VolumePlaces
 FAILURE_WINDOW_NS = 300 * SECOND_NS
 
 DemandOf = Callable[[Task], Demand | None]
-"""Returns what a task requires of a node; None if its revision was deleted."""
+"""Returns a task's requirements, or None if its revision was deleted."""
 
-NO_PORT_YET = Problem(text="waiting for the number of a host-mode port")
+NO_PORT_YET = Problem(text="waiting for a host-mode port to be allocated")
 
 
 class Placement(Struct, frozen=True):
-    """The decision about one task: a node, or why there is none. `volumes` has the new locations of
-    the volumes that the task starts to use there."""
+    """The scheduling decision for one task: a node, or the reason why there is none.
+
+    `volumes` holds the new locations of the volumes that the task starts using on that node.
+    """
 
     task: Task
     node_id: NodeId | None
@@ -43,20 +46,22 @@ class Placement(Struct, frozen=True):
 
     @property
     def explanation(self) -> str:
-        """The problem in words."""
+        """The problem's message, or "" if there is no problem."""
         return "" if self.problem is None else self.problem.text
 
 
 def count_loads(
     loads: dict[NodeId, NodeLoad], tasks: Iterable[Task], demand_of: DemandOf, now_ns: int
 ) -> None:
-    """Count the tasks on each node, and the nodes' recent failures. `Usage` does the same change by
-    change.
+    """Add each node's tasks and recent failures to its load.
 
-    Failures are derived from ended tasks, of which each slot keeps only the newest few. A service
-    with one slot therefore avoids a node only while all of those failed there; with more slots,
-    more failures are known. A rejected task never ran: the node lacks an image, a program or a
-    mount that other nodes may have. One rejection is therefore enough to avoid the node.
+    `Usage` computes the same result incrementally.
+
+    Failures are derived from terminated tasks, and each slot retains only its latest few. A service
+    with one slot therefore avoids a node only while all of those tasks failed there. With more
+    slots, more failures are known. A rejected task never ran, because the node is missing an image,
+    executable or mount that other nodes may have. A single rejection is therefore enough to avoid
+    the node.
     """
     for task in tasks:
         if task.node_id not in loads:
@@ -67,13 +72,13 @@ def count_loads(
             if weight and is_recent(task, now_ns):
                 load.add_failure(task.service_id, task.revision, weight)
             continue
-        demand = demand_of(task)
-        if demand is not None:
-            load.add(demand)
+        requirements = demand_of(task)
+        if requirements is not None:
+            load.add(requirements)
 
 
 def failure_weight(task: Task) -> int:
-    """How much the end of a task counts against its node; 0 if it isn't a failure."""
+    """Return how much a terminated task counts against its node, or 0 if it did not fail."""
     if task.ended_ns is None:
         return 0
     if task.status.state is TaskState.REJECTED:
@@ -82,7 +87,7 @@ def failure_weight(task: Task) -> int:
 
 
 def is_recent(failed: Task, now_ns: int) -> bool:
-    """Whether a failure still counts."""
+    """Return whether a failure is still within the failure window."""
     return failed.ended_ns is not None and now_ns - failed.ended_ns < FAILURE_WINDOW_NS
 
 
@@ -93,61 +98,68 @@ def place(
     places: VolumePlaces,
     index: LoadIndex | None = None,
 ) -> Iterator[Placement]:
-    """Decide about pending tasks one by one, the oldest first. Each decision is taken into account
-    by the next. `index` is that of `loads`, if the caller keeps one."""
+    """Yield a placement for each pending task, oldest first.
+
+    Each placement takes the previous placements into account. `index` is the index of `loads`, if
+    the caller maintains one.
+    """
     index = index or LoadIndex(loads.values())
     groups_by_labels: dict[tuple[str, ...], NodeGroup] = {}
     branches: dict[ServiceId, dict[int, Branch]] = {}
-    # Nodes only fill up during a pass, so if one task fits nowhere, identical ones won't either.
+    # Nodes only fill up during a pass, so if a task is unschedulable, identical tasks are too.
     unplaceable: dict[tuple[ServiceId, int], Problem] = {}
     for task in sorted(pending, key=lambda task: (task.created_ns, task.slot, task.id)):
-        demand = demand_of(task)
-        if demand is None:
+        requirements = demand_of(task)
+        if requirements is None:
             continue
-        if demand.lacks_port:
+        if requirements.lacks_port:
             yield Placement(task, None, NO_PORT_YET)
             continue
-        like = (task.service_id, task.revision)
-        # Volumes and a limit per node depend on the slot.
-        is_alike = not demand.volumes and demand.spec.placement.max_replicas_per_node is None
-        if is_alike and like in unplaceable:
-            yield Placement(task, None, unplaceable[like])
+        key = (task.service_id, task.revision)
+        # Volumes and per-node replica limits depend on the slot.
+        is_slot_independent = (
+            not requirements.volumes and requirements.spec.placement.max_replicas_per_node is None
+        )
+        if is_slot_independent and key in unplaceable:
+            yield Placement(task, None, unplaceable[key])
             continue
-        of_service = branches.setdefault(task.service_id, {})
-        demand = places.pinned(demand)
-        if demand.nodes is None:
-            if task.revision not in of_service:
-                labels = demand.spec.placement.preferences
+        service_branches = branches.setdefault(task.service_id, {})
+        requirements = places.pinned(requirements)
+        if requirements.nodes is None:
+            if task.revision not in service_branches:
+                labels = requirements.spec.placement.preferences
                 if labels not in groups_by_labels:
                     groups_by_labels[labels] = NodeGroup(
                         loads.values(), labels, index.emptiest_first
                     )
                 used = index.with_service(task.service_id)
-                of_service[task.revision] = Branch(groups_by_labels[labels], *like, used)
-            best = of_service[task.revision].best(demand)
+                service_branches[task.revision] = Branch(groups_by_labels[labels], *key, used)
+            best = service_branches[task.revision].best(requirements)
         else:
-            best = _best_pinned(demand, demand.nodes, loads)
+            best = _best_pinned(requirements, requirements.nodes, loads)
         if best is not None:
-            best.add(demand)
+            best.add(requirements)
             index.counted(best, task.service_id)
-            for branch in of_service.values():
-                branch.count(demand, best)
-            volumes = places.take(demand, best.node.id) if demand.volumes else {}
+            for branch in service_branches.values():
+                branch.count(requirements, best)
+            volumes = places.take(requirements, best.node.id) if requirements.volumes else {}
             yield Placement(task, best.node.id, volumes=volumes)
             continue
-        if demand.nodes is not None:
-            pinned_nodes = {id_: loads[id_] for id_ in demand.nodes}
-            yield Placement(task, None, why_unplaceable(demand, pinned_nodes, demand.pins))
+        if requirements.nodes is not None:
+            pinned_nodes = {id_: loads[id_] for id_ in requirements.nodes}
+            yield Placement(
+                task, None, why_unplaceable(requirements, pinned_nodes, requirements.pins)
+            )
             continue
-        if like not in unplaceable:
-            unplaceable[like] = why_unplaceable(demand, loads)
-        yield Placement(task, None, unplaceable[like])
+        if key not in unplaceable:
+            unplaceable[key] = why_unplaceable(requirements, loads)
+        yield Placement(task, None, unplaceable[key])
 
 
 def _best_pinned(
     demand: Demand, nodes: frozenset[NodeId], loads: dict[NodeId, NodeLoad]
 ) -> NodeLoad | None:
-    """The best of the nodes that a task is restricted to, without spreading."""
+    """Return the best of the nodes that a task is restricted to, ignoring spread preferences."""
     task = demand.task
     fitting = [loads[id_] for id_ in sorted(nodes) if first_refusal(loads[id_], demand) is None]
     return min(
@@ -164,24 +176,26 @@ def place_instead(
     places: VolumePlaces,
     slot: Iterable[Task],
 ) -> Placement:
-    """Place a task that fits nowhere on the node of another one of its slot, whose resources it
-    takes over. It must be one that starts only once that has stopped. Until then both are counted,
-    so that nothing else gets what they share."""
-    task, demand = placement.task, demand_of(placement.task)
-    if demand is None or demand.lacks_port:
+    """Place an unschedulable task on the node of another task in its slot, reusing its resources.
+
+    The new task must not start until the old task has stopped. Both are counted until then, so that
+    no other task gets the resources that they share.
+    """
+    task, requirements = placement.task, demand_of(placement.task)
+    if requirements is None or requirements.lacks_port:
         return placement
-    demand = places.pinned(demand)
-    allowed = loads if demand.nodes is None else demand.nodes
+    requirements = places.pinned(requirements)
+    allowed = loads if requirements.nodes is None else requirements.nodes
     for old in slot:
-        load, held = loads.get(old.node_id or NodeId("")), demand_of(old)
-        if load is None or held is None or load.node.id not in allowed:
+        load, old_requirements = loads.get(old.node_id or NodeId("")), demand_of(old)
+        if load is None or old_requirements is None or load.node.id not in allowed:
             continue
-        load.count(held, old, -1)
-        is_fit = first_refusal(load, demand) is None
-        load.count(held, old, 1)
+        load.count(old_requirements, old, -1)
+        is_fit = first_refusal(load, requirements) is None
+        load.count(old_requirements, old, 1)
         if is_fit:
-            load.add(demand)
-            volumes = places.take(demand, load.node.id) if demand.volumes else {}
+            load.add(requirements)
+            volumes = places.take(requirements, load.node.id) if requirements.volumes else {}
             return Placement(task, load.node.id, volumes=volumes)
     return placement
 
@@ -189,25 +203,25 @@ def place_instead(
 def why_unplaceable(
     demand: Demand, loads: Mapping[NodeId, NodeLoad], pins: tuple[str, ...] = ()
 ) -> Problem:
-    """Why every node refuses a task; see `explain`."""
-    refused: dict[str, int] = {}
+    """Return the problem that explains why every node rejects a task."""
+    rejections: dict[str, int] = {}
     for load in loads.values():
-        refusal = first_refusal(load, demand)
-        assert refusal is not None, f"task={demand.task.id} fits on node={load.node.id}"
-        refused[refusal.name] = refused.get(refusal.name, 0) + 1
-    facts = pairs((name, str(count)) for name, count in refused.items())
-    cause = Cause(code=ProblemCode.NO_NODE, facts=facts)
-    return Problem(cause=cause, text=explain(refused, pins))
+        failed = first_refusal(load, demand)
+        assert failed is not None, f"task={demand.task.id} fits on node={load.node.id}"
+        rejections[failed.name] = rejections.get(failed.name, 0) + 1
+    details = pairs((name, str(count)) for name, count in rejections.items())
+    cause = Cause(code=ProblemCode.NO_NODE, facts=details)
+    return Problem(cause=cause, text=explain(rejections, pins))
 
 
 def applied(placement: Placement, now_ns: int) -> Task | None:
-    """The task with the decision applied; None if that changes nothing."""
+    """Return the task with a placement applied, or None if that changes nothing."""
     task = placement.task
     if placement.node_id is None:
-        why = placement.problem
-        if why is None or task.status.error == why.text:
+        problem = placement.problem
+        if problem is None or task.status.error == problem.text:
             return None
-        return replace(task, status=replace(task.status, error=why.text, cause=why.cause))
+        return replace(task, status=replace(task.status, error=problem.text, cause=problem.cause))
     check_move(task.id, task.status.state, TaskState.ASSIGNED, Writer.SCHEDULER)
     status = replace(
         task.status,
@@ -221,5 +235,5 @@ def applied(placement: Placement, now_ns: int) -> Task | None:
 
 
 def is_placeable(task: Task) -> bool:
-    """Whether a task waits for a node."""
+    """Return whether a task is waiting for a node."""
     return task.status.state is TaskState.PENDING and task.is_wanted and task.node_id is None

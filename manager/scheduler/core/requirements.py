@@ -1,4 +1,4 @@
-"""Reads what tasks require of a node from their services and networks."""
+"""Reads the node requirements of tasks from their services and networks."""
 
 from __future__ import annotations
 
@@ -26,8 +26,10 @@ from skep.manager.store.core.tables import View
 
 
 class Demands:
-    """The demands of tasks during one pass. Tasks of one revision have the same, so each
-    revision is read once."""
+    """Reader for task requirements during one pass.
+
+    Tasks of one revision have the same requirements, so each revision is read only once.
+    """
 
     def __init__(self, view: View) -> None:
         self._view = view
@@ -36,74 +38,82 @@ class Demands:
         self._reader = StorageReader(view)
 
     def of(self, task: Task) -> Demand | None:
-        """The demand of one task; None if its revision was deleted."""
-        demand, kind = self.without_storage(task), (task.service_id, task.revision)
-        if demand is None:
+        """Return a task's requirements, or None if its revision was deleted."""
+        requirements, key = self.without_storage(task), (task.service_id, task.revision)
+        if requirements is None:
             return None
-        if kind not in self._storage:
-            service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *kind)
-            self._storage[kind] = self._reader.read(service, spec) if service and spec else None
-        storage = self._storage[kind]
+        if key not in self._storage:
+            service, spec = self._view.get(Service, task.service_id), spec_of(self._view, *key)
+            self._storage[key] = self._reader.read(service, spec) if service and spec else None
+        storage = self._storage[key]
         # Storage depends on the slot.
-        return demand if storage is None else storage.add_to(demand)
+        return requirements if storage is None else storage.add_to(requirements)
 
     def without_storage(self, task: Task) -> Demand | None:
-        """Like `of`, but without volumes, which take longest to read. This is enough to count what
-        a task uses on its node, and for `incompatibility`."""
-        kind = (task.service_id, task.revision)
-        if kind not in self._known:
-            self._known[kind] = self._look_up(task)
-        known = self._known[kind]
-        return None if known is None else replace(known, task=task)
+        """Return a task's requirements without its volumes, which are the slowest part to read.
+
+        This is sufficient for counting a task's resource usage and for `incompatibility`.
+        """
+        key = (task.service_id, task.revision)
+        if key not in self._known:
+            self._known[key] = self._look_up(task)
+        cached = self._known[key]
+        return None if cached is None else replace(cached, task=task)
 
     def _look_up(self, task: Task) -> Demand | None:
         spec = spec_of(self._view, task.service_id, task.revision)
         if spec is None:
             return None
         service = self._view.get(Service, task.service_id)
-        filled: dict[tuple[int, Protocol, str], set[int]] = {}
+        allocated: dict[tuple[int, Protocol, str], set[int]] = {}
         for port in (service.ports if service is not None else None) or ():
             if port.mode is PortMode.HOST and port.published is not None:
-                numbers = filled.setdefault((port.target, port.protocol, port.name), set())
+                numbers = allocated.setdefault((port.target, port.protocol, port.name), set())
                 numbers.add(port.published)
         host_ports: list[HostPort] = []
-        lacks_port = False
+        awaits_port = False
         seen: set[tuple[int, Protocol, str]] = set()
         for port in spec.ports:
-            kind = port.target, port.protocol, port.name
+            key = port.target, port.protocol, port.name
             if port.mode is PortMode.HOST and port.published is not None:
                 host_ports.append((port.published, port.protocol))
-            elif port.mode is PortMode.HOST and kind not in seen:
-                seen.add(kind)
-                numbers = filled.get(kind, set())
+            elif port.mode is PortMode.HOST and key not in seen:
+                seen.add(key)
+                numbers = allocated.get(key, set())
                 host_ports += [(number, port.protocol) for number in sorted(numbers)]
-                lacks_port |= not numbers
+                awaits_port |= not numbers
         networks = [self._view.named(Network, use.network) for use in spec.task.networks]
         is_encrypted = any(network and network.spec.is_encrypted for network in networks)
-        return Demand(task, spec.task, tuple(host_ports), lacks_port, is_encrypted)
+        return Demand(task, spec.task, tuple(host_ports), awaits_port, is_encrypted)
 
 
 def nodes_for(view: View, tasks: Iterable[Task]) -> frozenset[NodeId]:
-    """The nodes that could run each of these tasks once their lost volumes are there. Those that
-    they still have restrict the nodes."""
-    demands = Demands(view)
+    """Return the nodes that could run all of these tasks once their lost volumes are restored.
+
+    Volumes that are not lost still restrict the nodes.
+    """
+    reader = Demands(view)
     loads = loads_by_node({node.id: node for node in view.all(Node)})
-    count_loads(loads, view.all(Task), demands.without_storage, 0)
+    count_loads(loads, view.all(Task), reader.without_storage, 0)
     places = VolumePlaces((replace(volume, lost=()) for volume in view.all(Volume)), loads)
-    wanted = [places.pinned(demand) for task in tasks if (demand := demands.of(task)) is not None]
+    all_requirements = [
+        places.pinned(requirements)
+        for task in tasks
+        if (requirements := reader.of(task)) is not None
+    ]
     return frozenset(
         node_id
         for node_id, load in loads.items()
         if all(
-            (demand.nodes is None or node_id in demand.nodes)
-            and first_refusal(load, demand) is None
-            for demand in wanted
+            (requirements.nodes is None or node_id in requirements.nodes)
+            and first_refusal(load, requirements) is None
+            for requirements in all_requirements
         )
     )
 
 
 def is_pinned(view: View, demand: Demand | None) -> bool:
-    """Whether a task has data that is only on its node, so that it cannot run anywhere else."""
+    """Return whether a task has node-local data that prevents it from running anywhere else."""
     if demand is None:
         return False
     for use in demand.volumes:
@@ -116,14 +126,16 @@ def is_pinned(view: View, demand: Demand | None) -> bool:
 
 
 def has_room(view: View, node_id: NodeId, task: Task, instead_of: ServiceId | None = None) -> bool:
-    """Whether a node could run a task in place of the other tasks of its slot, and of the tasks of
-    the service `instead_of`. The orchestrator checks this before it stops a serving task, because
-    the successor is scheduled only afterwards."""
+    """Return whether a node could run a task in place of the other tasks in its slot.
+
+    Tasks of the service `instead_of` are also ignored. The orchestrator checks this before it stops
+    a serving task, because the successor is scheduled only afterward.
+    """
     return RoomFinder(view, Demands(view), instead_of).has_room(node_id, task)
 
 
 class RoomFinder:
-    """Answers `has_room` for many tasks in one unchanging view, and counts each node only once."""
+    """Evaluator of `has_capacity` for many tasks in an unchanging view, counting each node once."""
 
     def __init__(self, view: View, demands: Demands, instead_of: ServiceId | None = None) -> None:
         self._view = view
@@ -133,19 +145,19 @@ class RoomFinder:
         self._by_slot: dict[tuple[NodeId, ServiceId, RunSlot], list[Demand]] = {}
 
     def has_room(self, node_id: NodeId, task: Task) -> bool:
-        """See the function `has_room`."""
-        demand, node = self._demands.of(task), self._view.get(Node, node_id)
-        if demand is None or node is None or not node.runs_tasks:
+        """Return whether a node could run a task in place of the other tasks in its slot."""
+        requirements, node = self._demands.of(task), self._view.get(Node, node_id)
+        if requirements is None or node is None or not node.runs_tasks:
             return False
-        if demand.volumes:
-            demand = self._places.pinned(demand)
-            if demand.nodes is not None and node_id not in demand.nodes:
+        if requirements.volumes:
+            requirements = self._places.pinned(requirements)
+            if requirements.nodes is not None and node_id not in requirements.nodes:
                 return False
         load = self._count_node(node)
         replaced = self._by_slot.get((node_id, task.service_id, task.run_slot), ())
         for old in replaced:
             load.count(old, old.task, -1)
-        is_fit = first_refusal(load, demand) is None
+        is_fit = first_refusal(load, requirements) is None
         for old in replaced:
             load.add(old)
         return is_fit
@@ -160,8 +172,8 @@ class RoomFinder:
             self._loads |= loads_by_node({node.id: node})
             for task in self._view.tasks_of_node(node.id):
                 is_counted = not task.is_terminal and task.service_id != self._instead_of
-                if is_counted and (demand := self._demands.without_storage(task)) is not None:
-                    self._loads[node.id].add(demand)
+                if is_counted and (requirements := self._demands.without_storage(task)) is not None:
+                    self._loads[node.id].add(requirements)
                     slot = node.id, task.service_id, task.run_slot
-                    self._by_slot.setdefault(slot, []).append(demand)
+                    self._by_slot.setdefault(slot, []).append(requirements)
         return self._loads[node.id]

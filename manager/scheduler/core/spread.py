@@ -1,10 +1,10 @@
 """Spreads a service over the values of node labels.
 
-Nodes form a tree with one level per label. At each level, a task goes to the branch with the fewest
-tasks of its service that has a suitable node, and finally to the best node there. Branches where
-tasks keep failing on all suitable nodes come last. Tasks are placed one by one, so branches stay
-balanced even when some are full. (Swarm divides all tasks in advance, which leaves branches
-unbalanced when one is full.)
+Nodes form a tree with one level per label. At each level, a task goes to the branch that has a
+suitable node and the fewest tasks of its service, and finally to the best node in that branch.
+Branches in which tasks keep failing on all suitable nodes come last. Tasks are placed one by one,
+so branches stay balanced even when some are full. (Swarm divides all tasks in advance, which leaves
+branches unbalanced when one is full.)
 """
 
 from __future__ import annotations
@@ -25,43 +25,46 @@ from skep.manager.scheduler.core.filters import (
 )
 from skep.manager.scheduler.core.loadindex import EmptiestFirst
 
-# With this many recent failures of one task revision, a node comes last: the node is probably at
-# fault, not the tasks. The number is Swarm's.
+# A node with this many recent failures of one task revision is ranked last, since the node is
+# probably at fault rather than the tasks. Swarm uses the same number.
 FAULTY_NODE_FAILURES = 5
-# A node that may be lost comes after all others.
+# A node that may be lost is ranked after all other nodes.
 _SUSPICIOUS = 1 << 30
-# The tree is walked recursively. Further preferences of a spec are ignored.
+# The tree is walked recursively. Preferences beyond this depth are ignored.
 DEPTH_LIMIT = 16
 
 Rank = tuple[int, int, int, str, NodeId]
 
 
 def rank(load: NodeLoad, service_id: ServiceId, revision: int, slot: RunSlot | None) -> Rank:
-    """Sort key for nodes that pass every filter; the lowest is the best, and no two are equal.
-    Tasks in `slot` aren't counted."""
+    """Return the sort key of a node that passes every filter.
+
+    Lower is better, and no two nodes have the same key. Tasks in `slot` are not counted.
+    """
     active = load.by_service.get(service_id)
-    own = 0 if slot is None or active is None else active.by_slot.get(slot, 0)
+    in_slot = 0 if slot is None or active is None else active.by_slot.get(slot, 0)
     node = load.node
     return (
         doubts(load, service_id, revision),
-        0 if active is None else active.total - own,
-        load.tasks - own,
+        0 if active is None else active.total - in_slot,
+        load.tasks - in_slot,
         node.name,
         node.id,
     )
 
 
 def doubts(load: NodeLoad, service_id: ServiceId, revision: int) -> int:
-    """How much speaks against a node, though it may be used: that it may be lost, and the recent
-    failures of a task revision there, unless these are only a few."""
+    """Return the ranking penalty for a node that may be lost or keeps failing a task revision."""
     failures = load.failures.get((service_id, revision), 0) if load.failures else 0
     faults = failures if failures >= FAULTY_NODE_FAILURES else 0
     return faults + _SUSPICIOUS if load.is_suspicious else faults
 
 
 class NodeGroup:
-    """Nodes grouped by the values of labels. Services that spread over the same labels share it.
-    `emptiest_first` is the order of all these nodes, if that is known already."""
+    """Nodes grouped by label values, shared by all services that spread over the same labels.
+
+    `least_loaded` is the existing order of these nodes, if the caller has one.
+    """
 
     def __init__(
         self,
@@ -78,18 +81,20 @@ class NodeGroup:
         self.emptiest_first = emptiest_first or EmptiestFirst(loads)
 
     def split(self, loads: Iterable[NodeLoad]) -> dict[str, list[NodeLoad]]:
-        """Some of its nodes by the parts that they are in; empty if it has no parts."""
-        parts: dict[str, list[NodeLoad]] = {}
+        """Partition some of the group's nodes by subgroup. Empty if the group has no subgroups."""
+        subgroups: dict[str, list[NodeLoad]] = {}
         if self.preference is not None:
             for load in loads:
-                parts.setdefault(branch_of(self.preference, load.node), []).append(load)
-        return parts
+                subgroups.setdefault(branch_of(self.preference, load.node), []).append(load)
+        return subgroups
 
 
 class Branch:
-    """A group of nodes with the tasks of one service and revision, for one pass. Nodes only fill
-    up during a pass. `used` are those of them where the service has wanted tasks. One that
-    `is_part` of another is compared with the other parts."""
+    """A node group with the tasks of one service and revision, valid for one pass.
+
+    Nodes only fill up during a pass. `used` are the group's nodes on which the service has desired
+    tasks. A branch with `is_child` set is compared with its siblings.
+    """
 
     def __init__(
         self,
@@ -111,10 +116,10 @@ class Branch:
         self._tasks = sum(load.tasks for load in group.loads) if is_part else 0
         self._active = SlotCount()
         self._by_slot: dict[RunSlot, list[NodeLoad]] = {}
-        # Nodes by their last known rank. Ranks only grow, so the first one that is still correct is
-        # the best. Refused nodes are dropped.
+        # Nodes by their last known rank. Ranks only increase, so the first entry with a current
+        # rank is the best. Rejected nodes are dropped.
         self._heap: list[tuple[Rank, NodeLoad]] | None = None
-        # How many more nodes to look at before it pays to rank all of them.
+        # Number of nodes left to scan before it becomes cheaper to rank them all.
         self._patience = len(group.loads)
         self._filters: tuple[Filter, ...] | None = None
         for child in self._children.values():
@@ -130,21 +135,21 @@ class Branch:
                 self._by_slot.setdefault(slot, []).append(load)
 
     def best(self, demand: Demand) -> NodeLoad | None:
-        """The node for one more task; None if no node is suitable."""
+        """Return the best node for another task, or None if no node is suitable."""
         if self._group.preference is None:
             return self._best_node(demand)
         slot = demand.task.run_slot
         ranked = sorted(self._children.items(), key=lambda item: (*item[1]._usage(slot), item[0]))
-        doubtful: list[NodeLoad] = []
+        penalized: list[NodeLoad] = []
         for _, child in ranked:
             best = child.best(demand)
             if best is not None and not self._doubts(best):
                 return best
-            doubtful += [best] if best is not None else []
-        return min(doubtful, key=self._doubts, default=None)
+            penalized += [best] if best is not None else []
+        return min(penalized, key=self._doubts, default=None)
 
     def count(self, demand: Demand, load: NodeLoad) -> None:
-        """Count a task that was assigned to one of the nodes."""
+        """Count a task that was assigned to one of the branch's nodes."""
         slot = demand.task.run_slot
         self._tasks += 1
         self._active.add(slot)
@@ -154,8 +159,10 @@ class Branch:
             self._by_slot[slot].append(load)
 
     def _usage(self, slot: RunSlot) -> tuple[int, float]:
-        """The service's tasks in other slots, then the tasks per node: those at the start of the
-        pass, plus the service's new ones."""
+        """Return the number of the service's tasks in other slots, and the average tasks per node.
+
+        The average covers the tasks at the start of the pass plus the service's new tasks.
+        """
         return self._active.others(slot), self._tasks / len(self._group.loads)
 
     def _doubts(self, load: NodeLoad) -> int:
@@ -165,13 +172,13 @@ class Branch:
         return rank(load, self._service_id, self._revision, slot)
 
     def _best_node(self, demand: Demand) -> NodeLoad | None:
-        # The heap's ranks don't apply to nodes that already have this slot.
+        # The heap's ranks do not apply to nodes that already run this slot.
         slot = demand.task.run_slot
         first = self._first(demand)
-        there = self._by_slot.get(slot)
-        if there is None:
+        slot_nodes = self._by_slot.get(slot)
+        if slot_nodes is None:
             return first
-        fitting = [load for load in there if first_refusal(load, demand) is None]
+        fitting = [load for load in slot_nodes if first_refusal(load, demand) is None]
         if first is not None:
             fitting.append(first)
         return min(fitting, key=lambda load: self._rank(load, slot), default=None)
@@ -182,8 +189,10 @@ class Branch:
         return self._unused(demand, self._filters) or self._first_ranked(demand, self._filters)
 
     def _unused(self, demand: Demand, filters: tuple[Filter, ...]) -> NodeLoad | None:
-        """The least used node without tasks of the service, if that is found soon. None ranks
-        lower."""
+        """Return the least loaded node without tasks of the service, if one is found quickly.
+
+        No other node can have a better rank.
+        """
         for load in self._group.emptiest_first if self._patience > 0 else ():
             is_first = self._service_id not in load.by_service and not self._doubts(load)
             if is_first and first_refusal(load, demand, filters) is None:
@@ -198,10 +207,10 @@ class Branch:
             self._heap = [(self._rank(load), load) for load in self._group.emptiest_first]
             heapq.heapify(self._heap)
         while self._heap:
-            known, load = self._heap[0]
-            present = self._rank(load)
-            if present != known:
-                heapq.heapreplace(self._heap, (present, load))
+            cached_rank, load = self._heap[0]
+            current_rank = self._rank(load)
+            if current_rank != cached_rank:
+                heapq.heapreplace(self._heap, (current_rank, load))
             elif first_refusal(load, demand, filters) is None:
                 return load
             else:

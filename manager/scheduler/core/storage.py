@@ -1,4 +1,4 @@
-"""Reads the storage of tasks from their specs, and writes where it is."""
+"""Reads the storage of tasks from their specs, and records its locations."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class ServiceStorage:
     spec: ServiceSpec
     stack: str
     mounts: tuple[tuple[Storage, bool], ...]
-    """The storage that decides placement, each with `VolumeUse.is_common`."""
+    """The storage that affects placement, each with its `VolumeUse.is_common` value."""
     anonymous: tuple[Volume, ...]
     group: StorageGroup | None
     view: View
 
     def add_to(self, demand: Demand) -> Demand:
-        """Return the demand with the storage of its task's slot."""
+        """Return the requirements with the storage of the task's slot added."""
         task = demand.task
         retained = volumes_of_slot(self.service, self.spec, task.slot, self.anonymous)
         is_single = is_single_replica(self.service.spec)
@@ -80,11 +80,13 @@ class ServiceStorage:
         return normalize_path(name) if name and storage.kind is StorageKind.BIND else name
 
     def _find_used_name(self, storage: Storage, task: Task) -> str:
-        """The name under which a slot has or had its data, for a source that depends on the node.
-        Before its first task is placed, that is the template."""
+        """Return the name under which a slot has stored its data, for a node-dependent source.
+
+        Until the slot's first task is placed, this is the template.
+        """
         if (node := self.view.get(Node, task.node_id or "")) is not None:
             return self._name(storage, task, node)
-        other_names = {self._name(other, task) for other, _ in self.mounts}
+        other_names = {self._name(other_storage, task) for other_storage, _ in self.mounts}
         for name, place in self._places_by_slot.get(self._slot_key(task.slot), ()):
             if isinstance(place, LostPlace):
                 is_used = storage.may_be(name) and name not in other_names
@@ -106,19 +108,19 @@ class ServiceStorage:
         return by_slot
 
     def _slot_key(self, slot: int) -> int:
-        """A single replica continues with its data whatever its slot number is."""
+        """Return a slot's lookup key. A single replica keeps its data regardless of slot number."""
         return 1 if is_single_replica(self.service.spec) else slot
 
 
 class StorageReader:
-    """Reads `ServiceStorage` from one view of the database."""
+    """Reader for `ServiceStorage` in one view of the store."""
 
     def __init__(self, view: View) -> None:
         self._view = view
         self._local: dict[ServiceSpec, list[Storage]] = {}
 
     def read(self, service: Service, spec: ServiceSpec) -> ServiceStorage | None:
-        """Return the storage of tasks with this spec; None if they can have none."""
+        """Return the storage of tasks with this spec, or None if they cannot have any."""
         named = [storage for storage in storage_of(spec) if storage.name]
         anonymous: Sequence[Volume] = ()
         if may_retain_anonymous_volumes(spec):
@@ -137,8 +139,8 @@ class StorageReader:
         )
         group = None
         if peers:
-            own = local_storage_of(spec, self._nodes)
-            names = tuple(sorted({storage.name for storage in (*own, *shared)}))
+            local = local_storage_of(spec, self._nodes)
+            names = tuple(sorted({storage.name for storage in (*local, *shared)}))
             group = StorageGroup((scaled, *peers), names)
         stack = stack_name(self._view, service)
         return ServiceStorage(service, spec, stack, mounts, tuple(anonymous), group, self._view)
@@ -149,19 +151,21 @@ class StorageReader:
         return self._local[spec]
 
     def _is_common(self, storage: Storage, service: Service) -> bool:
-        """Whether another service has filled a named volume or uses it now."""
+        """Return whether another service has populated a named volume or is currently using it."""
         row = self._view.named(Volume, storage.name)
         if row is None or storage.kind is not StorageKind.LOCAL:
             return False
-        others = {at.service_name for at in row.places} | {at.service_name for at in row.lost}
-        others.discard(service.name)
+        other_services = {location.service_name for location in row.places} | {
+            location.service_name for location in row.lost
+        }
+        other_services.discard(service.name)
         if not storage.is_writable:
-            return bool(others)
-        users = (self._view.named(Service, name) for name in others)
+            return bool(other_services)
+        users = (self._view.named(Service, name) for name in other_services)
         return any(user is not None and not (user.is_removing or user.successors) for user in users)
 
     def _stack_of(self, service: Service) -> list[ServiceSpec]:
-        """The specs of the service's stack, including services that wait for their dependencies."""
+        """Return the specs in the service's stack, including services waiting on dependencies."""
         stack = None if service.stack_id is None else self._view.get(Stack, service.stack_id)
         specs = () if stack is None else stack.spec.services
         return [spec for spec in specs if spec.task.run.mounts]
@@ -176,10 +180,14 @@ class StorageReader:
 
 
 def _decides_placement(storage: Storage, spec: ServiceSpec, of_peers: Sequence[Storage]) -> bool:
-    """A bind mount does unless the service is global, or only reads a path that no peer writes."""
+    """Return whether storage affects a task's placement.
+
+    Volumes always do. A bind mount does unless the service is global, or only reads a path that no
+    peer writes.
+    """
     if storage.kind is not StorageKind.BIND:
         return True
-    is_data = storage.is_writable or any(shares_files(storage, other) for other in of_peers)
+    is_data = storage.is_writable or any(shares_files(storage, peer) for peer in of_peers)
     return spec.mode.is_counted and is_data
 
 
@@ -187,21 +195,23 @@ def write_places(
     tx: Transaction, places: Mapping[str, tuple[VolumePlace, ...]], new_id: Callable[[], str]
 ) -> None:
     """Store new locations by volume name or host path, creating rows as needed."""
-    for name, where in places.items():
+    for name, locations in places.items():
         volume = tx.named(Volume, name)
         if volume is not None:
             if volume.anonymous is not None:
-                volume = replace(volume, anonymous=replace(volume.anonymous, slot=where[-1].slot))
-            tx.update(replace(volume, places=where, former_places=_vacated(volume, where)))
+                volume = replace(
+                    volume, anonymous=replace(volume.anonymous, slot=locations[-1].slot)
+                )
+            tx.update(replace(volume, places=locations, former_places=_vacated(volume, locations)))
             continue
         if not name.startswith("/") and why_invalid_name(name):
             continue
-        service = tx.named(Service, where[0].service_name) if where else None
+        service = tx.named(Service, locations[0].service_name) if locations else None
         tx.create(
             Volume(
                 id=VolumeId(new_id()),
                 name=name,
-                places=where,
+                places=locations,
                 stack=stack_name(tx, service),
                 driver=BIND if name.startswith("/") else "",
                 owner="" if service is None else service.owner,
@@ -210,10 +220,15 @@ def write_places(
 
 
 def _vacated(volume: Volume, places: tuple[VolumePlace, ...]) -> tuple[VolumePlace, ...]:
-    """One place for each node and engine that slots have left, and where their files still are.
-    Skep never deletes the files of a bind mount, so it does not track those."""
+    """Return one location for each node and engine that slots have left but that still has files.
+
+    Skep never deletes the files of a bind mount, so these are not tracked.
+    """
     if volume.is_bind:
         return ()
-    before = {(at.node_id, at.engine): at for at in (*volume.former_places, *volume.places)}
-    used = {(at.node_id, at.engine) for at in places}
-    return tuple(place for where, place in before.items() if where not in used)
+    previous = {
+        (location.node_id, location.engine): location
+        for location in (*volume.former_places, *volume.places)
+    }
+    used = {(location.node_id, location.engine) for location in places}
+    return tuple(place for key, place in previous.items() if key not in used)

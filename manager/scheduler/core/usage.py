@@ -1,6 +1,7 @@
-"""The scheduler's index: the use of each node by its tasks, and the tasks that wait for one.
+"""The scheduler's index of node usage and pending tasks.
 
-See `skep.manager.reconciler.index`. `check` compares it with `count_loads`, which counts all tasks.
+See `skep.manager.reconciler.index` for how indexes are maintained. `check` compares the index with
+`count_loads`, which counts all tasks from scratch.
 """
 
 from __future__ import annotations
@@ -23,13 +24,15 @@ K = TypeVar("K")
 
 
 class Usage:
-    """The loads of all nodes that run tasks, and the tasks that the scheduler has to look at.
+    """The load of every node that runs tasks, and the scheduler's work queues.
 
-    `has_room`: since the last pass, a node may have become suitable for tasks that fitted nowhere.
-    `due` are the tasks that wait for their first decision, and `again` those that fitted nowhere
-    and haven't been looked at since there may be room. `fits_nowhere` explains why tasks with the
-    same needs (`likeness`) have fitted nowhere since then. Until `rests_until_ns` (wall time) only
-    new tasks are decided about.
+    Attributes:
+        may_have_capacity: Whether a node may have become suitable for unschedulable tasks since the
+            last pass.
+        due: Tasks that are waiting for their first scheduling attempt.
+        retry: Unschedulable tasks that have not been retried since capacity may have changed.
+        unschedulable: Failures since that change, by `equivalence_key`.
+        retry_at_ns: Wall time until which only new tasks are scheduled.
     """
 
     kinds: tuple[type[Object], ...] = (Node, Service, Revision, Volume, Task)
@@ -42,20 +45,20 @@ class Usage:
         self.again: dict[TaskId, None] = {}
         self.rests_until_ns = 0
         self.fits_nowhere: dict[Hashable, Problem] = {}
-        # Wanted tasks without a node.
+        # Desired tasks that have no node.
         self._waiting: dict[ServiceId, dict[TaskId, None]] = {}
         self._failed: dict[TaskId, Task] = {}
         self._began_ns = 0
-        # One demand for all tasks of a revision, by which they were counted.
+        # The requirements that each revision's tasks were counted with.
         self._demands: dict[ServiceId, dict[int, Demand | None]] = {}
         self._new_nodes: dict[NodeId, Node] = {}
         self._changed_services: set[ServiceId] = set()
         self._suspicious: frozenset[NodeId] = frozenset()
 
-    # ------------------------------------------------------------------------- for a pass
+    # ------------------------------------------------------------------------- scheduling passes
 
     def wait_ns(self, now_ns: int) -> int | None:
-        """How long the next decision has to wait; None if no task waits for one."""
+        """Return the delay until the next pass, or None if no task needs one."""
         if self.due:
             return 0
         if not self._waiting or not (self.has_room or self.again):
@@ -63,9 +66,9 @@ class Usage:
         return max(self.rests_until_ns - now_ns, 0)
 
     def take(self, view: View, at_once: int) -> list[Task]:
-        """The next tasks to decide about: new ones first, then those that fitted nowhere."""
-        is_resting = self._began_ns < self.rests_until_ns
-        ids = self.due if is_resting else {**self.due, **self.again}
+        """Dequeue up to `limit` tasks to schedule: new tasks first, then retries."""
+        is_backing_off = self._began_ns < self.rests_until_ns
+        ids = self.due if is_backing_off else {**self.due, **self.again}
         taken = tuple(itertools.islice(ids, at_once))
         for task_id in taken:
             self.due.pop(task_id, None)
@@ -74,18 +77,18 @@ class Usage:
         return [row for row in rows if row is not None and is_placeable(row)]
 
     def put_back(self, tasks: Iterable[Task]) -> None:
-        """Nothing was decided about these tasks."""
+        """Requeue tasks that the pass did not get to."""
         for task in tasks:
             (self.again if task.status.error else self.due)[task.id] = None
 
     def begin(self, now_ns: int, suspicious: frozenset[NodeId] = frozenset()) -> None:
-        """Forget failures that are too old. `suspicious` nodes may be lost."""
+        """Start a pass: queue retries, expire old failures, and mark the nodes that may be lost."""
         self._began_ns = now_ns
         if self.has_room:
             self.has_room = False
             self.fits_nowhere.clear()
             for ids in self._waiting.values():
-                # Those that are still to be looked at stay in front.
+                # Tasks that are already queued keep their position.
                 self.again.update(ids)
         for task in [task for task in self._failed.values() if not is_recent(task, now_ns)]:
             self._count_failure(self.loads.get(task.node_id or NodeId("")), task, -1)
@@ -94,18 +97,21 @@ class Usage:
         self._suspicious = suspicious
 
     def assigned(self, view: View, task: Task) -> None:
-        """A waiting task was given a node, whose load has it already."""
+        """Record that a pending task was assigned to a node. The node's load already includes
+        it.
+        """
         assert task.node_id is not None
         self.index.counted(self.loads[task.node_id], task.service_id)
         _list(self._waiting, task.service_id, task.id, -1)
-        # If that isn't committed, what it needs must be known even if its service is gone, too.
+        # Cache the requirements. If the assignment is not committed, they are needed to undo it
+        # even if the service has been deleted.
         self._demand(view, task)
 
-    # ---------------------------------------------------------------------- what has changed
+    # ---------------------------------------------------------------------- change handling
 
     def change(self, view: View, old: Object | None, new: Object | None) -> None:
         row = old if new is None else new
-        # Called for each change of the database. `match` would take several times as long.
+        # This runs for every change to the store, and `match` would be several times slower.
         if type(row) is Task:
             self._change_task(view, old, new)  # type: ignore[arg-type]
         elif type(row) is Node:
@@ -125,7 +131,7 @@ class Usage:
                 return
             self._count(view, old, -1)
             is_leaving = new is None or new.is_terminal or not new.is_wanted
-            # It was never committed that the task has a node.
+            # The task's assignment was never committed.
             is_leaving |= old.node_id is not None and new is not None and new.node_id is None
             self.has_room |= is_leaving and not old.is_terminal
         if new is not None:
@@ -147,9 +153,9 @@ class Usage:
             self._count_task(view, load, task, count)
 
     def _count_task(self, view: View, load: NodeLoad, task: Task, count: int) -> None:
-        demand = self._demand(view, task)
-        if demand is not None:
-            load.count(demand, task, count)
+        requirements = self._demand(view, task)
+        if requirements is not None:
+            load.count(requirements, task, count)
             self.index.counted(load, task.service_id)
 
     def _count_failure(self, load: NodeLoad | None, task: Task, count: int) -> None:
@@ -174,9 +180,9 @@ class Usage:
         elif load is None:
             self._new_nodes[node.id] = node
         else:
-            was, now = load.node.description, node.description
-            load.free_cpu_nano += now.cpu_nano - was.cpu_nano
-            load.free_memory_bytes += now.memory_bytes - was.memory_bytes
+            old_description, new_description = load.node.description, node.description
+            load.free_cpu_nano += new_description.cpu_nano - old_description.cpu_nano
+            load.free_memory_bytes += new_description.memory_bytes - old_description.memory_bytes
             load.node = node
             self.index.emptiest_first.update(load)
 
@@ -193,10 +199,10 @@ class Usage:
         if has_other_ports or old is None or old.spec != service.spec:
             self.due.update(self._waiting.get(service.id, {}))
 
-    # ----------------------------------------------------------------- nodes to count again
+    # ----------------------------------------------------------------- recounting nodes
 
     def settle(self, view: View, at_once: int | None = None) -> bool:
-        """See `Index.settle`. Counts what new nodes run."""
+        """Count the tasks on new nodes, and return whether all are counted. See `Index.settle`."""
         for service_id in self._changed_services & self._demands.keys():
             self._renew_demands(view, service_id)
         self._changed_services.clear()
@@ -214,46 +220,54 @@ class Usage:
         return not self._new_nodes
 
     def _renew_demands(self, view: View, service_id: ServiceId) -> None:
-        """A service has changed. If that concerns what its tasks hold, count their nodes again."""
-        known = self._demands.pop(service_id)
+        """Reread a changed service's requirements, and recount its nodes if its resources
+        changed.
+        """
+        cached = self._demands.pop(service_id)
         renewed = {
-            revision: Demands(view).without_storage(was.task)
-            for revision, was in known.items()
-            if was is not None
+            revision: Demands(view).without_storage(old.task)
+            for revision, old in cached.items()
+            if old is not None
         }
-        kept = {revision: demand for revision, demand in renewed.items() if demand is not None}
-        if kept:
-            self._demands[service_id] = dict(kept)
-        if any(_held(known[revision]) != _held(now) for revision, now in renewed.items()):
+        remaining = {
+            revision: requirements
+            for revision, requirements in renewed.items()
+            if requirements is not None
+        }
+        if remaining:
+            self._demands[service_id] = dict(remaining)
+        if any(_held(cached[revision]) != _held(new) for revision, new in renewed.items()):
             for task in view.tasks_of_service(service_id):
                 load = self._remove_load(task.node_id or NodeId(""))
                 if load is not None:
                     self._new_nodes[load.node.id] = load.node
 
     def _demand(self, view: View, task: Task) -> Demand | None:
-        of_service = self._demands.setdefault(task.service_id, {})
-        if task.revision not in of_service:
-            of_service[task.revision] = Demands(view).without_storage(task)
-        return of_service[task.revision]
+        by_revision = self._demands.setdefault(task.service_id, {})
+        if task.revision not in by_revision:
+            by_revision[task.revision] = Demands(view).without_storage(task)
+        return by_revision[task.revision]
 
     def check(self, view: View) -> None:
-        """Compare with the loads counted from all rows. For tests and the simulator."""
+        """Assert that the loads match a count of all rows. Used by tests and the simulator."""
         loads = loads_by_node({node.id: node for node in view.all(Node)})
         count_loads(loads, view.all(Task), Demands(view).without_storage, self._began_ns)
         assert self.loads.keys() == loads.keys()
         for node_id, load in loads.items():
-            mine = self.loads[node_id]
-            load.is_suspicious = mine.is_suspicious
-            assert vars(mine) == vars(load), f"{mine} is {load}"
+            actual = self.loads[node_id]
+            load.is_suspicious = actual.is_suspicious
+            assert vars(actual) == vars(load), f"got {actual}, expected {load}"
         self.index.check(self.loads.values())
         waiting = {task.id for task in view.all(Task) if is_placeable(task)}
-        known = {task_id for ids in self._waiting.values() for task_id in ids}
-        assert waiting <= known, waiting ^ known
+        indexed = {task_id for ids in self._waiting.values() for task_id in ids}
+        assert waiting <= indexed, waiting ^ indexed
 
 
 def likeness(demand: Demand) -> Hashable:
-    """Equal for tasks that fit on the same nodes, whatever their services; None if that depends on
-    more than the demand."""
+    """Return a key that is equal for tasks that fit on the same nodes, regardless of service.
+
+    Return None if the fit depends on more than the requirements.
+    """
     if demand.volumes or demand.lacks_port or demand.task.pinned_node_id is not None:
         return None
     if demand.spec.placement.max_replicas_per_node is not None:
@@ -268,18 +282,20 @@ def _is_counted_alike(old: Task, new: Task) -> bool:
 
 
 def _is_known(old: Task, new: Task) -> bool:
-    """Whether a waiting task waited before, and says the same. The last reason may not have been
-    committed, and has to be found again."""
+    """Return whether a pending task has the same state and error as before.
+
+    If not, the last error may not have been committed, and must be computed again.
+    """
     return old.status.state is new.status.state and old.status.error == new.status.error
 
 
 def _held(demand: Demand | None) -> object:
-    """The resources and other things that a task holds on its node."""
+    """Return the reservations and exclusive resources that a task holds on its node."""
     return None if demand is None else (demand.spec.reservations, held_by(demand))
 
 
 def _list(lists: dict[K, dict[TaskId, None]], key: K, task_id: TaskId, count: int) -> None:
-    """Add a task to one of the lists (1), or remove it (-1)."""
+    """Add a task to a key's list if `count` is 1, or remove it if `count` is -1."""
     if count > 0:
         lists.setdefault(key, {})[task_id] = None
     else:

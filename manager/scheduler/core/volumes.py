@@ -1,12 +1,12 @@
 """Keeps tasks on the nodes that have their data.
 
-A slot stays with its local volume or writable bind mount as long as the node exists, since the data
-is nowhere else. A slot that uses the storage for the first time goes to a node where other services
-have it. Services of a stack that share storage are placed as a group (`skep.domain.colocation`).
-Anything else may run anywhere, and stays there.
+A slot stays with its local volume or writable bind mount as long as the node exists, because the
+data exists nowhere else. A slot that uses the storage for the first time goes to a node on which
+other services have it. Services in a stack that share storage are placed as a group (see
+`skep.domain.colocation`). Any other slot may start on any node, and then stays there.
 
 If the data was lost with a node or a cluster, the slot waits until an operator restores it or
-accepts an empty volume. A database that started with an empty volume would look healthy.
+accepts an empty volume. Otherwise a database could start with an empty volume and appear healthy.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ from skep.manager.scheduler.core.filters import (
 )
 from skep.manager.services.restores import why_unusable
 
-# The most nodes to name in an explanation.
+# Maximum number of nodes named in an explanation.
 _SHOWN_NODES = 3
 # Evaluating a filter or matching a template takes about as long as examining this many locations.
 _FILTER_EFFORT, _TEMPLATE_EFFORT = 8, 128
-# This many fit in a command even for each of a task's mounts.
+# This many locations fit into a command, even for every mount of a task.
 _FEW_PLACES = 16
-# A task's volumes are written with it. If they did not fit in one command, no task could be placed.
+# A task's volumes are written together with the task. If they did not fit into one command, no task
+# could be placed.
 PLACES_LIMIT_BYTES = 512 * 1024
 FULL = "its volumes have been used by too many slots: use fewer replicas or volumes, or new volumes"
 
@@ -46,8 +47,10 @@ Pin = tuple[frozenset[NodeId], str]
 
 
 class VolumePlaces:
-    """The locations of all volumes during one pass, updated with each decision. `effort`
-    counts the locations, paths and nodes that were examined."""
+    """The locations of all volumes during one pass, updated with each placement.
+
+    `effort` counts the locations, paths and nodes that have been examined.
+    """
 
     def __init__(self, volumes: Iterable[Volume], loads: Mapping[NodeId, NodeLoad]) -> None:
         volumes = tuple(volumes)
@@ -59,11 +62,16 @@ class VolumePlaces:
         self._by_slot: dict[str, dict[tuple[str, int], list[VolumePlace]]] = {}
         self._paths = [volume.name for volume in volumes if volume.is_bind]
         self._lost = {volume.name: volume.lost for volume in volumes if volume.lost}
-        self._locked = {volume.name: why for volume in volumes if (why := why_unusable(volume))}
+        self._locked = {
+            volume.name: reason for volume in volumes if (reason := why_unusable(volume))
+        }
 
     def pinned(self, demand: Demand) -> Demand:
-        """The demand restricted to the nodes that its storage allows, or to the task's pinned
-        node; unchanged if any node will do. A pinned task uses the volumes of its node."""
+        """Return the requirements, restricted to the nodes that the task's storage allows.
+
+        A pinned task is restricted to its node and uses that node's volumes. The requirements are
+        unchanged if any node is allowed.
+        """
         task = demand.task
         if not demand.volumes and task.pinned_node_id is None:
             return demand
@@ -82,29 +90,31 @@ class VolumePlaces:
             allowed.append(frozenset(self._loads.keys() & {task.pinned_node_id}))
         if not allowed:
             return demand
-        reasons = tuple(why for _, why in pins)
+        reasons = tuple(reason for _, reason in pins)
         return replace(demand, nodes=frozenset.intersection(*allowed), pins=reasons)
 
     def take(self, demand: Demand, node_id: NodeId) -> dict[str, tuple[VolumePlace, ...]]:
-        """Record that a task runs on a node. Returns the locations of volumes that it is new to."""
+        """Record that a task runs on a node, and return the volume locations that changed."""
         task, node = demand.task, self._loads[node_id].node
         changed = {}
         for use in demand.volumes:
             name = use.name if use.name_on is None else use.name_on(node)
             if use.kind is StorageKind.SHARED or not name:
                 continue
-            before = self._places.get(name, ())
-            self.effort += len(before)
+            previous = self._places.get(name, ())
+            self.effort += len(previous)
             has_written = any(
-                is_of_slot(at, task) and at.node_id == node_id and not at.is_read_only
-                for at in before
+                is_of_slot(location, task)
+                and location.node_id == node_id
+                and not location.is_read_only
+                for location in previous
             )
             is_network = use.kind is StorageKind.BIND and (
                 filesystem_of(node, name) is Filesystem.NETWORK
-                # An automount point shows its kind only once a task has used it.
+                # An automount point reveals its file system type only after a task has used it.
                 or (not use.is_movable and any(p.is_network for p in self._own_places(use, demand)))
             )
-            here = VolumePlace(
+            new_location = VolumePlace(
                 service_name=task.service_name,
                 slot=task.slot,
                 node_id=node_id,
@@ -112,21 +122,30 @@ class VolumePlaces:
                 is_network=is_network,
                 is_read_only=use.is_read_only and not has_written,
             )
-            if here in before:
+            if new_location in previous:
                 continue
-            others = tuple(place for place in before if not is_of_slot(place, task))
+            other_slots = tuple(place for place in previous if not is_of_slot(place, task))
             if use.kind is StorageKind.ANONYMOUS:
-                # It belongs to one slot at a time.
-                others = tuple(at for at in others if at.service_name != task.service_name)
-            changed[name] = self._places[name] = (*others, here)
-            if name in self._by_slot and len(others) == len(before):
-                self._by_slot[name].setdefault((here.service_name, here.slot), []).append(here)
+                # An anonymous volume belongs to one slot at a time.
+                other_slots = tuple(
+                    location
+                    for location in other_slots
+                    if location.service_name != task.service_name
+                )
+            changed[name] = self._places[name] = (*other_slots, new_location)
+            if name in self._by_slot and len(other_slots) == len(previous):
+                self._by_slot[name].setdefault(
+                    (new_location.service_name, new_location.slot), []
+                ).append(new_location)
             else:
                 self._by_slot.pop(name, None)
         return changed
 
     def _measure_row(self, use: VolumeUse) -> int:
-        """The bytes of a volume's locations; the most on any node if its name depends on that."""
+        """Return the encoded size of a volume's locations.
+
+        If the volume's name depends on the node, return the largest size for any node.
+        """
         rows = [self._places.get(use.name, ())]
         if use.name_on is not None and "{{" in use.name:
             large = [name for name, places in self._places.items() if len(places) > _FEW_PLACES]
@@ -137,7 +156,9 @@ class VolumePlaces:
         return measure_places(largest)
 
     def _pin(self, use: VolumeUse, demand: Demand) -> Pin | None:
-        """The restriction by one volume or bind mount; None if there is none."""
+        """Return the restriction that one volume or bind mount imposes, or None if there is
+        none.
+        """
         if use.name in self._locked:
             return frozenset(), self._locked[use.name]
         is_shared = use.kind is StorageKind.SHARED
@@ -146,10 +167,10 @@ class VolumePlaces:
         if (lost := self._lost_place(use, demand)) is not None:
             return frozenset(), describe_loss(use.name, use.kind, lost)
         places = self._own_places(use, demand)
-        whose = "this slot"
+        users = "this slot"
         if not places:
             places = self._places_to_follow(use, demand)
-            whose = ", ".join(sorted({place.service_name for place in places})[:_SHOWN_NODES])
+            users = ", ".join(sorted({place.service_name for place in places})[:_SHOWN_NODES])
         if not places:
             return None
         if any(place.is_network for place in places):
@@ -160,20 +181,22 @@ class VolumePlaces:
             )
             return nodes, f"{use.name} is a network mount on {self._names_of(nodes)}"
         nodes = frozenset(place.node_id for place in places)
-        what = "bind mount" if use.kind is StorageKind.BIND else "volume"
-        return nodes, f"{what} {use.name} of {whose} is on {self._names_of(nodes)}"
+        kind = "bind mount" if use.kind is StorageKind.BIND else "volume"
+        return nodes, f"{kind} {use.name} of {users} is on {self._names_of(nodes)}"
 
     def _lost_place(self, use: VolumeUse, demand: Demand) -> LostPlace | None:
-        """The lost data of a task's slot, or of the services that it would share the data with."""
+        """Return the lost data of a task's slot, or of the services that it would share data
+        with.
+        """
         lost, task = self._lost.get(use.name, ()), demand.task
         if not lost or use.kind is StorageKind.SHARED:
             return next(iter(lost), None)
-        own = [place for place in lost if place.service_name == task.service_name]
+        service_losses = [place for place in lost if place.service_name == task.service_name]
         has_place = bool(self._own_places(use, demand))
-        for place in own:
+        for place in service_losses:
             if place.slot == task.slot or (_inherits(use, demand) and not has_place):
                 return place
-        follows_others = not own or use.is_common
+        follows_others = not service_losses or use.is_common
         has_copy = any(not place.is_read_only for place in self._places.get(use.name, ()))
         return lost[0] if follows_others and not has_copy else None
 
@@ -183,23 +206,27 @@ class VolumePlaces:
         return [place for place in places if place.node_id in self._loads]
 
     def _own_places(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
-        """Where the task's slot has its data. For a new host path, that may be where the slot had a
-        directory above or below it."""
+        """Return the locations of the data of the task's slot.
+
+        For a new host path, this may be where the slot used a parent directory or a subdirectory.
+        """
         names, task = [use.name], demand.task
         if use.kind is StorageKind.BIND:
             self.effort += _FILTER_EFFORT * len(self._paths)
             names += (path for path in self._paths if are_nested(path, use.name))
         for name in names:
-            own = self._find_slot(name, task)
-            if not own and _inherits(use, demand):
+            slot_places = self._find_slot(name, task)
+            if not slot_places and _inherits(use, demand):
                 places = self._live_places(name)
-                own = [place for place in places if place.service_name == task.service_name][-1:]
-            if own:
-                return own
+                slot_places = [
+                    place for place in places if place.service_name == task.service_name
+                ][-1:]
+            if slot_places:
+                return slot_places
         return []
 
     def _find_slot(self, name: str, task: Task) -> list[VolumePlace]:
-        """The live places of a task's slot in one volume."""
+        """Return the locations of a task's slot in one volume, on nodes that still exist."""
         if task.pinned_node_id is not None:
             return [place for place in self._live_places(name) if is_of_slot(place, task)]
         if name not in self._by_slot:
@@ -209,24 +236,28 @@ class VolumePlaces:
         return self._by_slot[name].get((task.service_name, task.slot), [])
 
     def _places_to_follow(self, use: VolumeUse, demand: Demand) -> list[VolumePlace]:
-        """The places that a slot goes to when it first uses the storage."""
+        """Return the locations that a slot must follow when it first uses the storage."""
         places, name = self._live_places(use.name), demand.task.service_name
-        others = [place for place in places if place.service_name != name]
-        has_own = len(others) < len(places)
-        # A reader may have an empty copy on another node than the writer.
-        others = [place for place in others if not place.is_read_only] or others
+        other_places = [place for place in places if place.service_name != name]
+        has_own = len(other_places) < len(places)
+        # A reader may have an empty copy on a different node than the writer.
+        other_places = [place for place in other_places if not place.is_read_only] or other_places
         if has_own:
-            # The service's first slot is placed. Replicas that share with no one else spread.
+            # The service's first slot is already placed. Replicas spread unless they share the
+            # storage with another service.
             network = [place for place in places if place.is_network]
-            return network or (others if use.is_common else [])
+            return network or (other_places if use.is_common else [])
         if use.kind is StorageKind.BIND:
-            # Services that are constrained to different nodes may each use the same path there.
-            return [place for place in others if self._can_run(demand, place.node_id)]
-        return others
+            # Services that are constrained to different nodes may each use the same path on their
+            # node.
+            return [place for place in other_places if self._can_run(demand, place.node_id)]
+        return other_places
 
     def _group_pin(self, group: StorageGroup, demand: Demand, pins: Sequence[Pin]) -> Pin | None:
-        """The nodes where the task's group has data, or else those that can run the whole group.
-        None if the task cannot run there; the deploy has reported that."""
+        """Restrict a task to the nodes that have its group's data, or else can run the whole group.
+
+        Return None if the task cannot run on any of them. The deploy has already reported that.
+        """
         names = {spec.name for spec in group.services}
         nodes = {
             place.node_id
@@ -239,27 +270,27 @@ class VolumePlaces:
         usable = usable.intersection(*(allowed for allowed, _ in pins))
         if not usable:
             return None
-        others = ", ".join(sorted(names - {demand.task.service_name})[:_SHOWN_NODES])
-        return usable, f"storage shared with {others} requires {self._names_of(usable)}"
+        peers = ", ".join(sorted(names - {demand.task.service_name})[:_SHOWN_NODES])
+        return usable, f"storage shared with {peers} requires {self._names_of(usable)}"
 
     def _nodes_for_all(self, services: Sequence[ServiceSpec], task: Task) -> set[NodeId]:
-        """The nodes that could run all of these services, preferably with capacity for all."""
-        demands = [Demand(task, spec.task) for spec in services]
+        """Return the nodes that could run all of these services, preferring those with capacity."""
+        all_requirements = [Demand(task, spec.task) for spec in services]
         cpu = sum((s.task.reservations.cpu_nano or 0) * s.replicas for s in services)
         memory = sum((s.task.reservations.memory_bytes or 0) * s.replicas for s in services)
-        able = [
+        compatible = [
             load
             for node_id, load in self._loads.items()
-            if all(self._can_run(demand, node_id) for demand in demands)
+            if all(self._can_run(requirements, node_id) for requirements in all_requirements)
         ]
         with_capacity = [
             load
-            for load in able
+            for load in compatible
             if takes_tasks(load.node)
             and load.free_cpu_nano >= cpu
             and load.free_memory_bytes >= memory
         ]
-        return {load.node.id for load in with_capacity or able}
+        return {load.node.id for load in with_capacity or compatible}
 
     def _can_run(self, demand: Demand, node_id: NodeId) -> bool:
         placement = demand.spec.placement
@@ -273,40 +304,42 @@ class VolumePlaces:
 
 
 def measure_places(places: Sequence[VolumePlace]) -> int:
-    """Return the bytes that these locations take in a volume's row."""
+    """Return the size in bytes of these locations in a volume's row."""
     return len(msgspec.msgpack.encode(places))
 
 
 def _inherits(use: VolumeUse, demand: Demand) -> bool:
-    """Whether a task takes over data that was recorded for another slot of its service."""
+    """Return whether a task takes over data that was recorded for another slot of its service."""
     return demand.inherits_data or use.kind is StorageKind.ANONYMOUS
 
 
 def describe_loss(name: str, kind: StorageKind, lost: LostPlace) -> str:
-    """Explain to an operator why a task waits for lost data, and which commands let it continue."""
+    """Explain why a task is waiting for lost data, and which commands unblock it."""
     command = f"skep volume restore {name}"
     if kind is StorageKind.BIND:
         return (
-            f"bind mount {name} was on node {lost.node_name}, which is gone: copy the data to a "
-            f"node and run '{command} --existing --node NODE', or start without it by "
-            f"'{command} --empty'"
+            f"bind mount {name} was on node {lost.node_name}, which no longer exists: copy the "
+            f"data to a node and run '{command} --existing --node NODE', or start without it by "
+            f"running '{command} --empty'"
         )
     if kind is StorageKind.SHARED:
         return (
-            f"volume {name} is from before the cluster was restored: restore a backup by "
-            f"'{command} {name}.tar', or, once no old machine writes to it, continue with the "
-            f"files that it has by '{command} --existing'"
+            f"volume {name} predates the cluster restore: restore a backup with '{command} "
+            f"{name}.tar', or, once no old machine is writing to it, keep its current files with "
+            f"'{command} --existing'"
         )
     return (
-        f"volume {name} was lost with node {lost.node_name}: restore a backup by '{command} "
-        f"{name}.tar', continue with the files on a node that has joined again by '{command} "
-        f"--existing --node {lost.node_name}', or begin with an empty one by '{command} --empty'"
+        f"volume {name} was lost with node {lost.node_name}: restore a backup with '{command} "
+        f"{name}.tar', use the files on a node that has rejoined with '{command} --existing "
+        f"--node {lost.node_name}', or start with an empty volume with '{command} --empty'"
     )
 
 
 def is_of_slot(place: VolumePlace, task: Task) -> bool:
-    """Whether a volume's location was recorded for the task's slot. Slots of a global service
-    are identified by their node."""
+    """Return whether a volume location was recorded for the task's slot.
+
+    Slots of a global service are identified by their node.
+    """
     if task.pinned_node_id is not None:
         return (place.service_name, place.node_id) == (task.service_name, task.pinned_node_id)
     return (place.service_name, place.slot) == (task.service_name, task.slot)

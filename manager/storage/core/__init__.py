@@ -1,1 +1,1 @@
-"""The rules by which nodes store."""
+"""Rules for choosing storage nodes."""

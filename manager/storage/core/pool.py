@@ -1,7 +1,9 @@
-"""Which nodes store: the beginning with one copy or two, and the replacement of lost nodes.
+"""Chooses the storage nodes: the initial pool with one or two copies, and replacements for lost
+nodes.
 
-One change is made at a time, and the next one only after the nodes have made it. A lost node is
-replaced if no other copy lacks anything: else the lost one may have the only newest files.
+Only one change is made at a time, and the next starts only after the nodes have applied it. A lost
+node is replaced only if the remaining copies are in sync, because otherwise it may hold the only
+up-to-date files.
 """
 
 from __future__ import annotations
@@ -26,26 +28,28 @@ Nodes = Mapping[NodeId, Node]
 
 
 def founded(pool: StoragePool, nodes: Nodes) -> StoragePool:
-    """The pool with its first storing nodes: three, or one if there aren't as many. Two copies
-    alone could both go on without the other, and become two truths."""
-    found = candidates(pool, nodes)
-    bricks = found[:COPIES] if len(found) >= COPIES else found[:1]
+    """Return the pool with its first storage nodes: three, or one if fewer are available.
+
+    Two copies without an arbiter could each continue on their own and cause a split brain.
+    """
+    available = candidates(pool, nodes)
+    bricks = available[:COPIES] if len(available) >= COPIES else available[:1]
     return _changed(pool, bricks, ())
 
 
 def _changed(pool: StoragePool, bricks: tuple[Brick, ...], new: Iterable[Brick]) -> StoragePool:
-    """The pool as the nodes have yet to make it."""
+    """Return the pool with new bricks that the nodes have not applied yet."""
     ids = tuple(brick.node_id for brick in new)
     return replace(pool, bricks=bricks, new=ids, serial=pool.serial + 1)
 
 
 def planned(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
-    """The pool after the next step, if there is one to take."""
+    """Return the pool after its next step, or unchanged if there is nothing to do."""
     if not pool.bricks:
         return pool
     pool = _with_losses(pool, nodes, now_ns)
-    live = [place for place, brick in enumerate(pool.bricks) if _is_live(nodes, brick)]
-    reports = {place: _report(nodes, pool.bricks[place]) for place in live}
+    live = [index for index, brick in enumerate(pool.bricks) if _is_live(nodes, brick)]
+    reports = {index: _report(nodes, pool.bricks[index]) for index in live}
     if pool.applied < pool.serial:
         is_done = any(report.applied >= pool.serial for report in reports.values())
         if is_done:
@@ -57,34 +61,34 @@ def planned(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
 
 
 def is_ready(nodes: Nodes, node_id: NodeId) -> bool:
-    """Whether a node is there and in contact with the managers."""
+    """Return whether a node exists and is in contact with the managers."""
     node = nodes.get(node_id)
     return node is not None and node.state is NodeState.READY
 
 
 def _is_live(nodes: Nodes, brick: Brick) -> bool:
-    """A brick with an invalid address counts as lost, so that it is replaced."""
+    """Return whether a brick is usable. One with an invalid address is treated as lost."""
     return brick.is_valid and is_ready(nodes, brick.node_id)
 
 
 def candidates(pool: StoragePool, nodes: Nodes) -> tuple[Brick, ...]:
-    """The nodes that could store and don't, by name."""
-    storing = {brick.node_id for brick in pool.bricks}
-    found = (
+    """Return the nodes that are eligible to join the pool, sorted by name."""
+    storage_nodes = {brick.node_id for brick in pool.bricks}
+    eligible = (
         node
         for node in sorted(nodes.values(), key=lambda node: node.name)
-        if node.id not in storing
+        if node.id not in storage_nodes
         and node.state is NodeState.READY
         and node.availability is Availability.ACTIVE
         and lookup(node.description.notes, PROGRAM_NOTE)
         and node.description.ip_address
         and (not pool.allowed or node.id in pool.allowed)
     )
-    return tuple(Brick(node_id=node.id, address=node.description.address) for node in found)
+    return tuple(Brick(node_id=node.id, address=node.description.address) for node in eligible)
 
 
 def next_due_ns(pool: StoragePool) -> int | None:
-    """When a lost node may be replaced, if none of them is due yet; None without one."""
+    """Return the earliest time at which a lost node can be replaced, or None if none is lost."""
     return min((lost.since_ns + pool.replace_after_ns for lost in pool.lost), default=None)
 
 
@@ -103,15 +107,15 @@ def _next_round(pool: StoragePool, **changes: object) -> StoragePool:
 
 
 def _grown(pool: StoragePool, nodes: Nodes) -> StoragePool:
-    """With a second copy and an arbiter at once, never with two copies alone."""
-    more = candidates(pool, nodes)[: COPIES - 1]
-    if len(more) < COPIES - 1:
+    """Add a second copy and an arbiter together, so that there are never two copies alone."""
+    added = candidates(pool, nodes)[: COPIES - 1]
+    if len(added) < COPIES - 1:
         return pool
-    return _changed(pool, (*pool.bricks, *more), more)
+    return _changed(pool, (*pool.bricks, *added), added)
 
 
 def _with_other_new(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
-    """A new node that is lost before it has a copy never gets one."""
+    """Replace a new node that was lost before it received a copy."""
     if len(pool.lost) != 1 or pool.lost[0].node_id not in pool.new:
         return pool
     return _replaced(pool, nodes, now_ns)
@@ -125,19 +129,19 @@ def _repaired(
 
 
 def _replaced(pool: StoragePool, nodes: Nodes, now_ns: int) -> StoragePool:
-    """With another node in the place of the lost one, if it has been away for long enough."""
-    [lost], others = pool.lost, candidates(pool, nodes)
-    # A removed node doesn't return.
+    """Replace the lost node with another node, if it has been unavailable for long enough."""
+    [lost], spares = pool.lost, candidates(pool, nodes)
+    # A removed node never comes back.
     is_due = lost.node_id not in nodes or now_ns - lost.since_ns >= pool.replace_after_ns
-    if not others or not is_due:
+    if not spares or not is_due:
         return pool
-    bricks = tuple(others[0] if brick.node_id == lost.node_id else brick for brick in pool.bricks)
-    new = (*(brick for brick in bricks if brick.node_id in pool.new), others[0])
+    bricks = tuple(spares[0] if brick.node_id == lost.node_id else brick for brick in pool.bricks)
+    new = (*(brick for brick in bricks if brick.node_id in pool.new), spares[0])
     return _changed(replace(pool, lost=()), bricks, new)
 
 
 def _are_whole(pool: StoragePool, reports: Mapping[int, StorageReport]) -> bool:
-    """Whether the present copies lack nothing that another of them has."""
+    """Return whether the available copies are in sync with each other."""
     return all(
         report.checked == pool.round and not reports.keys() & set(report.behind)
         for report in reports.values()
@@ -149,39 +153,43 @@ def _report(nodes: Nodes, brick: Brick) -> StorageReport:
 
 
 def role_of(pool: StoragePool, node_id: NodeId) -> str:
-    """A node's role in the pool, for people; "" if it has none."""
-    places = [place for place, brick in enumerate(pool.bricks) if brick.node_id == node_id]
-    if not places:
+    """Return a node's role in the pool for display, or "" if it has none."""
+    indexes = [index for index, brick in enumerate(pool.bricks) if brick.node_id == node_id]
+    if not indexes:
         return ""
-    return "arbiter" if places[0] == COPIES - 1 else "copy"
+    return "arbiter" if indexes[0] == COPIES - 1 else "copy"
 
 
 def problems(pool: StoragePool, nodes: Nodes) -> Iterable[str]:
-    """Problems of the pool, for users."""
+    """Yield user-facing descriptions of the pool's problems."""
     names = {brick.node_id: _name(nodes, brick.node_id) for brick in pool.bricks}
     if len(pool.bricks) == 1:
         yield (
-            f"there is one copy, on {names[pool.bricks[0].node_id]}: if this node is lost, so are "
-            "the files; two more nodes with GlusterFS add a second copy by themselves"
+            f"there is only one copy, on {names[pool.bricks[0].node_id]}: if this node is lost, "
+            "the files are lost too; add two more nodes with GlusterFS to create a second copy "
+            "automatically"
         )
     is_changing = pool.applied < pool.serial
     if is_changing:
-        yield "the nodes are changing their copies"
+        yield "the storage nodes are being reconfigured"
     invalid = {brick.node_id for brick in pool.bricks if not brick.is_valid}
     for lost in pool.lost:
-        state = "is away"
+        state = "is unavailable"
         if lost.node_id in invalid:
-            state = "has an invalid storage address and counts as lost"
+            state = "has an invalid storage address and is considered lost"
         yield f"{names[lost.node_id]} {state}{_what_next(pool, nodes, lost)}"
-    # During a change, reports are about the copies before it.
+    # During a change, the reports describe the previous set of copies.
     if not is_changing:
         if _are_comparing(pool, nodes):
             yield "the nodes are comparing their copies"
-        if lacking := behind(pool, nodes):
-            yield f"{', '.join(names[node_id] for node_id in lacking)} gets what it has missed"
+        if lagging := behind(pool, nodes):
+            yield (
+                "missing files are being synced to "
+                f"{', '.join(names[node_id] for node_id in lagging)}"
+            )
     for node in sorted(nodes.values(), key=lambda node: node.name):
-        if node.state is NodeState.READY and (why := why_not_usable(node.description.notes)):
-            yield f"{node.name} can't use shared volumes yet: {why}"
+        if node.state is NodeState.READY and (reason := why_not_usable(node.description.notes)):
+            yield f"{node.name} cannot use shared volumes yet: {reason}"
         if exposure := lookup(node.description.notes, UNCONFINED_NOTE):
             yield f"other nodes could take over {node.name} through GlusterFS: {exposure}"
 
@@ -193,16 +201,19 @@ def _name(nodes: Nodes, node_id: NodeId) -> str:
 
 def _what_next(pool: StoragePool, nodes: Nodes, lost: LostBrick) -> str:
     if len(pool.bricks) < COPIES:
-        return ", and with it all files"
+        return ", so all files are inaccessible"
     if not candidates(pool, nodes):
-        return "; there is no other node to take its place"
+        return "; no other node is available to replace it"
     if pool.applied == pool.serial and behind(pool, nodes):
-        return "; it may have the only complete copy, and is not replaced while the others differ"
+        return (
+            "; it may have the only complete copy, so it is not replaced while the other copies "
+            "differ"
+        )
     return ""
 
 
 def _are_comparing(pool: StoragePool, nodes: Nodes) -> bool:
-    """Whether a node has yet to look what the others lack since something has changed."""
+    """Return whether any node has not yet compared the copies since the last change."""
     return len(pool.bricks) == COPIES and any(
         _report(nodes, brick).checked != pool.round
         for brick in pool.bricks
@@ -211,11 +222,11 @@ def _are_comparing(pool: StoragePool, nodes: Nodes) -> bool:
 
 
 def behind(pool: StoragePool, nodes: Nodes) -> Collection[NodeId]:
-    """The present nodes whose copies lack files that others have."""
-    found: dict[NodeId, None] = {}
+    """Return the available nodes that are missing files that other copies have."""
+    lagging: dict[NodeId, None] = {}
     for brick in pool.bricks:
         if is_ready(nodes, brick.node_id):
-            for place in _report(nodes, brick).behind:
-                if place < len(pool.bricks) and is_ready(nodes, pool.bricks[place].node_id):
-                    found[pool.bricks[place].node_id] = None
-    return found
+            for index in _report(nodes, brick).behind:
+                if index < len(pool.bricks) and is_ready(nodes, pool.bricks[index].node_id):
+                    lagging[pool.bricks[index].node_id] = None
+    return lagging
