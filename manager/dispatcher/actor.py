@@ -270,7 +270,7 @@ class Dispatcher(Actor[Tick]):
                 Dependencies(self._store.tables),
                 has_new_policies=has_new_policies,
             ),
-            drained=lambda known: self._draining.drained(node_id, known),
+            drained=lambda task_ids: self._draining.drained(node_id, task_ids),
             turns=self._turns,
         )
         session = Session(self.env, node_id, session_id, stream, hooks, active_at=self.env.now())

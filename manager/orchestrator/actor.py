@@ -318,7 +318,7 @@ def _roll_back(tx: Transaction, service: Service, why: str) -> None:
         service.update,
         state=UpdateState.PAUSED,
         reason=f"not rolled back because {problem}; {service.update.reason}",
-        message=f"update paused and not rolled back because {problem}; the policy requested: {why}",
+        message=f"update paused and not rolled back because {problem}; {service.update.reason}",
         ended_ns=tx.now_ns,
     )
     tx.update(replace(service, update=paused))

@@ -41,7 +41,7 @@ def test_a_job_has_output_and_an_exit_code_and_runs_on_time(jobs: LocalCluster) 
     assert (done.returncode, done.stdout) == (0, "begin\nsum 42\n"), done.stderr
     failed = jobs.run("service", "update", "sums", "--env-add", "CODE=7")
     assert failed.returncode == 1
-    assert "slot 0 has failed" in failed.stderr
+    assert "slot 0 failed" in failed.stderr
     done = jobs.run("job", "run", "--wait", "sums")
     assert (done.returncode, done.stdout) == (7, "begin\nsum 42\n"), done.stderr
     states = [row["state"] for row in jobs.rows("job", "history", "sums")]

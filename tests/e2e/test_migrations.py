@@ -84,7 +84,7 @@ def test_newer_deploys_wait_for_a_running_migration(migration: Migration) -> Non
     cluster.skep("job", "run", "shop_migrate")
     assert migration.history() == ["waiting", "running"]
     why = cluster.run("service", "why", "shop_migrate").stdout
-    assert "run 2 waiting: run 1 has yet to end" in why
+    assert "run 2 waiting: run 1 has not finished" in why
     migration.finish(1)
     migration.wait_for("begin 1", "end 1", "begin 4")
     # As the explanation says.

@@ -92,7 +92,7 @@ def test_a_newer_spec_waits_for_the_end_and_several_make_one_run(stage: Stage) -
         stage.run()
         assert states(stage) == [(1, "running"), (version, "waiting")]
     assert [task.id for task in stage.tasks()] == [old.id]
-    assert runs(stage)[1].message == "run 1 has yet to end"
+    assert runs(stage)[1].message == "run 1 has not finished"
     end(stage)
     assert states(stage) == [(1, "complete"), (4, "running")]
     assert at_work(stage) == [(2, 0)]
@@ -131,7 +131,7 @@ def test_the_spec_that_is_at_work_needs_no_other_run(stage: Stage) -> None:
     stage.update(migration(1))
     stage.run()
     assert states(stage) == [(1, "running"), (2, "replaced")]
-    assert runs(stage)[1].message == "run 1 has the same spec, and continues"
+    assert runs(stage)[1].message == "run 1 has the same spec and is still in progress"
     end(stage)
     assert states(stage) == [(1, "complete"), (2, "replaced")]
     assert service_view(stage.store.tables, stage.service()).is_converged
@@ -143,7 +143,7 @@ def test_a_run_that_waits_for_a_node_gives_way_at_once(stage: Stage) -> None:
     stage.update(migration(2))
     stage.run()
     assert states(stage) == [(1, "replaced"), (2, "running")]
-    assert runs(stage)[0].message == "the job has a new spec, and no task was running"
+    assert runs(stage)[0].message == "the job's spec changed and no task was running"
 
 
 def test_a_run_that_waits_for_its_next_attempt_gives_way_at_once(stage: Stage) -> None:
@@ -205,7 +205,7 @@ def test_a_run_ends_by_hand_for_the_next_one(stage: Stage) -> None:
         stage.restart_task(task.id)
         stage.run()
     assert states(stage) == [(1, "failed"), (2, "running")]
-    assert runs(stage)[0].message.startswith("slot 0 has failed: ")
+    assert runs(stage)[0].message.startswith("slot 0 failed: ")
 
 
 # --------------------------------------------------------------------------------- lost nodes
@@ -255,7 +255,7 @@ def test_a_newer_run_waits_until_the_tasks_of_an_ended_one_have_stopped(stage: S
     stage.update(migration(2))
     stage.run()
     assert states(stage) == [(1, "replaced"), (2, "waiting")]
-    assert runs(stage)[1].message == "web.0 of run 1 has yet to stop"
+    assert runs(stage)[1].message == "web.0 of run 1 has not stopped"
     is_certain(stage, str(old.node_id))
     assert states(stage) == [(1, "replaced"), (2, "running")]
 
@@ -343,14 +343,14 @@ def test_a_waiting_run_says_for_what_and_how_to_end_that(stage: Stage) -> None:
     stage.run()
     stage.advance(300.0)
     view = service_view(stage.store.tables, stage.service())
-    assert of_service(view) == ("", "Waiting: run 2: run 1 has yet to end")
+    assert of_service(view) == ("", "Waiting: run 2: run 1 has not finished")
     assert (view.running, view.is_converged) == (1, False)
-    assert progress_text(view) == "web: run 2 waiting: run 1 has yet to end"
+    assert progress_text(view) == "web: run 2 waiting: run 1 has not finished"
     assert why(stage) == (
-        "web: run 2 waiting: run 1 has yet to end; runs with each new spec\n"
-        "  run 1  has been running for 5 min; the next run begins when it has ended, since this "
-        "job must never run twice at a time\n"
-        f"         -> to stop it now, unfinished: skep service restart -d {old.id[:12]}"
+        "web: run 2 waiting: run 1 has not finished; runs with each new spec\n  run 1  has been "
+        "running for 5 min; the next run begins when it has ended, since this job must never run "
+        "twice at a time\n         -> to stop it now, unfinished: skep service restart -d "
+        f"{old.id[:12]}"
     )
     end(stage)
     assert of_service(service_view(stage.store.tables, stage.service())) == ("busy", "Running")

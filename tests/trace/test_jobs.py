@@ -90,7 +90,7 @@ def test_a_slot_that_failed_for_good_is_not_filled_again(stage: Stage) -> None:
     complete(stage, "web.2")
     assert last_run(stage) == (RunState.FAILED, 2)
     [run] = runs_of(stage)
-    assert (run.exit_code, run.message) == (1, "slot 0 has failed: exit 1")
+    assert (run.exit_code, run.message) == (1, "slot 0 failed: exit 1")
     assert len(stage.tasks()) == 3
 
 
@@ -306,7 +306,7 @@ def test_the_view_of_a_job_counts_its_slots(stage: Stage) -> None:
     complete(stage, "web.2", "web.3")
     assert counts() == (0, 2, 3, 1, False)
     assert problems(service_view(stage.store.tables, stage.service())) == (
-        "run 1: slot 1 has failed: exit 1",
+        "run 1: slot 1 failed: exit 1",
     )
     stage.update(job(1))
     stage.run()

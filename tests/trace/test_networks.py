@@ -129,8 +129,8 @@ def test_a_network_without_a_free_range_reports_it_and_gets_the_next_free_one() 
     stage.run()
     assert row(stage, "b").vni is None
     assert row(stage, "b").message == (
-        "no /24 subnet is free in 10.3.0.0/23: remove networks, or create it with an explicit "
-        "subnet"
+        "no /24 subnet available in 10.3.0.0/23: remove unused networks, or create the network "
+        "with an explicit subnet"
     )
     waiting = stage.task("web.1")
     assert waiting.status.state is TaskState.NEW
@@ -258,9 +258,9 @@ def test_a_task_on_a_full_network_reports_it_until_an_address_is_free() -> None:
     stage.run()
     [waiting] = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
     assert waiting.status.error == (
-        "network back has no free address: all 5 of 10.1.0.0/29 are in use, and it was created "
-        "with that subnet, and so gets no other one by itself: skep network update back "
-        "--subnet-add CIDR"
+        "network back has no free address: all 5 addresses in 10.1.0.0/29 are in use, and a "
+        "network with an explicit subnet is not expanded automatically: run skep network update "
+        "back --subnet-add CIDR"
     )
     assert (waiting.address, waiting.attachments) == ("", ())
     stage.update(on("back", replicas=4))
@@ -300,8 +300,8 @@ def test_a_network_that_was_full_under_an_earlier_release_grows() -> None:
     stage.run()
     [waiting] = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
     assert waiting.status.error == (
-        "network back has no free address: all 253 of 10.0.0.0/24 are in use, and it grows once "
-        "all nodes run this release of Skep: upgrade n3"
+        "network back has no free address: all 253 addresses in 10.0.0.0/24 are in use, and it "
+        "cannot be expanded until all nodes run this version of Skep: upgrade n3"
     )
     stage.register("n3")
     stage.lead()
@@ -345,7 +345,7 @@ def test_networks_of_a_small_pool_share_it() -> None:
     assert len(row(stage).subnets) == SUBNETS_LIMIT
     errors = {task.status.error for task in stage.tasks() if task.status.error}
     assert [error.partition(", and ")[2] for error in errors] == [
-        "none is free in 10.3.0.0/24: remove networks"
+        "no subnet is available in 10.3.0.0/24: remove unused networks"
     ]
 
 
@@ -382,7 +382,7 @@ def test_a_task_waits_for_the_address_of_its_service(monkeypatch: pytest.MonkeyP
     stage.run()
     assert stage.task("db.1").status.state is TaskState.NEW
     assert stage.task("db.1").status.error == (
-        "no virtual address is free: too many services are on networks"
+        "no virtual IPs available: too many services are attached to networks"
     )
     stage.update(on("back", endpoint_mode=EndpointMode.DNSRR))
     stage.run()
@@ -551,7 +551,7 @@ def test_a_rollback_that_lacks_its_network_is_refused() -> None:
         stage.advance(60.0)
     stage.remove_network("back")
     stage.run()
-    with pytest.raises(CallError, match="there is no network 'back'") as caught:
+    with pytest.raises(CallError, match="network 'back' not found") as caught:
         stage.roll_back("web")
     assert caught.value.details == {"field": "revision.task.networks[0].network"}
 

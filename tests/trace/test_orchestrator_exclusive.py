@@ -59,7 +59,7 @@ def test_a_lost_task_is_replaced_once_its_worker_must_have_stopped_it(stage: Sta
     assert_events(
         stage,
         """
-        3600.0 web.1a orphaned (stopped by its node n1, which has lost the leader)
+        3600.0 web.1a orphaned (stopped by node n1 after it lost contact with the leader)
         3600.0 web.1a to stop
         3600.0 web.1b to run
         3600.0 web.1b running

@@ -144,7 +144,7 @@ def test_planned_runs_are_given_up_after_some_attempts(stage: Stage) -> None:
     assert states(stage) == [RunState.RUNNING]
     pass_time(stage, 100)
     [run] = runs(stage)
-    assert (run.state, run.message) == (RunState.FAILED, "slot 0 has failed: exit 1")
+    assert (run.state, run.message) == (RunState.FAILED, "slot 0 failed: exit 1")
     assert stage.task("web.0").attempt == SCHEDULED_ATTEMPTS
 
 

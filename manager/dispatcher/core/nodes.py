@@ -127,7 +127,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
     if pool is None or not pool.bricks:
         return None
     # A new node cannot coordinate, because it does not know its peers yet.
-    ineligible = {*(each.node_id for each in pool.lost), *pool.new}
+    ineligible = {*(lost.node_id for lost in pool.lost), *pool.new}
     storage_nodes = [brick.node_id for brick in pool.bricks]
     members: tuple[Brick, ...] = ()
     if node_id in storage_nodes:
@@ -139,7 +139,7 @@ def storage_directive(view: View, node_id: NodeId) -> StorageDirective | None:
         serial=pool.serial,
         applied=pool.applied,
         round=pool.round,
-        coordinator_id=next((each for each in storage_nodes if each not in ineligible), None),
+        coordinator_id=next((id_ for id_ in storage_nodes if id_ not in ineligible), None),
         members=members,
     ).without_invalid_addresses()
 

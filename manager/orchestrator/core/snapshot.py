@@ -344,8 +344,8 @@ def read_snapshot(
         )
 
     def incompatibility_reason(node: Node, revision: int) -> str | None:
-        demand = requirements_of(revision)
-        return None if demand is None else incompatibility(node, demand)
+        required = requirements_of(revision)
+        return None if required is None else incompatibility(node, required)
 
     def is_excluding(revision: int) -> bool:
         required = requirements_of(revision)

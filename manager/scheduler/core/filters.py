@@ -187,9 +187,9 @@ class Filter:
     passes: Callable[[NodeLoad, Demand], bool]
     explain: Callable[[int], str]
     """Returns the message for a given number of rejected nodes."""
-    concerns: Callable[[Demand], object] = lambda demand: True
+    concerns: Callable[[Demand], object] = lambda requirements: True
     """Returns whether the filter applies to a task."""
-    held: Callable[[Demand], tuple[Hashable, ...]] = lambda demand: ()
+    held: Callable[[Demand], tuple[Hashable, ...]] = lambda requirements: ()
     """Returns the resources that a task holds exclusively on its node."""
 
 
@@ -197,10 +197,12 @@ def _compatibility(
     name: str,
     passes: Callable[[Node, Demand], bool],
     explain: Callable[[int], str],
-    concerns: Callable[[Demand], object] = lambda demand: True,
+    concerns: Callable[[Demand], object] = lambda requirements: True,
 ) -> Filter:
     """Build a filter that depends only on the node, not on its tasks."""
-    return Filter(name, lambda load, demand: passes(load.node, demand), explain, concerns)
+    return Filter(
+        name, lambda load, requirements: passes(load.node, requirements), explain, concerns
+    )
 
 
 def _single_holder(
@@ -262,27 +264,29 @@ def _is_below_max_replicas(load: NodeLoad, demand: Demand) -> bool:
 COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
     _compatibility(
         "engine",
-        lambda node, demand: has_engine(node, demand.spec.engine),
+        lambda node, requirements: has_engine(node, requirements.spec.engine),
         lambda count: f"engine missing on {_nodes(count)}",
     ),
     # Swarm has no such filter, since all of its nodes support encrypted networks.
     _compatibility(
         "encryption",
-        lambda node, demand: not demand.is_encrypted or can_encrypt(node.description.notes),
+        lambda node, requirements: (
+            not requirements.is_encrypted or can_encrypt(node.description.notes)
+        ),
         lambda count: f"encrypted networks not supported on {_nodes(count)}",
-        lambda demand: demand.is_encrypted,
+        lambda requirements: requirements.is_encrypted,
     ),
     _compatibility(
         "constraints",
-        lambda node, demand: are_met(demand.spec.placement.constraints, node),
+        lambda node, requirements: are_met(requirements.spec.placement.constraints, node),
         lambda count: f"scheduling constraints not satisfied on {_nodes(count)}",
-        lambda demand: demand.spec.placement.constraints,
+        lambda requirements: requirements.spec.placement.constraints,
     ),
     _compatibility(
         "platform",
         _has_platform,
         lambda count: f"unsupported platform on {_nodes(count)}",
-        lambda demand: demand.spec.placement.platforms,
+        lambda requirements: requirements.spec.placement.platforms,
     ),
 )
 """Filters that depend only on the node, not on its tasks. The orchestrator also uses them (see
@@ -292,7 +296,7 @@ COMPATIBILITY_FILTERS: tuple[Filter, ...] = (
 SINGLE_HOLDER_FILTERS: tuple[Filter, ...] = (
     _single_holder(
         "host port",
-        lambda demand: demand.host_ports,
+        lambda requirements: requirements.host_ports,
         lambda count: f"host-mode port already in use on {_nodes(count)}",
     ),
 )
@@ -303,33 +307,35 @@ stop a task that holds one before starting its successor (see `excludes_successo
 FILTERS: tuple[Filter, ...] = (
     Filter(
         "ready",
-        lambda load, demand: takes_tasks(load.node),
+        lambda load, requirements: takes_tasks(load.node),
         lambda count: f"{_nodes(count)} not available for new tasks",
     ),
     Filter(
         "disk",
-        lambda load, demand: not load.node.description.is_disk_full_for(demand.spec.engine),
+        lambda load, requirements: (
+            not load.node.description.is_disk_full_for(requirements.spec.engine)
+        ),
         lambda count: f"disk full on {_nodes(count)}",
     ),
     # This is not a compatibility filter, because a node keeps its tasks while its storage is
     # temporarily unavailable.
     Filter(
         "storage",
-        lambda load, demand: has_storage(load.node.description.notes, demand.spec.run),
+        lambda load, requirements: has_storage(load.node.description.notes, requirements.spec.run),
         lambda count: f"shared storage not ready on {_nodes(count)}",
-        lambda demand: demand.spec.run.mounts,
+        lambda requirements: requirements.spec.run.mounts,
     ),
     Filter(
         "removed volumes",
-        lambda load, demand: not _has_removed_volume(load, demand),
+        lambda load, requirements: not _has_removed_volume(load, requirements),
         lambda count: f"deletion of a removed volume is pending on {_nodes(count)}",
-        lambda demand: demand.spec.run.mounts or demand.retains_volumes,
+        lambda requirements: requirements.spec.run.mounts or requirements.retains_volumes,
     ),
     Filter(
         "resources",
         _has_room,
         lambda count: f"insufficient resources on {_nodes(count)}",
-        lambda demand: demand.spec.reservations != Resources(),
+        lambda requirements: requirements.spec.reservations != Resources(),
     ),
     *COMPATIBILITY_FILTERS,
     *SINGLE_HOLDER_FILTERS,
@@ -339,7 +345,7 @@ FILTERS: tuple[Filter, ...] = (
         "max replicas",
         _is_below_max_replicas,
         lambda count: "max replicas per node limit exceed",
-        lambda demand: demand.spec.placement.max_replicas_per_node is not None,
+        lambda requirements: requirements.spec.placement.max_replicas_per_node is not None,
     ),
 )
 

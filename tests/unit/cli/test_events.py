@@ -240,12 +240,12 @@ def test_slots_that_failed_on_the_way_back_are_told() -> None:
             GOING_BACK,
             state=UpdateState.ROLLBACK_COMPLETED,
             failed_slots=(2,),
-            reason=f"{GOING_BACK.reason}; slots that failed: 2",
+            reason=f"{GOING_BACK.reason}; failed slots: 2",
         ),
     ]
     events = [event(7 + place, replace(WEB, update=of)) for place, of in enumerate(updates)]
     assert output(sight(), events)[1] == (
-        "service shop_web: rollback from revision 4 completed: slots that failed: 2"
+        "service shop_web: rollback from revision 4 completed: failed slots: 2"
     )
 
 

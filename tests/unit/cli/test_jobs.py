@@ -55,9 +55,9 @@ def test_a_job_that_fails_is_a_failure(shell: Shell) -> None:
     shell.cluster.agents.script(None, Exit(3, error="exit code 3"))
     flags = "--mode global-job --restart-condition none --constraint node.hostname==w1"
     assert shell.skep(f"service create --name sums {flags} -- sum") == 1
-    assert "error: sums: run 1: slot 0 has failed: exit code 3" in shell.err
+    assert "error: sums: run 1: slot 0 failed: exit code 3" in shell.err
     assert shell.skep("service ls") == 0
-    assert shell.out.splitlines()[1].endswith("Failed: run 1: slot 0 has failed: exit code 3")
+    assert shell.out.splitlines()[1].endswith("Failed: run 1: slot 0 failed: exit code 3")
 
 
 def test_a_drained_node_says_which_job_it_waits_for_and_how_to_end_it(shell: Shell) -> None:
@@ -122,7 +122,7 @@ def test_a_job_is_run_and_its_output_and_exit_code_are_the_command_s(shell: Shel
     shell.cluster.agents.script("backup", failure)
     assert shell.skep("job run --wait backup") == 42
     assert shell.out == "run 3\ndone\n"
-    assert "run 3: slot 0 has failed: exit code 42" in shell.err
+    assert "run 3: slot 0 failed: exit code 42" in shell.err
 
 
 def test_a_run_that_has_to_wait_says_for_which(shell: Shell) -> None:
@@ -173,7 +173,7 @@ HISTORY = JobStatus(
             ended_ns=180 * SECOND_NS,
             state=RunState.FAILED,
             exit_code=9,
-            message="slot 1 has failed: exit code 9",
+            message="slot 1 failed: exit code 9",
         ),
         Run(number=2, revision=1, wanted=2, started_ns=400 * SECOND_NS),
     ),
@@ -183,7 +183,7 @@ HISTORY = JobStatus(
             first_ns=120 * SECOND_NS,
             last_ns=180 * SECOND_NS,
             after_run=1,
-            message="run 1 had not ended",
+            message="run 1 had not finished",
         ),
     ),
 )
@@ -201,7 +201,7 @@ def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
         "-",
         "1970-01-01 00:02:00 to 1970-01-01 00:03:00",
         "skipped",
-        "run 1 had not ended",
+        "run 1 had not finished",
     ]
     assert lines[3] == [
         "1",
@@ -210,7 +210,7 @@ def test_a_history_has_runs_and_gaps(shell: Shell) -> None:
         "1/2",
         "2 minutes",
         "9",
-        "slot 1 has failed: exit code 9",
+        "slot 1 failed: exit code 9",
     ]
 
 
@@ -221,8 +221,8 @@ def test_why_explains_a_job(shell: Shell) -> None:
     assert shell.out == "backup: no run is planned\n"
     shell.cluster.put(replace(only(shell), job=replace(HISTORY, runs=HISTORY.runs[:1])))
     assert shell.skep("service why backup") == 0
-    assert "backup: run 1 failed, 1 of 2 completed: slot 1 has failed: exit code 9" in shell.out
-    assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not ended" in shell.out
+    assert "backup: run 1 failed, 1 of 2 completed: slot 1 failed: exit code 9" in shell.out
+    assert "skipped 1970-01-01 00:02:00 to 1970-01-01 00:03:00: run 1 had not finished" in shell.out
     assert "-> to run it now: skep job run backup" in shell.out
     # `job run` would be refused.
     is_running = replace(HISTORY.runs[0], state=RunState.RUNNING)

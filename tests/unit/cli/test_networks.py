@@ -378,8 +378,8 @@ def test_removing_a_stack_removes_its_networks(shell: Shell) -> None:
         ),
         ("spec.networks[1].name: no", "shop.yml:2:3: network 'shop_front': no"),
         (
-            "spec.services[1].task.networks[0].network: there is no network 'x'",
-            "shop.yml:6:3: service 'shop_db': there is no network 'x'",
+            "spec.services[1].task.networks[0].network: network 'x' not found",
+            "shop.yml:6:3: service 'shop_db': network 'x' not found",
         ),
         ("spec.networks[7].name: no", "spec.networks[7].name: no"),
     ],

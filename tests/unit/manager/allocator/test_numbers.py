@@ -45,7 +45,7 @@ def test_numbers_go_round_and_end() -> None:
     again = number_pool(5, 7, numbers.cursor)
     again.hold(6, "a")
     assert [again.take("t") for _ in range(3)] == [5, 7, None]
-    with pytest.raises(AssertionError, match="6 belongs to a and to b"):
+    with pytest.raises(AssertionError, match="6 is allocated to both a and b"):
         again.hold(6, "b")
 
 

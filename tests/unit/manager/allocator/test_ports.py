@@ -83,7 +83,7 @@ def test_when_no_port_is_left_it_says_so() -> None:
     many = tuple(
         Port(target=1, published=DYNAMIC_PORT_FIRST + n, name=str(n)) for n in range(count)
     )
-    with pytest.raises(LookupError, match="no port from 30000 to 32767 is free"):
+    with pytest.raises(LookupError, match="no port available in the range 30000-32767"):
         numbers(web(Port(target=80)), web(*many, id_="s2"))
 
 

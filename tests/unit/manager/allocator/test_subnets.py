@@ -34,6 +34,6 @@ def test_the_networks_of_one_deployer_grow_up_to_a_part_of_the_clusters_addresse
     tables.put(last)
     why, _ = widened(tables, last, None)
     assert isinstance(why, str)
-    assert "the networks of dora have 25%" in why
+    assert "networks owned by dora are limited to 25%" in why
     for owner in ("eve", ""):
         assert isinstance(widened(tables, replace(last, owner=owner), None)[0], Network)

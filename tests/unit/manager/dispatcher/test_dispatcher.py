@@ -245,7 +245,7 @@ def test_a_copied_node_is_refused_and_one_that_lost_its_stream_gets_in_again() -
         second, _ = setup.open(hello())
         await asyncio.sleep(0.1)
         assert len(second.sent) == 3
-        with pytest.raises(CallError, match="took over"):
+        with pytest.raises(CallError, match="replaced by a newer session"):
             await served
         assert setup.node().state is NodeState.READY
 

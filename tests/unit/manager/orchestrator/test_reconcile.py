@@ -163,7 +163,7 @@ def test_a_restart_counts_and_waits_for_its_delay() -> None:
             task("new1", desired=READY, attempt=4, start_at_ns=NOW_NS + 7 * SECOND_NS),
         ],
         notes=[
-            "task=a slot=web.1 from=running to=shutdown why=ended: failed",
+            "task=a slot=web.1 from=running to=shutdown why=terminated: failed",
             "task=new1 slot=web.1 to=new why=restart, attempt 4",
         ],
     )

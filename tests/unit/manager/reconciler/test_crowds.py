@@ -73,7 +73,7 @@ def test_without_a_free_address_every_task_says_so_and_the_allocator_rests() -> 
         stage.settle()
         waiting = [task for task in stage.tasks() if task.status.state is TaskState.NEW]
         assert len(waiting) == 300 - 254
-        assert all("no task address is free" in task.status.error for task in waiting)
+        assert all("no task addresses available" in task.status.error for task in waiting)
         stage.update(spec(replicas=200))
         stage.run()
     assert {task.status.state for task in stage.tasks()} == {TaskState.RUNNING}

@@ -46,8 +46,8 @@ def running_on(node: str) -> Object:
     [
         ((web(mounting()), placed_at("data", ("web", 1, "n2"))), "was lost with node n2"),
         ((web(BIND), running_on("n2")), "bind mount /srv/pg was on node n2"),
-        ((web(mounting(driver=SHARED)), SHARED_ROW), "from before the cluster was restored"),
-        ((web(NFS, stop_after_disconnect_ns=10**10),), "from before the cluster was restored"),
+        ((web(mounting(driver=SHARED)), SHARED_ROW), "predates the cluster restore"),
+        ((web(NFS, stop_after_disconnect_ns=10**10),), "predates the cluster restore"),
     ],
 )
 def test_a_task_waits_until_its_data_is_restored(rows: tuple[Object, ...], reason: str) -> None:

@@ -108,13 +108,15 @@ def test_only_what_some_node_can_encrypt_is_taken(notes: list[str | None], refus
 def test_services_are_on_networks_that_are_there() -> None:
     store = MemoryStore()
     make(store, "front")
-    with pytest.raises(CallError, match="there is no network 'back'; create it first") as caught:
+    with pytest.raises(CallError, match="network 'back' not found; create it first") as caught:
         store.create(on("front", "back"))
     assert caught.value.code is Code.FAILED_PRECONDITION
     assert caught.value.details == {"field": "spec.task.networks[1].network"}
     make(store, "back")
     store.create(on("front", "back"))
-    with pytest.raises(CallError, match=r"spec\.task\.networks\[0\]\.network: there is no network"):
+    with pytest.raises(
+        CallError, match=r"spec\.task\.networks\[0\]\.network: network .* not found"
+    ):
         store.update(on("far"))
 
 
@@ -237,7 +239,7 @@ def test_a_stacks_networks_come_before_its_services_and_are_its_own() -> None:
 
 def test_nothing_is_deployed_when_a_network_of_it_is_missing() -> None:
     store = MemoryStore()
-    with pytest.raises(CallError, match="there is no network 'far'") as caught:
+    with pytest.raises(CallError, match="network 'far' not found") as caught:
         deploy(store, NetworkSpec(name="shop_back"), services=(on("shop_back", "far"),))
     assert caught.value.details == {"field": "spec.services[0].task.networks[1].network"}
     assert not store.content()

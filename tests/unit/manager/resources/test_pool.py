@@ -34,7 +34,7 @@ def test_it_needs_a_node_that_can_store_and_not_two_alone() -> None:
         enable(store, "n2", "n3")
     view = enable(store)
     assert [brick.node_id for brick in view.pool.bricks] == ["n2"]
-    assert "there is one copy, on n2" in view.problems[0]
+    assert "there is only one copy, on n2" in view.problems[0]
     # Again, which changes nothing.
     assert enable(store).pool.serial == view.pool.serial
 

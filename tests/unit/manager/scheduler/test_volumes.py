@@ -342,9 +342,9 @@ def test_a_task_waits_for_a_lost_volume_until_somebody_decides() -> None:
     lost = LostPlace(service_name="web", slot=1, node_name="n9")
     volume = replace(placed_at("data"), lost=(lost,))
     why = (
-        "no suitable node (volume data was lost with node n9: restore a backup by 'skep volume "
-        "restore data data.tar', continue with the files on a node that has joined again by 'skep "
-        "volume restore data --existing --node n9', or begin with an empty one by 'skep volume "
+        "no suitable node (volume data was lost with node n9: restore a backup with 'skep volume "
+        "restore data data.tar', use the files on a node that has rejoined with 'skep volume "
+        "restore data --existing --node n9', or start with an empty volume with 'skep volume "
         "restore data --empty')"
     )
     seen = Pass(*NODES, web(mounting()), volume, waiting("a"))

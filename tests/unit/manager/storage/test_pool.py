@@ -118,18 +118,18 @@ def test_what_is_said_of_the_pool() -> None:
     there = three(n2=storing("n2", WHOLE, state=NodeState.DOWN))
     pool = rules.planned(settled(three()), there, NOW_NS)
     comparing = "the nodes are comparing their copies"
-    assert list(rules.problems(pool, there)) == ["n2 is away", comparing]
+    assert list(rules.problems(pool, there)) == ["n2 is unavailable", comparing]
     there |= nodes(storing("n1", LATER), storing("n3", LATER))
-    assert list(rules.problems(pool, there)) == ["n2 is away"]
+    assert list(rules.problems(pool, there)) == ["n2 is unavailable"]
     there[NodeId("n1")] = storing("n1", StorageReport(checked=2, behind=(1, 2)))
     away, lacking = rules.problems(pool, there)
-    assert away.startswith("n2 is away; it may have the only complete copy")
-    assert lacking == "n3 gets what it has missed"
+    assert away.startswith("n2 is unavailable; it may have the only complete copy")
+    assert lacking == "missing files are being synced to n3"
     assert [rules.role_of(pool, NodeId(f"n{n}")) for n in (1, 2, 3, 4)] == [
         *("copy", "copy", "arbiter", "")
     ]
     alone = settled(nodes(storing("n1")))
-    assert "there is one copy, on n1" in next(iter(rules.problems(alone, there)))
+    assert "there is only one copy, on n1" in next(iter(rules.problems(alone, there)))
 
 
 def test_nodes_that_cant_use_the_pool_say_why() -> None:
@@ -137,7 +137,7 @@ def test_nodes_that_cant_use_the_pool_say_why() -> None:
     notes = (("storage.shared", "none: GlusterFS isn't installed"),)
     without = replace(without, description=replace(without.description, notes=notes))
     there = three(n5=without)
-    expected = "n5 can't use shared volumes yet: GlusterFS isn't installed"
+    expected = "n5 cannot use shared volumes yet: GlusterFS isn't installed"
     assert list(rules.problems(settled(three()), there))[-1] == expected
     there |= nodes(replace(without, state=NodeState.DOWN))
     assert expected not in rules.problems(settled(three()), there)
@@ -155,7 +155,7 @@ def test_a_brick_with_an_invalid_stored_address_is_reported_and_replaced() -> No
     pool = replace(pool, bricks=(first, replace(second, address="--canary"), third))
     noticed = rules.planned(pool, three(), NOW_NS)
     problems = list(rules.problems(noticed, three()))
-    assert "n2 has an invalid storage address and counts as lost" in problems
+    assert "n2 has an invalid storage address and is considered lost" in problems
     there = three(**{name: storing(name, StorageReport(checked=2)) for name in ("n1", "n3")})
     replaced = rules.planned(noticed, there, NOW_NS + noticed.replace_after_ns)
     assert named(replaced) == ["n1", "n4", "n3"]
