@@ -571,7 +571,7 @@ def test_an_automatic_rollback_that_lacks_its_network_pauses_the_update() -> Non
     status = stage.service().update
     assert status is not None
     assert status.state is UpdateState.PAUSED
-    assert "since network 'back' is being removed" in status.message
+    assert "because network 'back' is being removed" in status.message
 
 
 # ----------------------------------------------------------------------------------- effort

@@ -79,7 +79,7 @@ def test_two_owners_of_one_address_are_our_own_error() -> None:
     hosts = host_pool(("10.0.0.0/24",), "10.0.0.1")
     hosts.hold("10.0.0.9", "a")
     hosts.hold("10.0.0.9", "a")
-    with pytest.raises(AssertionError, match=r"10\.0\.0\.9 belongs to a and to b"):
+    with pytest.raises(AssertionError, match=r"10\.0\.0\.9 is allocated to both a and b"):
         hosts.hold("10.0.0.9", "b")
     assert hosts.take("c") == "10.0.0.10"
 

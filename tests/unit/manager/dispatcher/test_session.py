@@ -190,7 +190,7 @@ def test_a_question_is_answered_by_its_own_answer() -> None:
         assert not asked[0].done()
         assert await asked[1] == answers[1]
         setup.stream.hang_up()
-        with pytest.raises(Retryable, match="has ended"):
+        with pytest.raises(Retryable, match="was closed"):
             await asked[0]
 
     with_setup(body)

@@ -221,10 +221,10 @@ EVICTIONS = [
     (node("n1", state=NodeState.DOWN), "node down", ["a running", "+1 running"]),
     (node("n2"), "node removed", ["a shutdown", "+1 running"]),
     # These nodes are up, so the task runs until another one is healthy.
-    (node("n1", availability=Availability.DRAIN), "to move: node drained", ["+1 running"]),
+    (node("n1", availability=Availability.DRAIN), "moving: node drained", ["+1 running"]),
     (
         node("n1", labels=(("disk", "tape"),)),
-        "to move: node no longer meets the constraints",
+        "moving: node no longer meets the constraints",
         ["+1 running"],
     ),
 ]
