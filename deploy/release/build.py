@@ -34,7 +34,7 @@ SUMS = "SHA256SUMS"
 KEY = "skep.asc"
 # Names of Skep's files with a version, which would be another place to change.
 _NAMED = re.compile(r"\bskep[_-]v?\d+\.\d+\.\d+")
-_NO_LICENSE = "The licence file is still missing"
+_NO_LICENSE = "Skep does not have a license yet"
 _COMMIT = re.compile(r"^Commit `([0-9a-f]{40})`", re.MULTILINE)
 
 

@@ -19,7 +19,8 @@ def test_the_smallest_thing_works(cluster: LocalCluster, tmp_path: Path) -> None
     shell = Shell(environ={**cluster.environ, "PATH": path}, folder=str(tmp_path))
     # The shared cluster's own stack has port 8080.
     names = {"127.32.0.4:8080": f"{worker}:8079", "8080:8080": "8079:8080"}
-    player = Player(Scene(names=names), shell, lambda command: command.startswith("apt-get"))
+    # The first stack file is an illustration that needs containers.
+    player = Player(Scene(names=names), shell, lambda step: step.startswith(("apt-get", "file 1")))
     try:
         player.play(text.read(PAGE))
         assert not player.problems, "\n".join(player.problems)

@@ -13,11 +13,15 @@ JOINS = "the tutorial's test does the same on three machines"
 KERNEL = "N and T stand for what `skep node inspect` prints, and bpftool and wg may be missing"
 SWARM = "needs a live Swarm: tests/unit/cli/test_swarm.py has what one answers"
 
+EXAMPLE = "an illustration that needs containers: tests/unit/test_documents.py validates it"
+
 MOMENT = "what it says depends on the moment"
 MACHINES = "needs machines and not a local cluster: the tests of joining and managers use it"
 
 # By page and command, or the beginning of one and a star.
 LEFT_OUT = {
+    ("README.md", "file 1"): EXAMPLE,
+    ("index.md", "file 1"): EXAMPLE,
     ("README.md", "make *"): SOURCE,
     ("README.md", "apt install *"): JOINS,
     ("testing.md", "*"): SOURCE,

@@ -67,7 +67,7 @@ def test_a_debian_gets_a_cluster_by_the_first_page(release_of: Release, installe
             assert not player.problems, player.problems
             machine = check.Machine(root)
             shell = Shell(machine.entering, folder=FOLDER)
-            player = Player(Scene(), shell, lambda command: command.startswith("apt-get"))
+            player = Player(Scene(), shell, lambda step: step.startswith(("apt-get", "file 1")))
             player.play(steps)
             assert not player.problems, "\n".join(player.problems)
             assert __version__ in shell.run("skep version").output
