@@ -23,7 +23,9 @@ def test_every_page_with_commands_is_followed(page: str) -> None:
 
 def test_what_is_left_out_is_on_its_page() -> None:
     for page, command in LEFT_OUT:
-        texts = [each.text for each in text.read(place(page))]
+        steps = text.read(place(page))
+        files = [step for step in steps if isinstance(step, text.StackFile)]
+        texts = [step.text for step in steps] + [f"file {n}" for n, _ in enumerate(files, 1)]
         assert any(each.startswith(command.rstrip("*")) for each in texts), (page, command)
 
 
