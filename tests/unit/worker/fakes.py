@@ -1,4 +1,4 @@
-"""A fake engine and a fake leader for the agent, in memory and controlled by the test."""
+"""In-memory fakes of an engine and a leader for agent tests."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def assignment(
     slot: int | None = None,
     revision: int = 1,
 ) -> Assignment:
-    """A task as the scheduler leaves it, and its spec. Each id has a slot of its own by default."""
+    """Return a scheduled task with its spec. By default, each task ID gets a distinct slot."""
     task = Task(
         id=TaskId(task_id),
         service_id=ServiceId("s1"),
@@ -94,7 +94,7 @@ def assignment(
 
 @dataclass
 class FakeTask:
-    """One task on the machine."""
+    """A task on the fake machine."""
 
     started: Started | None = None
     exit: Exit | None = None
@@ -104,7 +104,7 @@ class FakeTask:
 
 @dataclass
 class FakeMachine:
-    """The tasks and processes that outlive the agent, and their behaviour."""
+    """The tasks and processes that outlive the agent, and their configured behavior."""
 
     tasks: dict[str, FakeTask] = field(default_factory=dict)
     calls: list[str] = field(default_factory=list)
@@ -113,7 +113,7 @@ class FakeMachine:
     start_errors: dict[str, list[Exception]] = field(default_factory=dict)
     complaints: dict[str, str] = field(default_factory=dict)
     hooks: dict[str, str] = field(default_factory=dict)
-    """Why a hook fails, by its name."""
+    """Failure message of each hook, by hook name."""
     starts: dict[str, int] = field(default_factory=dict)
     stops: dict[str, StopPolicy | None] = field(default_factory=dict)
     call_takes_s: float = 0.01
@@ -124,7 +124,7 @@ class FakeMachine:
     on_prepare: Callable[[Assignment], None] = lambda assignment: None
 
     def write(self, task_id: str, time_ns: int, text: str) -> None:
-        """A task writes a line."""
+        """Append a line to a task's log."""
         task = self.tasks.setdefault(task_id, FakeTask())
         task.lines.append(LogLine(time_ns=time_ns, stream=LogStream.STDOUT, text=text.encode()))
         self._changed()
@@ -135,11 +135,11 @@ class FakeMachine:
 
     @property
     def running(self) -> set[str]:
-        """The tasks that have a live process."""
+        """The IDs of the tasks that have a live process."""
         return {name for name, task in self.tasks.items() if task.started and not task.exit}
 
     def end(self, task_id: str, exit_code: int, reason: str = "") -> None:
-        """A process ends."""
+        """Make a task's process exit."""
         task = self.tasks[task_id]
         assert task.started is not None
         task.exit = Exit(exit_code=exit_code, ended_ns=0, reason=reason)
@@ -148,7 +148,10 @@ class FakeMachine:
 
 
 class FakeLogReader:
-    """Reads a fake task's lines, three at a time; its position is how many were read."""
+    """A reader that returns a fake task's log three lines at a time.
+
+    Its position is the number of lines read.
+    """
 
     def __init__(self, machine: FakeMachine, task_id: str, query: LogQuery) -> None:
         self._machine = machine
@@ -167,8 +170,8 @@ class FakeLogReader:
         self.changed.clear()
         lines = tuple(self._task.lines[self._at : self._at + 3])
         self._at += len(lines)
-        is_over = self._task.exit is not None or not self._query.is_follow
-        return LogChunk(lines=lines, position=self.position, is_end=is_over and not lines)
+        is_finished = self._task.exit is not None or not self._query.is_follow
+        return LogChunk(lines=lines, position=self.position, is_end=is_finished and not lines)
 
     async def more(self) -> None:
         await self.changed.wait()
@@ -179,7 +182,7 @@ class FakeLogReader:
 
 
 class FakeEngine:
-    """An engine on a machine; implements `Engine`."""
+    """An `Engine` implementation backed by a fake machine."""
 
     name = "process"
 
@@ -193,8 +196,8 @@ class FakeEngine:
         task_id = assignment.task.id
         await self._begin("prepare", task_id)
         self._machine.on_prepare(assignment)
-        for words in self._machine.reports.get(task_id, ()):
-            report(words)
+        for message in self._machine.reports.get(task_id, ()):
+            report(message)
             await self._env.clock.sleep(self._machine.call_takes_s)
         if errors := self._machine.prepare_errors.get(task_id):
             raise errors.pop(0)
@@ -275,7 +278,10 @@ class FakeEngine:
 
 @dataclass
 class FakeLeader:
-    """A manager controlled by the test. `stored` is its store, with the real store's rules."""
+    """A manager controlled by the test.
+
+    `stored` holds the task statuses and follows the same rules as the real store.
+    """
 
     env: Env
     address: str
@@ -312,35 +318,35 @@ class FakeLeader:
         return self._listener
 
     async def hang_up(self) -> None:
-        """End the session with the error that this manager doesn't lead."""
+        """Close the current session, as a manager does when it loses leadership."""
         if self._serving is not None:
             self._serving.set()
 
     @property
     def has_session(self) -> bool:
-        """Whether the worker is registered here."""
+        """Whether the worker is registered with this manager."""
         return self._registered
 
     def state(self, task_id: str) -> TaskState | None:
-        """The stored state of a task."""
+        """Return the stored state of a task."""
         status = self.stored.get(TaskId(task_id))
         return status.state if status else None
 
     def is_in(self, task_id: str, state: TaskState) -> bool:
-        """Whether this is the stored state of a task."""
+        """Return whether the task's stored state is `state`."""
         return self.state(task_id) is state
 
     async def assign(self, *assignments: Assignment) -> None:
-        """Add or change tasks, in one increment."""
-        for each in assignments:
-            self.assignments[each.task.id] = each
+        """Add or update tasks in a single incremental assignment set."""
+        for assigned in assignments:
+            self.assignments[assigned.task.id] = assigned
         await self._increment(assignments, ())
 
     async def want(self, task_id: str, desired: DesiredState) -> None:
         """Change a task's desired state."""
-        of = self.assignments[TaskId(task_id)]
-        assert desired_order(desired) >= desired_order(of.task.desired_state)
-        await self.assign(replace(of, task=replace(of.task, desired_state=desired)))
+        assigned = self.assignments[TaskId(task_id)]
+        assert desired_order(desired) >= desired_order(assigned.task.desired_state)
+        await self.assign(replace(assigned, task=replace(assigned.task, desired_state=desired)))
 
     async def unassign(self, task_id: str) -> None:
         """Unassign a task."""
@@ -350,7 +356,7 @@ class FakeLeader:
     async def change_dependencies(
         self, *, removed: Sequence[str] = (), logins: Sequence[RegistryLogin]
     ) -> None:
-        """Remove files and replace all logins, in one increment."""
+        """Remove files and replace all credentials in a single incremental assignment set."""
         for id_ in removed:
             del self.files[id_]
         self.logins = tuple(logins)
@@ -379,7 +385,7 @@ class FakeLeader:
         self, assignments: Sequence[Assignment], removed: tuple[TaskId, ...]
     ) -> None:
         if not self._registered:
-            return  # The complete set will have it.
+            return  # The change is included in the next complete set.
         self._sequence += 1
         change = AssignmentSet(
             kind=AssignmentKind.INCREMENT,
@@ -393,9 +399,9 @@ class FakeLeader:
         frame = await stream.receive()
         if frame is None:
             return
-        hello = codec.decode(WorkerMessage, frame).register
-        assert hello is not None
-        self.hellos.append(hello)
+        request = codec.decode(WorkerMessage, frame).register
+        assert request is not None
+        self.hellos.append(request)
         if not self.is_leading:
             details = {"leader": self.leader_hint} if self.leader_hint else {}
             raise CallError(Code.FAILED_PRECONDITION, "not the leader", details)
@@ -424,30 +430,32 @@ class FakeLeader:
             ended.set()
 
     async def _welcome(self, session_id: SessionId) -> None:
-        welcome = RegisterResponse(
+        response = RegisterResponse(
             format=SESSION_FORMAT,
             session_id=session_id,
             term=self.term,
             heartbeat_period_ns=int(HEARTBEAT_S * SECOND_NS),
         )
-        await self.send(LeaderMessage(registered=welcome))
+        await self.send(LeaderMessage(registered=response))
         self._sequence = 1
-        # The stored status travels with the task, as the dispatcher has it.
-        whole = AssignmentSet(
+        # Like the dispatcher, send each task with its stored status.
+        complete_set = AssignmentSet(
             kind=AssignmentKind.COMPLETE,
             sequence=1,
             assignments=tuple(
                 replace(
-                    each,
-                    task=replace(each.task, status=self.stored.get(task_id, each.task.status)),
+                    assigned,
+                    task=replace(
+                        assigned.task, status=self.stored.get(task_id, assigned.task.status)
+                    ),
                 )
-                for task_id, each in self.assignments.items()
+                for task_id, assigned in self.assignments.items()
             ),
             files=tuple(self.files.values()),
             logins=self.logins,
             has_logins=bool(self.logins),
         )
-        await self.send(LeaderMessage(assignments=whole))
+        await self.send(LeaderMessage(assignments=complete_set))
 
     async def _take(self, session_id: SessionId, message: WorkerMessage) -> None:
         if message.heartbeat is not None and self.is_answering:
@@ -457,16 +465,16 @@ class FakeLeader:
         self.batches += 1
         for report in message.statuses.reports:
             if report.status.session_id != session_id:
-                self.problems.append(f"{report} is of another session")
+                self.problems.append(f"{report} belongs to another session")
             self._store(report.task_id, replace(report.status, session_id=None))
         if self.is_acknowledging:
             stored = StatusesStored(number=message.statuses.number)
             await self.send(LeaderMessage(stored=stored))
 
     def _store(self, task_id: TaskId, status: TaskStatus) -> None:
-        known = self.history.setdefault((task_id, status.counter), status)
-        if known != status:
-            self.problems.append(f"{task_id}: counter used twice: {known} {status}")
+        first_seen = self.history.setdefault((task_id, status.counter), status)
+        if first_seen != status:
+            self.problems.append(f"{task_id}: counter used twice: {first_seen} {status}")
         before = self.stored.get(task_id)
         if before is None or status.counter > before.counter:
             self.stored[task_id] = status
@@ -480,7 +488,7 @@ def agent(
     problems: list[str] | None = None,
     dependencies: Dependencies | None = None,
 ) -> Agent:
-    """An agent whose core is checked after every step."""
+    """Return an agent that checks its core's invariants after every step."""
 
     def check(core: AgentCore) -> None:
         core.check_invariants()

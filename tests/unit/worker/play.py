@@ -1,6 +1,6 @@
-"""Runs the agent's core: each event is a method, and each effect a line of text.
+"""A driver for the agent core, with a method for each event and a trace line for each effect.
 
-Nothing happens automatically: a test triggers all events of the engine, the disk and the leader.
+Nothing happens automatically: the test triggers every engine, disk, and leader event.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ from skep.worker.engine.protocol import ExistingState, ExistingTask, Exit, Prepa
 
 
 def at(now: float) -> Moment:
-    """A moment by its monotonic seconds, with the same wall time."""
+    """Return a moment with both its monotonic and wall time at `now` seconds."""
     return Moment(now, int(now * 1e9))
 
 
 class Play:
-    """One agent. `text` is its trace."""
+    """A driver for one agent core. `text` holds its trace."""
 
     def __init__(self, state: AgentState | None = None) -> None:
         self.disk = state or AgentState()
@@ -76,10 +76,10 @@ class Play:
     def say(self, line: str) -> None:
         self.lines.append(line)
 
-    # ------------------------------------------------------------------------ what happens
+    # -------------------------------------------------------------------------------- events
 
     def begin(self, *existing: ExistingTask) -> None:
-        names = ", ".join(f"{each.task_id} {each.state.value}" for each in existing) or "nothing"
+        names = ", ".join(f"{task.task_id} {task.state.value}" for task in existing) or "nothing"
         self.say(f"{self.now:g} the agent begins; its engine holds {names}")
         self._show(self.core.begin(at(self.now), existing))
 
@@ -99,7 +99,7 @@ class Play:
         files: Sequence[FileDependency] = (),
         logins: Sequence[RegistryLogin] = (),
     ) -> None:
-        names = ", ".join(_name(each) for each in assignments) or "nothing"
+        names = ", ".join(_name(assignment) for assignment in assignments) or "nothing"
         frame = AssignmentSet(
             kind=AssignmentKind.COMPLETE,
             sequence=0,
@@ -116,7 +116,9 @@ class Play:
         removed: Sequence[str] = (),
         files_removed: Sequence[str] = (),
     ) -> None:
-        names = [_name(each) for each in assignments] + [f"no {name}" for name in removed]
+        names = [_name(assignment) for assignment in assignments] + [
+            f"no {name}" for name in removed
+        ]
         frame = AssignmentSet(
             kind=AssignmentKind.INCREMENT,
             sequence=0,
@@ -189,26 +191,26 @@ class Play:
         self._step("the disk is full", ChangeSaved(saving.number, "full"))
 
     def quickly_run(self, *assignments: Assignment) -> None:
-        """Run these tasks, saved and acknowledged, without a trace."""
-        shown, self.lines = self.lines, []
+        """Bring the tasks to running, saved, and acknowledged, without adding to the trace."""
+        trace, self.lines = self.lines, []
         self.begin()
         self.welcome("s1", 1)
         self.saved()
         self.whole(*assignments)
-        for each in assignments:
-            self.done(Call.PREPARE, each.task.id)
-            self.started(each.task.id)
+        for assignment in assignments:
+            self.done(Call.PREPARE, assignment.task.id)
+            self.started(assignment.task.id)
         self.flush()
         self.saved()
         self.stored()
-        self.lines = shown
+        self.lines = trace
 
     def core_pid(self) -> int:
-        """A pid that was never used."""
+        """Return a PID that has not been used before."""
         self._pid += 1
         return self._pid
 
-    # ------------------------------------------------------------------- what it asks for
+    # ------------------------------------------------------------------------------- effects
 
     def _step(self, line: str, event: AgentEvent | LeaderMessage) -> None:
         if isinstance(event, LeaderMessage):
@@ -227,26 +229,26 @@ class Play:
 
 
 def describe(effect: AgentEffect) -> str:
-    """One effect in words."""
+    """Format an effect as a trace line."""
     match effect:
         case StartCall(call, assignment):
             return f"{call.value} {assignment.task.id}"
         case ScheduleCall(call, task_id, due):
             return f"{call.value} {task_id} at {due:g}"
-        case LogTransition(task_id, old, new, why):
-            return f"{task_id}: {old.value} -> {new.value}, {why}"
+        case LogTransition(task_id, old, new, reason):
+            return f"{task_id}: {old.value} -> {new.value}, {reason}"
         case ForgetTask(task_id):
             return f"forget {task_id}"
         case SaveChange(_, change):
             return f"save {_describe_change(change)}"
         case SendBatch(session_id, batch):
             reports = ", ".join(
-                f"{each.task_id} {each.status.state.value} #{each.status.counter}"
-                for each in batch.reports
+                f"{report.task_id} {report.status.state.value} #{report.status.counter}"
+                for report in batch.reports
             )
             return f"report to {session_id}: {reports}"
-        case LeaveSession(session_id, why):
-            return f"leave {session_id}: {why}"
+        case LeaveSession(session_id, reason):
+            return f"leave {session_id}: {reason}"
         case RaiseTerm(term):
             return f"refuse terms below {term}"
         case ScheduleSave(due):
@@ -270,10 +272,10 @@ def _describe_dependencies(effect: UpdateDependencies) -> str:
 def _describe_change(change: Change) -> str:
     parts = [] if change.term is None else [f"term {change.term}"]
     parts += [f"no {task_id}" for task_id in change.removed]
-    parts += [_name(each) for each in change.assignments]
+    parts += [_name(entry) for entry in change.assignments]
     parts += [
-        f"{each.task_id} {each.status.state.value} #{each.status.counter}"
-        for each in change.statuses
+        f"{entry.task_id} {entry.status.state.value} #{entry.status.counter}"
+        for entry in change.statuses
     ]
     return ", ".join(parts)
 
@@ -283,14 +285,14 @@ def _name(assignment: Assignment) -> str:
 
 
 def wanted(assignment: Assignment, desired: DesiredState) -> Assignment:
-    """The same task with another desired state."""
+    """Return a copy of the assignment with a different desired state."""
     return replace(assignment, task=replace(assignment.task, desired_state=desired))
 
 
 def existing(
     task_id: str, state: ExistingState, *, exit_code: int = 0, pid: int = 101
 ) -> ExistingTask:
-    """A task that an engine has."""
+    """Return a task as an engine would list it."""
     return ExistingTask(
         task_id=TaskId(task_id),
         engine="process",

@@ -1,4 +1,4 @@
-"""The agent as a real process, with real tasks, over real gRPC."""
+"""Tests for the agent as a real process, with real tasks and real gRPC."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from tests.support.identities import Identities
 from tests.support.suspended import suspend
 from tests.unit.worker.fakes import FakeLeader, assignment
 
-# Starting a Python process with gRPC takes half a second on a quiet machine, longer in CI.
+# Starting a Python process with gRPC takes half a second on an idle machine, and longer in CI.
 DEADLINE_S = 30.0
 T1, T2 = TaskId("t1"), TaskId("t2")
 
 
 def sleeper(task_id: str) -> Assignment:
-    of = assignment(task_id)
-    run = replace(of.spec.task.run, command=("sleep", "600"))
-    return replace(of, spec=replace(of.spec, task=replace(of.spec.task, run=run)))
+    assigned = assignment(task_id)
+    run = replace(assigned.spec.task.run, command=("sleep", "600"))
+    return replace(assigned, spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run)))
 
 
 async def until(what: str, is_true: Callable[[], bool]) -> None:
@@ -51,13 +51,13 @@ def identities_in(folder: Path) -> Identities:
 
 
 def fake_leader(folder: Path, disk: RealDisk) -> FakeLeader:
-    """A leader for the agents of `process` in the same folder."""
+    """Return a leader that agents started in the same directory will trust."""
     manager = identities_in(folder).credentials(Role.MANAGER, "m1")
     return FakeLeader(real_env("m1", GrpcTransport((), manager), disk), "127.0.0.1:0")
 
 
 class Process:
-    """`python -m skep.worker.main`, started and ended."""
+    """A `python -m skep.worker.main` process that can be started and stopped."""
 
     def __init__(self, folder: Path, **changes: object) -> None:
         self._config = folder / "agent.json"
@@ -67,7 +67,7 @@ class Process:
             "node_id": "w1",
             "cluster_id": "cluster",
             "address": "127.0.0.1",
-            "mesh": "127.0.0.1:1",  # Only older files have it.
+            "mesh": "127.0.0.1:1",  # Only older configuration files have this key.
             "identity": str(identities_in(folder).make(Role.WORKER, "w1")),
             "data_dir": str(folder / "agent"),
             "tasks_dir": str(folder / "tasks"),
@@ -102,13 +102,13 @@ class Process:
 
 @contextlib.contextmanager
 def process(folder: Path, **changes: object) -> Iterator[Process]:
-    of = Process(folder, **changes)
+    agent = Process(folder, **changes)
     try:
-        yield of
+        yield agent
     finally:
-        if of.running is not None:
-            of.running.kill()
-            of.running.wait()
+        if agent.running is not None:
+            agent.running.kill()
+            agent.running.wait()
 
 
 def is_alive(pid: int | None) -> bool:
@@ -161,25 +161,24 @@ def test_tasks_outlive_their_agent_and_are_adopted(tmp_path: Path) -> None:
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_agent_stopped", [False, True])
-def test_a_task_that_must_never_run_twice_ends_without_a_leader(
+def test_at_most_once_task_is_stopped_without_leader(
     tmp_path: Path, is_agent_stopped: bool
 ) -> None:
-    """Its agent stops it, even after a restart. Its guard does so if the agent can't,
-    or is late."""
-    of = sleeper("t1")
-    once = replace(of.spec.task, stop_after_disconnect_ns=5 * SECOND_NS)
+    """The agent stops the task, even after a restart. If it cannot, the watchdog does."""
+    assigned = sleeper("t1")
+    exclusive = replace(assigned.spec.task, stop_after_disconnect_ns=5 * SECOND_NS)
 
     async def body() -> None:
         disk = RealDisk(tmp_path / "leader")
         leader = fake_leader(tmp_path, disk)
-        leader.assignments = {T1: replace(of, spec=replace(of.spec, task=once))}
+        leader.assignments = {T1: replace(assigned, spec=replace(assigned.spec, task=exclusive))}
         listener = await leader.serve()
         with process(tmp_path, managers=[listener.address]) as agent:
             agent.start()
-            await until("it runs", lambda: leader.is_in("t1", TaskState.RUNNING))
+            await until("the task is running", lambda: leader.is_in("t1", TaskState.RUNNING))
             pid = leader.stored[T1].pid
-            guard = tmp_path / "agent" / "guards" / "t1"
-            await until("it is guarded", guard.exists)
+            watchdog = tmp_path / "agent" / "guards" / "t1"
+            await until("the watchdog has started", watchdog.exists)
             await listener.close()
             if is_agent_stopped:
                 assert agent.running is not None
@@ -188,8 +187,8 @@ def test_a_task_that_must_never_run_twice_ends_without_a_leader(
                 agent.end(signal.SIGKILL)
                 agent.start()
             assert is_alive(pid)
-            await until("it has ended", lambda: not is_alive(pid))
-            await until("its guard as well", lambda: not guard.exists())
+            await until("the task has exited", lambda: not is_alive(pid))
+            await until("the watchdog has exited", lambda: not watchdog.exists())
         disk.close()
 
     asyncio.run(body())
@@ -197,17 +196,17 @@ def test_a_task_that_must_never_run_twice_ends_without_a_leader(
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "expected"),
     [
         ({"managers": []}, "managers: at least one control address is required"),
         ({"managers": ["127.0.0.1:1"], "identity": "/nowhere"}, "this node has no identity yet"),
         ({"managers": ["127.0.0.1:1"], "colour": "blue"}, "unknown field `colour`"),
     ],
 )
-def test_an_invalid_configuration_is_refused(
-    tmp_path: Path, changes: dict[str, object], said: str
+def test_invalid_configuration_is_rejected(
+    tmp_path: Path, changes: dict[str, object], expected: str
 ) -> None:
     with process(tmp_path, **changes) as agent:
         agent.start()
         assert agent.wait() == 2
-        assert said in agent.log
+        assert expected in agent.log

@@ -1,4 +1,4 @@
-"""Ending the tasks of a node without an agent."""
+"""Tests for stopping a node's tasks without an agent."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ async def save(folder: Path, change: Change) -> None:
 
 
 @pytest.mark.process
-def test_tasks_without_an_agent_stop_by_the_newest_policy(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_purge_uses_latest_stop_policy(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         line = (
             "trap 'sleep 0.3; echo saved > $OUT; exit' INT; echo up; while :; do sleep 0.01; done"
         )
         env = (("OUT", str(tmp_path / "database")),)
-        await bench.run("t1", "sh", "-c", line, env=env, grace_s=0.01)
-        await eventually(lambda: "up" in bench.output("t1"))
-        newest = assignment("t1", "sh", stop_signal="SIGINT", grace_s=60.0)
-        await save(tmp_path / "agent", Change(assignments=(newest,)))
-        purge = [sys.executable, "-m", "skep.worker.purge", str(bench.root)]
+        await harness.run("t1", "sh", "-c", line, env=env, grace_s=0.01)
+        await eventually(lambda: "up" in harness.output("t1"))
+        latest = assignment("t1", "sh", stop_signal="SIGINT", grace_s=60.0)
+        await save(tmp_path / "agent", Change(assignments=(latest,)))
+        purge = [sys.executable, "-m", "skep.worker.purge", str(harness.root)]
         await asyncio.to_thread(
             subprocess.run,
             [*purge, "n1", "c1", str(tmp_path / "agent")],

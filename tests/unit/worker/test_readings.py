@@ -1,4 +1,4 @@
-"""Rates of what a node and its tasks use."""
+"""Tests for the resource usage rates of a node and its tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from skep.worker.core.machine import MachineCounts, machine_counts
 from skep.worker.core.readings import NodeCounts, TaskCounts, readings
 
 
-def test_counts_of_a_machine() -> None:
+def test_machine_counters_are_parsed() -> None:
     stat = "cpu  100 0 50 1000 200 10 20 30 40 0\ncpu0 1 2 3\n"
     devices = (
         "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed "
@@ -20,14 +20,14 @@ def test_counts_of_a_machine() -> None:
         "  eth0: 300 1 0 0 0 0 0 0 500 1 0 0 0 0 0 0\n  veth1: 9 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n"
     )
     vmstat = "nr_free_pages 1\npgpgin 2\npgpgout 3\n"
-    found = machine_counts(stat, devices, vmstat, ["eth0"], 100)
-    assert found == MachineCounts(1.8, 300, 500, 2048, 3072)
+    counts = machine_counts(stat, devices, vmstat, ["eth0"], 100)
+    assert counts == MachineCounts(1.8, 300, 500, 2048, 3072)
 
 
-def test_tasks_of_one_slot_count_together_and_new_ones_from_zero() -> None:
+def test_tasks_in_one_slot_are_summed_and_new_tasks_start_from_zero() -> None:
     def counts(at_s: float, *seconds: float) -> NodeCounts:
-        usages = (TaskUsage(cpu_ns=int(each * 1e9), memory_bytes=100) for each in seconds)
-        tasks = {f"t{place}": TaskCounts("web", "1", each) for place, each in enumerate(usages)}
+        usages = (TaskUsage(cpu_ns=int(value * 1e9), memory_bytes=100) for value in seconds)
+        tasks = {f"t{index}": TaskCounts("web", "1", value) for index, value in enumerate(usages)}
         traffic = {(Subject.PORT, "web", "80/tcp"): (at_s, 0.0, 10 * at_s)}
         return NodeCounts(at_s, MachineCounts(at_s, 0, 0, 0, 0), 10, 20, tasks, traffic)
 
@@ -37,7 +37,7 @@ def test_tasks_of_one_slot_count_together_and_new_ones_from_zero() -> None:
     )
     assert (web.service, web.name) == ("web", "1")
     assert web.values[:2] == pytest.approx((1.0, 200.0))
-    # Processes without a network of their own.
+    # These processes have no network namespace of their own.
     assert math.isnan(web.values[MEASURES[Subject.TASK].index("received")])
     assert (port.subject, port.service, port.name) == (Subject.PORT, "web", "80/tcp")
     assert port.values == pytest.approx((1.0, 0.0, 10.0))

@@ -1,4 +1,4 @@
-"""The process that applies a role change, under its current name and its 0.2.0 name."""
+"""Tests for the command that applies a role change, under its current and 0.2.0 names."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
-    """A machine that has a manager's files but no agent configuration."""
+    """Return the layout of a machine with a manager's files but no agent configuration."""
     monkeypatch.setenv("SKEP_ROOT", str(tmp_path))
     layout = Layout(str(tmp_path))
     layout.config.mkdir(parents=True)

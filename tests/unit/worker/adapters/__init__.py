@@ -1,1 +1,1 @@
-"""Adapters of the worker."""
+"""Tests for the worker's adapters."""

@@ -1,4 +1,4 @@
-"""The notes of a netproxy in its node's description, over real sockets."""
+"""Tests for the netproxy attributes in a node's description, over real sockets."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def _address() -> str:
     return f"unix:/tmp/skt-{uuid.uuid4().hex[:8]}.sock"
 
 
-def test_netproxys_notes_are_in_the_description(tmp_path: Path) -> None:
+def test_description_includes_netproxy_attributes(tmp_path: Path) -> None:
     async def go() -> None:
         address = _address()
         listener = await GrpcTransport().listen(address, answering_facts(Service(), NOTES))
@@ -40,22 +40,22 @@ def test_netproxys_notes_are_in_the_description(tmp_path: Path) -> None:
     asyncio.run(go())
 
 
-def test_a_netproxy_that_starts_a_moment_later_is_waited_for(tmp_path: Path) -> None:
+def test_waits_for_netproxy_that_starts_late(tmp_path: Path) -> None:
     async def go() -> None:
         address = _address()
-        asked = asyncio.create_task(network_notes(_env(tmp_path), address))
+        request = asyncio.create_task(network_notes(_env(tmp_path), address))
         await asyncio.sleep(0)
-        assert not asked.done()
+        assert not request.done()
         listener = await GrpcTransport().listen(address, answering_facts(Service(), NOTES))
         try:
-            assert await asked == NOTES
+            assert await request == NOTES
         finally:
             await listener.close()
 
     asyncio.run(go())
 
 
-def test_without_a_netproxy_the_notes_say_so(
+def test_attributes_report_unresponsive_netproxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(description, "PATIENCE_S", 0.15)
@@ -63,7 +63,7 @@ def test_without_a_netproxy_the_notes_say_so(
     assert (name, "did not respond" in text) == ("network.plane", True)
 
 
-def test_an_older_netproxy_has_no_notes(tmp_path: Path) -> None:
+def test_older_netproxy_has_no_attributes(tmp_path: Path) -> None:
     async def go() -> None:
         address = _address()
         listener = await GrpcTransport().listen(address, Service())
@@ -76,43 +76,43 @@ def test_an_older_netproxy_has_no_notes(tmp_path: Path) -> None:
     assert asyncio.run(network_notes(_env(tmp_path / "2"), "")) == ()
 
 
-def test_changed_notes_are_reported_once_and_silence_changes_nothing(
+def test_changed_attributes_are_reported_once_and_survive_outage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(description, "NETWORK_PERIOD_S", 0.01)
 
     async def go() -> None:
         address, env = _address(), _env(tmp_path)
-        news: asyncio.Queue[Pairs] = asyncio.Queue()
-        following = asyncio.create_task(follow_network(env, address, (), news.put_nowait))
+        updates: asyncio.Queue[Pairs] = asyncio.Queue()
+        watcher = asyncio.create_task(follow_network(env, address, (), updates.put_nowait))
         try:
             for notes in (NOTES, (("network.encryption", "wireguard"),)):
-                asked: asyncio.Queue[None] = asyncio.Queue()
-                calls = _noting(answering_facts(Service(), notes), asked)
+                requests: asyncio.Queue[None] = asyncio.Queue()
+                calls = _noting(answering_facts(Service(), notes), requests)
                 listener = await GrpcTransport().listen(address, calls)
                 async with asyncio.timeout(DEADLINE_S):
-                    assert await news.get() == notes
+                    assert await updates.get() == notes
                     for _ in range(3):
-                        await asked.get()
+                        await requests.get()
                 await listener.close()
-                # The third question comes after the answer to the second was handled.
-                assert news.empty()
+                # The third request is sent only after the second response has been handled.
+                assert updates.empty()
         finally:
-            following.cancel()
+            watcher.cancel()
 
     asyncio.run(go())
 
 
 def _noting(calls: Service, asked: asyncio.Queue[None]) -> Service:
-    """The same calls, each recorded in `asked`."""
-    ((name, answer),) = calls.calls.items()
+    """Wrap a service so that it puts an item in the queue for each request."""
+    ((name, handler),) = calls.calls.items()
 
-    async def noted(data: bytes) -> bytes:
+    async def recording_handler(data: bytes) -> bytes:
         asked.put_nowait(None)
-        return await answer(data)
+        return await handler(data)
 
-    return Service({name: noted})
+    return Service({name: recording_handler})
 
 
-def test_without_an_address_nothing_is_followed(tmp_path: Path) -> None:
+def test_watch_returns_immediately_without_address(tmp_path: Path) -> None:
     asyncio.run(follow_network(_env(tmp_path), "", (), lambda _: None))

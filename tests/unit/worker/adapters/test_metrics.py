@@ -1,4 +1,4 @@
-"""The metrics of a worker's tasks."""
+"""Tests for per-task metrics on a worker."""
 
 from __future__ import annotations
 
@@ -39,24 +39,24 @@ USAGE = TaskUsage(
 
 @dataclass
 class Node:
-    """An agent with some running tasks, and their usage by pid."""
+    """A fake agent with running tasks and their resource usage by PID."""
 
     usages: dict[int, TaskUsage] = field(default_factory=dict)
     core: AgentCore | None = None
 
     def hold(self, *assignments: Assignment) -> None:
-        """Run these tasks, with pids from 101 on."""
+        """Mark the tasks as running, with PIDs starting at 101."""
         state = AgentState()
         orphans = []
-        for number, each in enumerate(assignments, start=101):
-            state.assignments[each.task.id] = each
-            state.statuses[each.task.id] = TaskStatus(state=TaskState.RUNNING, pid=number)
-            orphans.append(existing(each.task.id, ExistingState.RUNNING, pid=number))
+        for number, assigned in enumerate(assignments, start=101):
+            state.assignments[assigned.task.id] = assigned
+            state.statuses[assigned.task.id] = TaskStatus(state=TaskState.RUNNING, pid=number)
+            orphans.append(existing(assigned.task.id, ExistingState.RUNNING, pid=number))
         self.core = AgentCore(state)
         self.core.begin(at(0.0), orphans)
 
     def lines(self, engine: str = "process") -> list[str]:
-        """The metrics of tasks, as a scraper gets them."""
+        """Return the task metrics in the Prometheus text format, without comments."""
         agent: Any = SimpleNamespace(view=self)
         registry = CollectorRegistry()
         registry.register(TaskMetrics(agent, {engine: self.usages.get}))
@@ -64,11 +64,11 @@ class Node:
         return [line for line in text.splitlines() if not line.startswith("#")]
 
 
-def test_nothing_is_shown_before_the_agent_runs() -> None:
+def test_no_metrics_before_agent_starts() -> None:
     assert Node().lines() == []
 
 
-def test_what_a_task_uses_is_shown_by_service_task_and_slot() -> None:
+def test_task_usage_is_labeled_by_service_task_and_slot() -> None:
     node = Node({101: USAGE})
     node.hold(assignment("t1", slot=1))
     labels = '{service="web",slot="1",task="t1"}'
@@ -84,7 +84,7 @@ def test_what_a_task_uses_is_shown_by_service_task_and_slot() -> None:
     ]
 
 
-def test_a_task_that_has_just_ended_and_those_of_other_engines_are_left_out() -> None:
+def test_exited_tasks_and_tasks_of_other_engines_are_omitted() -> None:
     node = Node({101: USAGE})
     node.hold(assignment("t1"), assignment("t2"))
     assert {line.partition('task="')[2][:2] for line in node.lines()} == {"t1"}
@@ -98,7 +98,7 @@ def test_the_number_of_tasks_is_limited(monkeypatch: pytest.MonkeyPatch) -> None
     assert len([line for line in node.lines() if "_pids" in line]) == 2
 
 
-def test_processes_are_counted_by_the_session_that_a_task_leads() -> None:
+def test_process_usage_is_summed_by_session() -> None:
     lines = [
         b"7 (sh) S 1 7 7 0 -1 0 0 0 0 0 100 50 0 0 20 0 1 0 0 0 10",
         b"8 (a (b) c) S 7 8 7 0 -1 0 0 0 0 0 50 0 0 0 20 0 1 0 0 0 5",
@@ -108,25 +108,25 @@ def test_processes_are_counted_by_the_session_that_a_task_leads() -> None:
     assert usage == TaskUsage(cpu_ns=2_000_000_000, memory_bytes=15 * 4096, pids=2)
 
 
-def test_new_sessions_and_processes_are_found_without_reading_all(
+def test_new_sessions_and_processes_are_found_without_full_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(metrics_module, "FRESH_S", 0.0)
-    read: list[str] = []
+    pids_read: list[str] = []
     stat = metrics_module._stat
 
-    def noted(pid: str) -> bytes | None:
-        read.append(pid)
+    def recording_stat(pid: str) -> bytes | None:
+        pids_read.append(pid)
         return stat(pid)
 
-    monkeypatch.setattr(metrics_module, "_stat", noted)
+    monkeypatch.setattr(metrics_module, "_stat", recording_stat)
     sessions = Sessions()
 
-    def pids(of: subprocess.Popen[bytes]) -> int | None:
-        usage = sessions.usage(of.pid)
+    def pids(leader: subprocess.Popen[bytes]) -> int | None:
+        usage = sessions.usage(leader.pid)
         return None if usage is None else usage.pids
 
-    # It has a child of its own once it has read a line.
+    # The shell forks a child after it reads a line.
     command = ("sh", "-c", "read line; sleep 100 & echo; wait")
     started = [
         subprocess.Popen(command, stdin=PIPE, stdout=PIPE, start_new_session=True) for _ in range(2)
@@ -140,20 +140,20 @@ def test_new_sessions_and_processes_are_found_without_reading_all(
         first.stdin.write(b"\n")
         first.stdin.flush()
         first.stdout.readline()
-        read.clear()
+        pids_read.clear()
         assert pids(first) == 2
-        assert str(os.getpid()) not in read
+        assert str(os.getpid()) not in pids_read
     finally:
-        for each in started:
-            os.killpg(each.pid, signal.SIGKILL)
-            each.communicate()
+        for process in started:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.communicate()
 
 
-def test_a_task_that_has_just_lost_its_process_uses_nothing() -> None:
+def test_usage_is_none_for_exited_process() -> None:
     assert Sessions().usage(0) is None
 
 
-def test_a_machine_says_how_busy_and_how_full_it_is(tmp_path: Path) -> None:
+def test_read_machine_reports_free_disk_and_memory(tmp_path: Path) -> None:
     machine = read_machine(tmp_path)
     assert 0 < machine.disk_free_bytes <= machine.disk_bytes
     assert machine.memory_free_bytes > 0

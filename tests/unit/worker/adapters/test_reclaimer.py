@@ -1,4 +1,4 @@
-"""What is removed under disk pressure, and in which order."""
+"""Tests for what is reclaimed under disk pressure, and in which order."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ ORDER = ["large", "unneeded", "orphan", "old", "replaced", "fetchable", "logs", 
 
 @dataclass
 class Disk:
-    """A file system, and the engine and images on it. Sizes are in MiB."""
+    """A fake file system that also acts as the engine and image store. Sizes are in MiB."""
 
     size: int
     free: int
@@ -81,7 +81,7 @@ def _size_of(name: str) -> int:
 
 
 def reclaim(disk: Disk, disk_percent: int = 85, *, is_out_of_space: bool = False) -> list[str]:
-    """Run one pass on a node whose other disk, with the agent's state, is full."""
+    """Run one reclaim pass on a node where the separate disk for the agent's state is full."""
     state = AgentState()
     for age, (name, task_state) in enumerate(STATES.items()):
         state.assignments[TaskId(name)] = assignment(name, slot=1)
@@ -110,7 +110,7 @@ def reclaim(disk: Disk, disk_percent: int = 85, *, is_out_of_space: bool = False
         (10_000_000, 500_000, ["large", "unneeded", "fetchable"]),
     ],
 )
-def test_the_least_valuable_leftovers_go_first_until_the_pressure_is_gone(
+def test_least_valuable_data_is_removed_first_until_pressure_ends(
     size: int, free: int, expected: list[str]
 ) -> None:
     assert reclaim(Disk(size, free)) == expected
@@ -121,7 +121,7 @@ def test_a_failed_removal_does_not_block_the_others() -> None:
     assert reclaim(Disk(10_000, 0, failing=failing)) == ORDER[2:]
 
 
-def test_an_image_that_did_not_fit_causes_a_cleanup_without_pressure() -> None:
+def test_out_of_space_error_triggers_cleanup_without_pressure() -> None:
     assert reclaim(Disk(10_000, 5000), is_out_of_space=True) == ORDER[:-1]
 
 
@@ -139,7 +139,7 @@ def test_paths_that_do_not_exist_are_not_measured(tmp_path: Path) -> None:
 def test_volumes_are_scratch_only_once_the_leader_has_released_them(retains_volumes: bool) -> None:
     status = TaskStatus(state=TaskState.FAILED, volumes=(("/data", "anonymous"),))
     machine = TaskMachine(assignment(), status)
-    # An agent also stops tasks by itself, when no leader responds.
+    # The agent also stops tasks on its own when no leader responds.
     machine.want(at(0.0), DesiredState.SHUTDOWN)
     assert finished_tasks([machine], [])[0].scratch_volumes == ()
     released = assignment(desired=DesiredState.SHUTDOWN)

@@ -1,4 +1,4 @@
-"""Saving and restoring the files of volumes, by real programs."""
+"""Tests for volume backup and restore, using real subprocesses."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from skep.worker.storage.core.driver import DriverPlaces
 from tests.unit.worker.engine.process.adapters.workbench import eventually, new_env
 
 pytestmark = pytest.mark.process
-# More than pipes and buffers hold.
+# Larger than any pipe or stream buffer.
 LARGE = os.urandom(3 << 20)
 
 
@@ -48,7 +48,7 @@ def job(action: VolumeAction, name: str = "data", driver: str = "shared") -> Vol
 
 
 async def finished(work: Execution) -> tuple[bytes, ExecOutput]:
-    """All output, and the end."""
+    """Return all output and the final message, then close the execution."""
     data = b""
     try:
         while True:
@@ -72,7 +72,7 @@ def create_archive(directory: Path, *arguments: str) -> bytes:
     return subprocess.run(command, capture_output=True, check=True).stdout
 
 
-def test_a_volume_is_saved_and_restored_as_it_was(tmp_path: Path) -> None:
+def test_backup_and_restore_preserve_contents_and_modes(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeWork) -> None:
@@ -100,8 +100,8 @@ def test_a_volume_is_saved_and_restored_as_it_was(tmp_path: Path) -> None:
     on_volumes(tmp_path, body)
 
 
-def test_an_archive_of_files_alone_leaves_the_volume_to_its_owner(tmp_path: Path) -> None:
-    """Others make such, by `tar -cf FILE *`."""
+def test_archive_without_root_entry_preserves_volume_owner_and_mode(tmp_path: Path) -> None:
+    """`tar -cf FILE *` creates such archives."""
     volume, file = tmp_path / "volumes/data", tmp_path / "file"
     file.write_text("restored")
 
@@ -117,7 +117,7 @@ def test_an_archive_of_files_alone_leaves_the_volume_to_its_owner(tmp_path: Path
 
 
 @pytest.mark.parametrize("replaced", ["volumes", "volumes/data"])
-def test_a_link_in_place_of_a_shared_volume_is_not_followed(tmp_path: Path, replaced: str) -> None:
+def test_symlink_in_place_of_shared_volume_is_not_followed(tmp_path: Path, replaced: str) -> None:
     canary = tmp_path / "host/volumes/data/canary"
     canary.parent.mkdir(parents=True)
     canary.touch()
@@ -137,27 +137,27 @@ def test_a_link_in_place_of_a_shared_volume_is_not_followed(tmp_path: Path, repl
     on_volumes(tmp_path, body)
 
 
-def test_half_an_archive_changes_nothing(tmp_path: Path) -> None:
+def test_truncated_archive_leaves_volume_unchanged(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeWork) -> None:
         (volume / "file").write_bytes(LARGE)
         archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
         (volume / "file").write_text("newer")
-        damaged = await volumes.begin(job(VolumeAction.RESTORE))
-        await damaged.send(archive[: len(archive) // 2])
-        await damaged.end_input()
-        assert "tar: " in (await finished(damaged))[1].problem
-        # Its client is gone: that isn't the end of the archive.
-        left = await volumes.begin(job(VolumeAction.RESTORE))
-        await left.send(archive[:-4096])
-        await left.close()
+        truncated = await volumes.begin(job(VolumeAction.RESTORE))
+        await truncated.send(archive[: len(archive) // 2])
+        await truncated.end_input()
+        assert "tar: " in (await finished(truncated))[1].problem
+        # A client disconnect must not be treated as the end of the archive.
+        abandoned = await volumes.begin(job(VolumeAction.RESTORE))
+        await abandoned.send(archive[:-4096])
+        await abandoned.close()
         assert (volume / "file").read_text() == "newer"
 
     on_volumes(tmp_path, body)
 
 
-def test_zeros_are_not_taken_for_the_end_of_an_archive(tmp_path: Path) -> None:
+def test_zeros_are_not_mistaken_for_end_of_archive(tmp_path: Path) -> None:
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeWork) -> None:
@@ -165,18 +165,18 @@ def test_zeros_are_not_taken_for_the_end_of_an_archive(tmp_path: Path) -> None:
         (volume / "b").write_bytes(b"b" * 9000)
         foreign = create_archive(volume, "--format=gnu", "a", "b")
         backup, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
-        # The options of release 0.2.0.
+        # The tar options that release 0.2.0 used.
         old_backup = create_archive(volume, "--xattrs", "--acls", "--sparse", ".")
         (volume / "newer").touch()
         cut = backup.index(b"b" * 9000) + 4500
-        for archive, why in (
+        for archive, reason in (
             (foreign[:8192], "is truncated"),
             (bytes(20480), "has no entries"),
             (backup[:cut].ljust(len(backup), b"\0"), "last entries are missing"),
             (bytes(8192) + foreign[8192:], "data follows a zeroed header"),
         ):
             end = await restore(volumes, archive)
-            assert (why in end.problem, end.is_partial) == (True, False), end
+            assert (reason in end.problem, end.is_partial) == (True, False), end
             assert sorted(os.listdir(volume)) == ["a", "b", "newer"]
         for archive in (foreign, old_backup, backup):
             assert await restore(volumes, archive) == ExecOutput(exit_code=0)
@@ -193,7 +193,9 @@ def archive_of(*names: str) -> bytes:
 
 
 @pytest.mark.parametrize("size", [0, tarfile.BLOCKSIZE])
-def test_an_archive_that_stops_between_entries_changes_nothing(tmp_path: Path, size: int) -> None:
+def test_archive_truncated_between_entries_leaves_volume_unchanged(
+    tmp_path: Path, size: int
+) -> None:
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeWork) -> None:
@@ -209,7 +211,7 @@ def test_an_archive_that_stops_between_entries_changes_nothing(tmp_path: Path, s
 
 
 @pytest.mark.parametrize("size", [tarfile.BLOCKSIZE, None])
-def test_a_restore_that_outlives_its_agent_changes_nothing(
+def test_restore_that_outlives_agent_leaves_volume_unchanged(
     tmp_path: Path, size: int | None
 ) -> None:
     volume = tmp_path / "volumes/data"
@@ -218,7 +220,7 @@ def test_a_restore_that_outlives_its_agent_changes_nothing(
         (volume / "old").touch()
         restoring = await volumes.begin(job(VolumeAction.RESTORE))
         await restoring.send(archive_of("one", "two")[:size])
-        # All that the script notices of the agent's death.
+        # When the agent dies, the script only sees its stdin close.
         assert isinstance(restoring, FileWork)
         assert restoring._streams.stdin is not None
         restoring._streams.stdin.close()
@@ -228,7 +230,7 @@ def test_a_restore_that_outlives_its_agent_changes_nothing(
     on_volumes(tmp_path, body)
 
 
-def test_leftovers_of_a_restore_in_a_backup_are_dropped(tmp_path: Path) -> None:
+def test_restore_skips_staging_directory_in_backup(tmp_path: Path) -> None:
     async def body(volumes: VolumeWork) -> None:
         restoring = await volumes.begin(job(VolumeAction.RESTORE))
         await restoring.send(archive_of(".skep-restoring/half", "one"))
@@ -254,34 +256,34 @@ def test_a_failure_while_files_are_replaced_is_reported_as_partial(
     on_volumes(tmp_path, body)
 
 
-def test_a_task_can_not_lead_a_restore_to_other_folders(tmp_path: Path) -> None:
-    volume, other = tmp_path / "volumes/data", tmp_path / "other"
-    other.mkdir()
+def test_task_cannot_redirect_restore_with_symlink(tmp_path: Path) -> None:
+    volume, outside = tmp_path / "volumes/data", tmp_path / "other"
+    outside.mkdir()
 
     async def body(volumes: VolumeWork) -> None:
         (volume / "file").write_text("saved")
         archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
         restoring = await volumes.begin(job(VolumeAction.RESTORE))
         await eventually((volume / ".skep-restoring").exists)
-        # It waits for the archive, while a task of the volume puts a link in its folder's place.
+        # While the restore waits for input, a task replaces the staging directory with a symlink.
         (volume / ".skep-restoring").rename(volume / "moved")
-        (volume / ".skep-restoring").symlink_to(other)
+        (volume / ".skep-restoring").symlink_to(outside)
         await restoring.send(archive)
         await restoring.end_input()
         await finished(restoring)
-        assert list(other.iterdir()) == []
+        assert list(outside.iterdir()) == []
 
     on_volumes(tmp_path, body)
 
 
-def test_the_files_of_a_removed_volume_are_deleted_for_the_engine_that_had_it(
+def test_removed_volume_is_deleted_by_engine_that_owned_it(
     tmp_path: Path,
 ) -> None:
     volume = tmp_path / "volumes/data"
 
     async def body(volumes: VolumeWork) -> None:
         removed = RemovedVolume(id=VolumeId("v"), name="data", engine=DOCKER)
-        # There is no Docker engine here.
+        # Docker is not available in this test.
         with pytest.raises(Retryable):
             await volumes.remove(removed)
         assert volume.exists()
@@ -295,20 +297,20 @@ def test_the_files_of_a_removed_volume_are_deleted_for_the_engine_that_had_it(
 
 
 def replace_by_link(folder: Path, target: Path) -> None:
-    """Put a link in the place of a folder that is being filled, and may be made again meanwhile."""
+    """Replace a directory with a symlink, retrying if it is recreated concurrently."""
     for number in range(1000):
         folder.rename(folder.with_name(f"moved-{number}"))
         with contextlib.suppress(FileExistsError):
             folder.symlink_to(target)
             return
-    raise AssertionError(f"{folder} was made again each time")
+    raise AssertionError(f"{folder} was recreated on every attempt")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="without root, there are no others' files to reach")
-def test_no_link_inside_leads_out_of_a_volume(tmp_path: Path) -> None:
-    """Root in a container, or a file server, changes what is being unpacked."""
-    volume, other = tmp_path / "volumes/data", tmp_path / "other"
-    other.mkdir()
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can access other users' files")
+def test_symlink_inside_volume_cannot_escape_it(tmp_path: Path) -> None:
+    """Root in a container, or a file server, can modify the files during extraction."""
+    volume, outside = tmp_path / "volumes/data", tmp_path / "other"
+    outside.mkdir()
 
     async def body(volumes: VolumeWork) -> None:
         (volume / "folder").mkdir()
@@ -316,24 +318,24 @@ def test_no_link_inside_leads_out_of_a_volume(tmp_path: Path) -> None:
             (volume / "folder" / name).write_bytes(LARGE)
         archive, _ = await finished(await volumes.begin(job(VolumeAction.BACKUP)))
         restoring = await volumes.begin(job(VolumeAction.RESTORE))
-        begun = len(archive) // 2
-        await restoring.send(archive[:begun])
-        new = volume / ".skep-restoring"
-        await eventually((new / "folder").exists)
-        replace_by_link(new / "folder", other)
-        await restoring.send(archive[begun:])
+        half = len(archive) // 2
+        await restoring.send(archive[:half])
+        staging = volume / ".skep-restoring"
+        await eventually((staging / "folder").exists)
+        replace_by_link(staging / "folder", outside)
+        await restoring.send(archive[half:])
         await restoring.end_input()
         await finished(restoring)
-        assert list(other.iterdir()) == []
+        assert list(outside.iterdir()) == []
 
     on_volumes(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
-def test_volume_programs_reach_no_devices_and_no_files_of_the_node(
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+def test_volume_commands_cannot_access_devices_or_host_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The probe stands for a tar that a task has tricked into opening these entries."""
+    """The probe simulates a tar process that a task has tricked into opening these entries."""
     volume = tmp_path / "volumes/data"
     probe = 'for name in file device link; do if head -c0 "$name"; then echo "$name"; fi; done'
 
@@ -364,8 +366,8 @@ def test_only_shared_volumes_are_deleted(tmp_path: Path) -> None:
     on_volumes(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
-def test_what_has_to_be_mounted_is_mounted_for_the_moment(tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root")
+def test_volume_with_device_is_mounted_temporarily(tmp_path: Path) -> None:
     async def body(volumes: VolumeWork) -> None:
         options = pairs({"type": "tmpfs", "device": "tmpfs", "o": "size=1m"})
         measured = VolumeJob(action=VolumeAction.MEASURE, name="a", driver_options=options)
@@ -377,7 +379,9 @@ def test_what_has_to_be_mounted_is_mounted_for_the_moment(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("action", VolumeAction)
-def test_a_job_with_an_invalid_name_reaches_no_engine(tmp_path: Path, action: VolumeAction) -> None:
+def test_request_with_invalid_name_never_reaches_engine(
+    tmp_path: Path, action: VolumeAction
+) -> None:
     docker = mock.AsyncMock()
 
     async def go() -> None:
@@ -389,7 +393,7 @@ def test_a_job_with_an_invalid_name_reaches_no_engine(tmp_path: Path, action: Vo
     assert not docker.mock_calls
 
 
-def test_a_removed_volume_with_an_invalid_name_is_only_confirmed() -> None:
+def test_removed_volume_with_invalid_name_is_confirmed_without_deletion() -> None:
     remove = mock.AsyncMock()
 
     async def go() -> None:
@@ -407,7 +411,7 @@ def test_a_removed_volume_with_an_invalid_name_is_only_confirmed() -> None:
     assert not remove.mock_calls
 
 
-def test_an_agent_that_cannot_mount_does_not_take_a_device_for_a_directory(
+def test_agent_that_cannot_mount_rejects_volume_with_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("skep.worker.adapters.volumes.may_mount", lambda: False)

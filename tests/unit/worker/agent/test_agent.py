@@ -1,4 +1,4 @@
-"""The agent in a simulated world: a leader, an engine, a disk, and their faults."""
+"""Tests for the agent with a simulated leader, engine, and disk, including faults."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ M1, M2 = "127.0.0.1:7000", "127.0.0.2:7000"
 
 @dataclass
 class Stage:
-    """One worker with its machine, and managers m1 (the leader) and m2."""
+    """A worker and its machine, with managers m1 (the leader) and m2."""
 
     world: World
     machine: FakeMachine
@@ -88,92 +88,93 @@ def on_stage(body: Callable[[Stage], Awaitable[None]], seeds: range = SEEDS) -> 
         simulate("worker", scenario, seed)
 
 
-def test_a_task_runs_and_is_reported() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.assignments[TaskId("t1")] = assignment()
-        await stage.until_state("t1", TaskState.RUNNING)
-        assert stage.machine.running == {"t1"}
-        assert stage.m1.stored[TaskId("t1")].pid == 101
+def test_task_runs_and_status_is_reported() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.assignments[TaskId("t1")] = assignment()
+        await harness.until_state("t1", TaskState.RUNNING)
+        assert harness.machine.running == {"t1"}
+        assert harness.m1.stored[TaskId("t1")].pid == 101
 
     on_stage(body)
 
 
-def test_the_progress_of_a_preparation_reaches_the_leader() -> None:
-    async def body(stage: Stage) -> None:
-        stage.machine.reports["t1"] = ["pulling web"]
-        stage.machine.call_takes_s = 1.0
-        stage.m1.assignments[TaskId("t1")] = assignment()
-        await stage.until(
-            "its progress is reported",
+def test_prepare_progress_is_reported_to_leader() -> None:
+    async def body(harness: Stage) -> None:
+        harness.machine.reports["t1"] = ["pulling web"]
+        harness.machine.call_takes_s = 1.0
+        harness.m1.assignments[TaskId("t1")] = assignment()
+        await harness.until(
+            "progress is reported",
             lambda: (
-                TaskId("t1") in stage.m1.stored
-                and stage.m1.stored[TaskId("t1")].message == "pulling web"
+                TaskId("t1") in harness.m1.stored
+                and harness.m1.stored[TaskId("t1")].message == "pulling web"
             ),
         )
-        await stage.until_state("t1", TaskState.RUNNING)
+        await harness.until_state("t1", TaskState.RUNNING)
 
     on_stage(body)
 
 
-def test_a_burst_is_few_writes_and_few_frames() -> None:
-    async def body(stage: Stage) -> None:
+def test_burst_of_assignments_is_saved_and_reported_in_batches() -> None:
+    async def body(harness: Stage) -> None:
         names = [f"t{number}" for number in range(50)]
-        await stage.until("a session", lambda: stage.m1.has_session)
-        await stage.m1.assign(*[assignment(name) for name in names])
-        await stage.until(
-            "all run", lambda: all(stage.m1.state(n) is TaskState.RUNNING for n in names)
+        await harness.until("a session", lambda: harness.m1.has_session)
+        await harness.m1.assign(*[assignment(name) for name in names])
+        await harness.until(
+            "all tasks are running",
+            lambda: all(harness.m1.state(n) is TaskState.RUNNING for n in names),
         )
-        assert stage.agents[0].view.saves <= 10
-        assert stage.m1.batches <= 10
+        assert harness.agents[0].view.saves <= 10
+        assert harness.m1.batches <= 10
 
     on_stage(body)
 
 
-def test_a_full_disk_is_logged_once_and_tasks_go_on_afterwards(
+def test_full_disk_is_logged_once_and_tasks_resume_afterward(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def body(stage: Stage) -> None:
-        await stage.until("a session", lambda: stage.m1.has_session)
-        stage.worker.disk.behavior.is_full = True
-        await stage.m1.assign(assignment("t1"))
-        await stage.until("attempts", lambda: stage.agents[0].view.save_failures >= 5)
-        assert len([each for each in caplog.records if "failed why=" in each.message]) == 1
-        stage.worker.disk.behavior.is_full = False
-        await stage.until_state("t1", TaskState.RUNNING)
+    async def body(harness: Stage) -> None:
+        await harness.until("a session", lambda: harness.m1.has_session)
+        harness.worker.disk.behavior.is_full = True
+        await harness.m1.assign(assignment("t1"))
+        await harness.until("attempts", lambda: harness.agents[0].view.save_failures >= 5)
+        assert len([record for record in caplog.records if "failed why=" in record.message]) == 1
+        harness.worker.disk.behavior.is_full = False
+        await harness.until_state("t1", TaskState.RUNNING)
 
     on_stage(body, range(1))
 
 
-def test_a_stop_is_a_shutdown_with_its_exit_code() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.assignments[TaskId("t1")] = assignment()
-        await stage.until_state("t1", TaskState.RUNNING)
-        await stage.m1.want("t1", DesiredState.SHUTDOWN)
-        await stage.until_state("t1", TaskState.SHUTDOWN)
-        assert stage.m1.stored[TaskId("t1")].exit_code == 143
-        assert "t1" in stage.machine.tasks
-        await stage.m1.want("t1", DesiredState.REMOVE)
-        await stage.until("removed", lambda: "t1" not in stage.machine.tasks)
+def test_stopped_task_reports_shutdown_with_exit_code() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.assignments[TaskId("t1")] = assignment()
+        await harness.until_state("t1", TaskState.RUNNING)
+        await harness.m1.want("t1", DesiredState.SHUTDOWN)
+        await harness.until_state("t1", TaskState.SHUTDOWN)
+        assert harness.m1.stored[TaskId("t1")].exit_code == 143
+        assert "t1" in harness.machine.tasks
+        await harness.m1.want("t1", DesiredState.REMOVE)
+        await harness.until("removed", lambda: "t1" not in harness.machine.tasks)
 
     on_stage(body)
 
 
-def test_a_restarted_agent_stops_by_the_newest_policy_without_a_leader() -> None:
+def test_restarted_agent_uses_latest_stop_policy_without_leader() -> None:
     policy = StopPolicy(signal="SIGINT", grace_ns=20 * SECOND_NS)
 
-    async def body(stage: Stage) -> None:
-        of = assignment(health=HEALTH)
-        stage.m1.assignments[TaskId("t1")] = of
-        await stage.until_state("t1", TaskState.RUNNING)
-        task = replace(of.spec.task, run=with_stop_policy(of.spec.task.run, policy))
-        await stage.m1.assign(replace(of, spec=replace(of.spec, task=task)))
+    async def body(harness: Stage) -> None:
+        assigned = assignment(health=HEALTH)
+        harness.m1.assignments[TaskId("t1")] = assigned
+        await harness.until_state("t1", TaskState.RUNNING)
+        task = replace(assigned.spec.task, run=with_stop_policy(assigned.spec.task.run, policy))
+        await harness.m1.assign(replace(assigned, spec=replace(assigned.spec, task=task)))
         await asyncio.sleep(1.0)
         for name in ("m1", "m2"):
-            stage.world.nodes[name].crash()
-        stage.worker.crash()
-        stage.worker.boot()
-        stage.machine.complaints["t1"] = "sick"
-        await stage.until("it is stopped", lambda: stage.machine.stops == {"t1": policy})
+            harness.world.nodes[name].crash()
+        harness.worker.crash()
+        harness.worker.boot()
+        harness.machine.complaints["t1"] = "sick"
+        await harness.until("the task is stopped", lambda: harness.machine.stops == {"t1": policy})
 
     on_stage(body)
 
@@ -182,249 +183,251 @@ def test_a_restarted_agent_stops_by_the_newest_policy_without_a_leader() -> None
     ("code", "state", "error"),
     [(0, TaskState.COMPLETE, ""), (3, TaskState.FAILED, "task: non-zero exit (3): it broke")],
 )
-def test_a_task_ends_without_a_request(code: int, state: TaskState, error: str) -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.assignments[TaskId("t1")] = assignment()
-        await stage.until_state("t1", TaskState.RUNNING)
-        stage.machine.end("t1", code, "it broke")
-        await stage.until_state("t1", state)
-        assert stage.m1.stored[TaskId("t1")].exit_code == code
-        assert stage.m1.stored[TaskId("t1")].error == error
+def test_task_that_exits_on_its_own_reports_final_state(
+    code: int, state: TaskState, error: str
+) -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.assignments[TaskId("t1")] = assignment()
+        await harness.until_state("t1", TaskState.RUNNING)
+        harness.machine.end("t1", code, "it broke")
+        await harness.until_state("t1", state)
+        assert harness.m1.stored[TaskId("t1")].exit_code == code
+        assert harness.m1.stored[TaskId("t1")].error == error
 
     on_stage(body)
 
 
-def test_ready_waits_for_running() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.assignments[TaskId("t1")] = assignment(desired=DesiredState.READY)
-        await stage.until_state("t1", TaskState.READY)
+def test_ready_task_starts_only_when_desired_state_is_running() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.assignments[TaskId("t1")] = assignment(desired=DesiredState.READY)
+        await harness.until_state("t1", TaskState.READY)
         await asyncio.sleep(5.0)
-        assert not stage.machine.running
-        await stage.m1.want("t1", DesiredState.RUNNING)
-        await stage.until_state("t1", TaskState.RUNNING)
+        assert not harness.machine.running
+        await harness.m1.want("t1", DesiredState.RUNNING)
+        await harness.until_state("t1", TaskState.RUNNING)
 
     on_stage(body)
 
 
 def test_permanent_errors_reject_a_task_and_temporary_ones_are_retried() -> None:
-    async def body(stage: Stage) -> None:
-        stage.machine.prepare_errors["t1"] = [Rejected("no such user")]
-        stage.machine.prepare_errors["t2"] = [Retryable("busy"), Retryable("busy")]
-        stage.machine.start_errors["t3"] = [Rejected("no such program")]
+    async def body(harness: Stage) -> None:
+        harness.machine.prepare_errors["t1"] = [Rejected("no such user")]
+        harness.machine.prepare_errors["t2"] = [Retryable("busy"), Retryable("busy")]
+        harness.machine.start_errors["t3"] = [Rejected("no such program")]
         for name in ("t1", "t2", "t3"):
-            stage.m1.assignments[TaskId(name)] = assignment(name)
-        await stage.until_state("t1", TaskState.REJECTED)
-        await stage.until_state("t2", TaskState.RUNNING)
-        await stage.until_state("t3", TaskState.FAILED)
-        assert stage.m1.stored[TaskId("t1")].error == "no such user"
-        assert stage.m1.stored[TaskId("t3")].error == "no such program"
+            harness.m1.assignments[TaskId(name)] = assignment(name)
+        await harness.until_state("t1", TaskState.REJECTED)
+        await harness.until_state("t2", TaskState.RUNNING)
+        await harness.until_state("t3", TaskState.FAILED)
+        assert harness.m1.stored[TaskId("t1")].error == "no such user"
+        assert harness.m1.stored[TaskId("t3")].error == "no such program"
 
     on_stage(body)
 
 
-def test_health_decides_over_running_and_over_the_end() -> None:
-    async def body(stage: Stage) -> None:
-        stage.machine.complaints["t1"] = "not yet"
-        stage.m1.assignments[TaskId("t1")] = assignment(health=HEALTH)
-        await stage.until_state("t1", TaskState.STARTING)
+def test_health_check_gates_running_and_fails_unhealthy_task() -> None:
+    async def body(harness: Stage) -> None:
+        harness.machine.complaints["t1"] = "not yet"
+        harness.m1.assignments[TaskId("t1")] = assignment(health=HEALTH)
+        await harness.until_state("t1", TaskState.STARTING)
         await asyncio.sleep(1.5)
-        del stage.machine.complaints["t1"]
-        await stage.until_state("t1", TaskState.RUNNING)
-        stage.machine.complaints["t1"] = "connection refused"
-        await stage.until_state("t1", TaskState.FAILED)
-        assert stage.m1.stored[TaskId("t1")].error == "unhealthy: connection refused"
-        assert stage.m1.stored[TaskId("t1")].exit_code == 143
-        assert not stage.machine.running
+        del harness.machine.complaints["t1"]
+        await harness.until_state("t1", TaskState.RUNNING)
+        harness.machine.complaints["t1"] = "connection refused"
+        await harness.until_state("t1", TaskState.FAILED)
+        assert harness.m1.stored[TaskId("t1")].error == "unhealthy: connection refused"
+        assert harness.m1.stored[TaskId("t1")].exit_code == 143
+        assert not harness.machine.running
 
     on_stage(body)
 
 
-def test_a_published_task_is_held_until_it_is_drained() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.assignments[TaskId("t1")] = assignment(is_published=True)
-        stage.m1.assignments[TaskId("t2")] = assignment("t2", is_published=True)
+def test_published_task_keeps_running_until_drained() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.assignments[TaskId("t1")] = assignment(is_published=True)
+        harness.m1.assignments[TaskId("t2")] = assignment("t2", is_published=True)
         for name in ("t1", "t2"):
-            await stage.until_state(name, TaskState.RUNNING)
-            await stage.m1.want(name, DesiredState.SHUTDOWN)
+            await harness.until_state(name, TaskState.RUNNING)
+            await harness.m1.want(name, DesiredState.SHUTDOWN)
         await asyncio.sleep(1.0)
-        assert stage.machine.running == {"t1", "t2"}
-        await stage.m1.say_drained("t1")
-        await stage.until_state("t1", TaskState.SHUTDOWN)
-        assert stage.machine.running == {"t2"}
-        assert 3.0 < await stage.until_state("t2", TaskState.SHUTDOWN) < 5.0
+        assert harness.machine.running == {"t1", "t2"}
+        await harness.m1.say_drained("t1")
+        await harness.until_state("t1", TaskState.SHUTDOWN)
+        assert harness.machine.running == {"t2"}
+        assert 3.0 < await harness.until_state("t2", TaskState.SHUTDOWN) < 5.0
 
     on_stage(body)
 
 
-def test_the_worker_is_sent_on_to_the_leader_and_follows_a_new_one() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.is_leading = False
-        stage.m2.is_leading, stage.m2.term = True, 2
-        stage.m1.leader_hint = M2
-        stage.m2.assignments[TaskId("t1")] = assignment()
-        await stage.until("m2 leads", lambda: stage.m2.state("t1") is TaskState.RUNNING)
-        stage.m1.is_leading, stage.m1.term = True, 3
-        stage.m2.is_leading, stage.m2.leader_hint = False, M1
-        stage.m1.assignments, stage.m1.stored = stage.m2.assignments, stage.m2.stored
-        stage.world.network.reset("m2", "w1")
-        await stage.until("m1 leads", lambda: stage.m1.has_session, within_s=30.0)
+def test_worker_follows_leader_redirects() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.is_leading = False
+        harness.m2.is_leading, harness.m2.term = True, 2
+        harness.m1.leader_hint = M2
+        harness.m2.assignments[TaskId("t1")] = assignment()
+        await harness.until("m2 is the leader", lambda: harness.m2.state("t1") is TaskState.RUNNING)
+        harness.m1.is_leading, harness.m1.term = True, 3
+        harness.m2.is_leading, harness.m2.leader_hint = False, M1
+        harness.m1.assignments, harness.m1.stored = harness.m2.assignments, harness.m2.stored
+        harness.world.network.reset("m2", "w1")
+        await harness.until("m1 is the leader", lambda: harness.m1.has_session, within_s=30.0)
         await asyncio.sleep(1.0)
-        assert stage.machine.starts == {"t1": 1}
-        assert stage.m1.hellos[-1].highest_term == 2
+        assert harness.machine.starts == {"t1": 1}
+        assert harness.m1.hellos[-1].highest_term == 2
 
     on_stage(body)
 
 
-def test_a_task_that_must_never_run_twice_is_guarded_once_it_runs() -> None:
-    """The agent may die or hang right after the start. Nothing else would stop the task."""
-    of = assignment()
-    once = replace(of.spec.task, stop_after_disconnect_ns=5 * SECOND_NS)
+def test_at_most_once_task_has_watchdog_when_running() -> None:
+    """The agent could die or hang right after the start, leaving nothing to stop the task."""
+    assigned = assignment()
+    exclusive = replace(assigned.spec.task, stop_after_disconnect_ns=5 * SECOND_NS)
 
-    async def body(stage: Stage) -> None:
-        await stage.until("a session", lambda: stage.m1.has_session)
-        await stage.m1.assign(replace(of, spec=replace(of.spec, task=once)))
-        await stage.until_state("t1", TaskState.RUNNING)
-        assert stage.machine.guarded == {"t1"}
-
-    on_stage(body)
-
-
-def test_a_changed_description_reaches_the_leader_and_tasks_keep_running() -> None:
-    news = NodeDescription(hostname="w1", notes=(("network.encryption", "wireguard"),))
-
-    async def body(stage: Stage) -> None:
-        await stage.until("a session", lambda: stage.m1.has_session)
-        await stage.m1.assign(assignment())
-        await stage.until_state("t1", TaskState.RUNNING)
-        stage.agents[-1].describe(news)
-        await stage.until("news", lambda: stage.m1.hellos[-1].description == news)
-        await stage.until("a session", lambda: stage.m1.has_session)
-        await asyncio.sleep(1.0)
-        assert stage.machine.starts == {"t1": 1}
-        assert stage.m1.is_in("t1", TaskState.RUNNING)
+    async def body(harness: Stage) -> None:
+        await harness.until("a session", lambda: harness.m1.has_session)
+        await harness.m1.assign(replace(assigned, spec=replace(assigned.spec, task=exclusive)))
+        await harness.until_state("t1", TaskState.RUNNING)
+        assert harness.machine.guarded == {"t1"}
 
     on_stage(body)
 
 
-def test_an_old_leader_is_refused() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.term = 5
-        await stage.until("a session", lambda: stage.m1.has_session)
+def test_description_update_reaches_leader_without_restarting_tasks() -> None:
+    description = NodeDescription(hostname="w1", notes=(("network.encryption", "wireguard"),))
+
+    async def body(harness: Stage) -> None:
+        await harness.until("a session", lambda: harness.m1.has_session)
+        await harness.m1.assign(assignment())
+        await harness.until_state("t1", TaskState.RUNNING)
+        harness.agents[-1].describe(description)
+        await harness.until("news", lambda: harness.m1.hellos[-1].description == description)
+        await harness.until("a session", lambda: harness.m1.has_session)
         await asyncio.sleep(1.0)
-        stage.m1.is_leading, stage.m1.leader_hint = False, M2
-        stage.m2.is_leading, stage.m2.term = True, 4
-        stage.m2.assignments[TaskId("t1")] = assignment()
-        stage.world.network.reset("m1", "w1")
+        assert harness.machine.starts == {"t1": 1}
+        assert harness.m1.is_in("t1", TaskState.RUNNING)
+
+    on_stage(body)
+
+
+def test_stale_leader_is_rejected() -> None:
+    async def body(harness: Stage) -> None:
+        harness.m1.term = 5
+        await harness.until("a session", lambda: harness.m1.has_session)
+        await asyncio.sleep(1.0)
+        harness.m1.is_leading, harness.m1.leader_hint = False, M2
+        harness.m2.is_leading, harness.m2.term = True, 4
+        harness.m2.assignments[TaskId("t1")] = assignment()
+        harness.world.network.reset("m1", "w1")
         await asyncio.sleep(20.0)
-        assert stage.m2.hellos
-        assert stage.machine.calls == []
+        assert harness.m2.hellos
+        assert harness.machine.calls == []
 
     on_stage(body)
 
 
-def test_a_silent_leader_is_left_after_three_periods() -> None:
-    async def body(stage: Stage) -> None:
-        await stage.until("a session", lambda: stage.m1.has_session)
-        stage.m1.is_answering = False
-        hellos = len(stage.m1.hellos)
-        took = await stage.until("again", lambda: len(stage.m1.hellos) > hellos)
-        assert 4.0 < took < 9.0
+def test_worker_reconnects_after_three_missed_heartbeats() -> None:
+    async def body(harness: Stage) -> None:
+        await harness.until("a session", lambda: harness.m1.has_session)
+        harness.m1.is_answering = False
+        hellos = len(harness.m1.hellos)
+        elapsed_s = await harness.until("again", lambda: len(harness.m1.hellos) > hellos)
+        assert 4.0 < elapsed_s < 9.0
 
     on_stage(body)
 
 
-def test_without_managers_tasks_keep_running_and_ended_ones_are_not_restarted() -> None:
-    async def body(stage: Stage) -> None:
+def test_without_managers_tasks_keep_running_and_are_not_restarted() -> None:
+    async def body(harness: Stage) -> None:
         for name in ("t1", "t2"):
-            stage.m1.assignments[TaskId(name)] = assignment(name)
-        await stage.until_state("t2", TaskState.RUNNING)
-        stage.world.nodes["m1"].crash()
-        stage.world.nodes["m2"].crash()
+            harness.m1.assignments[TaskId(name)] = assignment(name)
+        await harness.until_state("t2", TaskState.RUNNING)
+        harness.world.nodes["m1"].crash()
+        harness.world.nodes["m2"].crash()
         await asyncio.sleep(10.0)
-        stage.machine.end("t1", 1)
+        harness.machine.end("t1", 1)
         await asyncio.sleep(60.0)
-        assert stage.machine.running == {"t2"}
-        node = stage.world.nodes["m1"]
-        stage.m1.env = node.boot()
-        stage.m1.term = 2
-        node.env.spawn("serve", stage.m1.serve())
-        await stage.until_state("t1", TaskState.FAILED)
-        assert stage.machine.starts == {"t1": 1, "t2": 1}
+        assert harness.machine.running == {"t2"}
+        node = harness.world.nodes["m1"]
+        harness.m1.env = node.boot()
+        harness.m1.term = 2
+        node.env.spawn("serve", harness.m1.serve())
+        await harness.until_state("t1", TaskState.FAILED)
+        assert harness.machine.starts == {"t1": 1, "t2": 1}
 
     on_stage(body)
 
 
 @pytest.mark.parametrize("is_power_lost", [False, True])
-def test_a_restarted_agent_adopts_running_tasks_and_reports_ended_ones(is_power_lost: bool) -> None:
-    async def body(stage: Stage) -> None:
+def test_restarted_agent_adopts_running_tasks_and_reports_exited_tasks(is_power_lost: bool) -> None:
+    async def body(harness: Stage) -> None:
         for name in ("t1", "t2"):
-            stage.m1.assignments[TaskId(name)] = assignment(name, health=HEALTH)
-        await stage.until_state("t1", TaskState.RUNNING)
-        await stage.until_state("t2", TaskState.RUNNING)
-        pid = stage.m1.stored[TaskId("t1")].pid
-        counter = stage.m1.stored[TaskId("t1")].counter
-        stage.worker.crash(is_power_lost=is_power_lost)
+            harness.m1.assignments[TaskId(name)] = assignment(name, health=HEALTH)
+        await harness.until_state("t1", TaskState.RUNNING)
+        await harness.until_state("t2", TaskState.RUNNING)
+        pid = harness.m1.stored[TaskId("t1")].pid
+        counter = harness.m1.stored[TaskId("t1")].counter
+        harness.worker.crash(is_power_lost=is_power_lost)
         await asyncio.sleep(1.0)
-        stage.machine.end("t2", 7)
-        stage.worker.boot()
-        await stage.until_state("t2", TaskState.FAILED)
-        assert stage.m1.stored[TaskId("t2")].exit_code == 7
+        harness.machine.end("t2", 7)
+        harness.worker.boot()
+        await harness.until_state("t2", TaskState.FAILED)
+        assert harness.m1.stored[TaskId("t2")].exit_code == 7
         await asyncio.sleep(5.0)
-        assert stage.m1.stored[TaskId("t1")].pid == pid
-        assert stage.m1.stored[TaskId("t1")].counter == counter
-        assert stage.machine.starts == {"t1": 1, "t2": 1}
-        stage.machine.end("t1", 8)
-        await stage.until_state("t1", TaskState.FAILED)
+        assert harness.m1.stored[TaskId("t1")].pid == pid
+        assert harness.m1.stored[TaskId("t1")].counter == counter
+        assert harness.machine.starts == {"t1": 1, "t2": 1}
+        harness.machine.end("t1", 8)
+        await harness.until_state("t1", TaskState.FAILED)
 
     on_stage(body)
 
 
 def test_unassigned_tasks_are_stopped_and_forgotten() -> None:
-    async def body(stage: Stage) -> None:
+    async def body(harness: Stage) -> None:
         for name in ("t1", "t2", "t3"):
-            stage.m1.assignments[TaskId(name)] = assignment(name)
-        await stage.until_state("t3", TaskState.RUNNING)
-        await stage.m1.unassign("t1")
-        await stage.until("t1 is gone", lambda: "t1" not in stage.machine.tasks)
-        stage.worker.crash()
-        del stage.m1.assignments[TaskId("t2")]
-        await stage.until("noticed", lambda: not stage.m1.has_session)
-        stage.worker.boot()
-        await stage.until("t2 is gone", lambda: set(stage.machine.tasks) == {"t3"})
-        assert stage.machine.running == {"t3"}
-        # The disk doesn't bring it back, either.
+            harness.m1.assignments[TaskId(name)] = assignment(name)
+        await harness.until_state("t3", TaskState.RUNNING)
+        await harness.m1.unassign("t1")
+        await harness.until("t1 is gone", lambda: "t1" not in harness.machine.tasks)
+        harness.worker.crash()
+        del harness.m1.assignments[TaskId("t2")]
+        await harness.until("noticed", lambda: not harness.m1.has_session)
+        harness.worker.boot()
+        await harness.until("t2 is gone", lambda: set(harness.machine.tasks) == {"t3"})
+        assert harness.machine.running == {"t3"}
+        # The task is not restored from disk either.
         await asyncio.sleep(1.0)
-        stage.worker.crash(is_power_lost=True)
-        stage.worker.boot()
+        harness.worker.crash(is_power_lost=True)
+        harness.worker.boot()
         await asyncio.sleep(10.0)
-        assert set(stage.machine.tasks) == {"t3"}
+        assert set(harness.machine.tasks) == {"t3"}
 
     on_stage(body)
 
 
 def test_orphaned_tasks_run_until_a_leader_is_known_and_are_then_removed() -> None:
-    async def body(stage: Stage) -> None:
-        stage.m1.is_leading = False
-        stage.worker.crash()
-        helper = stage.world.node("helper").boot()
-        engine = FakeEngine(stage.machine, helper)
+    async def body(harness: Stage) -> None:
+        harness.m1.is_leading = False
+        harness.worker.crash()
+        helper = harness.world.node("helper").boot()
+        engine = FakeEngine(harness.machine, helper)
         for name in ("old", "new"):
             await engine.prepare(assignment(name), NodeFacts(node_id="w1", hostname="w1"))
             await engine.start(assignment(name).task.id)
-        stage.worker.boot()
+        harness.worker.boot()
         await asyncio.sleep(30.0)
-        assert stage.machine.running == {"old", "new"}
-        stage.m1.assignments[TaskId("new")] = assignment("new")
-        stage.m1.is_leading = True
-        await stage.until("old is gone", lambda: set(stage.machine.tasks) == {"new"})
-        await stage.until_state("new", TaskState.RUNNING)
-        assert stage.machine.starts == {"old": 1, "new": 1}
+        assert harness.machine.running == {"old", "new"}
+        harness.m1.assignments[TaskId("new")] = assignment("new")
+        harness.m1.is_leading = True
+        await harness.until("old is gone", lambda: set(harness.machine.tasks) == {"new"})
+        await harness.until_state("new", TaskState.RUNNING)
+        assert harness.machine.starts == {"old": 1, "new": 1}
 
     on_stage(body)
 
 
-def test_logs_are_sent_by_a_stream_of_their_own_until_they_are_cancelled() -> None:
-    async def body(stage: Stage) -> None:
+def test_logs_use_separate_streams_until_canceled() -> None:
+    async def body(harness: Stage) -> None:
         pages: list[str] = []
 
         async def publish(stream: Stream) -> None:
@@ -435,41 +438,41 @@ def test_logs_are_sent_by_a_stream_of_their_own_until_they_are_cancelled() -> No
                 if message.page is not None:
                     pages.extend(line.text.decode() for line in message.page.lines)
 
-        stage.m1.extra_streams["skep.v1.Workers/PublishLogs"] = publish
-        await stage.until("a session", lambda: stage.m1.has_session)
-        stage.machine.write("t1", 1, "one")
-        wanted = (LogWanted(task_id=TaskId("t1")),)
+        harness.m1.extra_streams["skep.v1.Workers/PublishLogs"] = publish
+        await harness.until("a session", lambda: harness.m1.has_session)
+        harness.machine.write("t1", 1, "one")
+        tasks = (LogWanted(task_id=TaskId("t1")),)
         for stream_id in ("o1", "o2"):
-            order = LogStreamRequest(stream_id=stream_id, tasks=wanted, is_follow=True)
-            await stage.m1.send(LeaderMessage(logs=order))
-        await stage.until("both", lambda: pages.count("one") == 2)
+            request = LogStreamRequest(stream_id=stream_id, tasks=tasks, is_follow=True)
+            await harness.m1.send(LeaderMessage(logs=request))
+        await harness.until("both", lambda: pages.count("one") == 2)
         assert {"w1 o1", "w1 o2"} <= set(pages)
-        await stage.m1.send(LeaderMessage(logs_cancelled=LogsCancelled(stream_id="o1")))
-        await stage.until("one is left", lambda: len(stage.machine.readers) == 1)
-        stage.machine.write("t1", 2, "two")
-        await stage.until("the other goes on", lambda: pages.count("two") == 1)
-        # The session ends, and with it its requests.
-        stage.m1.is_leading = False
-        await stage.m1.hang_up()
-        await stage.until("none is left", lambda: not stage.machine.readers)
-        assert not stage.agents[0].logs.running
+        await harness.m1.send(LeaderMessage(logs_cancelled=LogsCancelled(stream_id="o1")))
+        await harness.until("one reader remains", lambda: len(harness.machine.readers) == 1)
+        harness.machine.write("t1", 2, "two")
+        await harness.until("the second stream continues", lambda: pages.count("two") == 1)
+        # Closing the session cancels its log requests.
+        harness.m1.is_leading = False
+        await harness.m1.hang_up()
+        await harness.until("no readers remain", lambda: not harness.machine.readers)
+        assert not harness.agents[0].logs.running
 
     on_stage(body)
 
 
-def test_a_worker_finds_managers_that_are_newer_than_its_configuration() -> None:
+def test_worker_finds_managers_added_after_it_was_configured() -> None:
     address = "127.0.0.3:7000"
 
-    async def body(stage: Stage) -> None:
-        await stage.until("m1 has a session", lambda: stage.m1.has_session)
-        new = FakeLeader(stage.world.node("m3").boot(), address)
-        await new.serve()
-        await stage.m1.send(LeaderMessage(managers=ManagerAddresses(addresses=(address,))))
+    async def body(harness: Stage) -> None:
+        await harness.until("m1 has a session", lambda: harness.m1.has_session)
+        new_leader = FakeLeader(harness.world.node("m3").boot(), address)
+        await new_leader.serve()
+        await harness.m1.send(LeaderMessage(managers=ManagerAddresses(addresses=(address,))))
         await asyncio.sleep(1.0)
-        stage.worker.crash(is_power_lost=True)
-        stage.world.nodes["m1"].crash()
-        stage.world.nodes["m2"].crash()
-        stage.worker.boot()
-        await stage.until("m3 has a session", lambda: new.has_session)
+        harness.worker.crash(is_power_lost=True)
+        harness.world.nodes["m1"].crash()
+        harness.world.nodes["m2"].crash()
+        harness.worker.boot()
+        await harness.until("m3 has a session", lambda: new_leader.has_session)
 
     on_stage(body)

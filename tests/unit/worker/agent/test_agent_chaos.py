@@ -1,8 +1,8 @@
-"""An agent with crashes, power failures, lying disks and changing leaders, all drawn from a seed.
+"""Seeded chaos tests for the agent: crashes, power failures, disk faults, and leader changes.
 
-What must hold throughout: no process is started twice, no counter is used twice, no status is
-reported that isn't on disk (a power failure would show it), and the core's own invariants. When the
-faults are over, exactly the assigned tasks run.
+At all times, no process is started twice, no counter is reused, no status is reported before it is
+on disk (a power failure would reveal that), and the core's invariants hold. After the faults stop,
+exactly the assigned tasks are running.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CALM_S = 90.0
 
 
 class Chaos:
-    """The cluster around one worker, and its random faults."""
+    """A simulated cluster with one worker that injects random faults."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -47,7 +47,7 @@ class Chaos:
             node.env.spawn("serve", self.leaders[-1].serve())
         first = self.leaders[0]
         for leader in self.leaders[1:]:
-            # Both managers have the same database.
+            # The managers share one database.
             leader.assignments, leader.stored = first.assignments, first.stored
             leader.history = first.history
         self.worker: SimNode = world.node("w1", self._main)
@@ -58,8 +58,8 @@ class Chaos:
         return next(leader for leader in self.leaders if leader.is_leading)
 
     async def _main(self, env: Env) -> None:
-        of: Agent = agent(env, self.machine, MANAGERS, self.problems)
-        of.start()
+        worker_agent: Agent = agent(env, self.machine, MANAGERS, self.problems)
+        worker_agent.start()
         await asyncio.Event().wait()
 
     def elect(self, number: int) -> None:
@@ -72,7 +72,7 @@ class Chaos:
             self.world.network.reset(f"m{node}", "w1")
 
     async def disturb(self) -> None:
-        """Cause one fault or one request."""
+        """Inject one random fault or request."""
         rng, machine, disk = self.rng, self.machine, self.worker.disk.behavior
         match rng.randrange(12):
             case 0:
@@ -152,31 +152,33 @@ class Chaos:
         for task_id, starts in self.machine.starts.items():
             if starts > 1:
                 self.problems.append(f"{task_id} was started {starts} times")
-        wanted = {
+        expected = {
             task_id
-            for task_id, of in self.leader.assignments.items()
-            if of.task.desired_state is DesiredState.RUNNING
+            for task_id, assigned in self.leader.assignments.items()
+            if assigned.task.desired_state is DesiredState.RUNNING
             and self.leader.state(task_id) is TaskState.RUNNING
         }
-        self.problems += self._stuck(wanted)
-        if self.machine.running != wanted:
-            self.problems.append(f"running {self.machine.running}, wanted {wanted}")
+        self.problems += self._stuck(expected)
+        if self.machine.running != expected:
+            self.problems.append(f"running {self.machine.running}, expected {expected}")
         for task_id in set(self.machine.tasks) - set(self.leader.assignments):
             self.problems.append(f"{task_id} was left in the engine")
-        for task_id, of in self.leader.assignments.items():
-            if of.task.desired_state is DesiredState.REMOVE and task_id in self.machine.tasks:
+        for task_id, assigned in self.leader.assignments.items():
+            if assigned.task.desired_state is DesiredState.REMOVE and task_id in self.machine.tasks:
                 self.problems.append(f"{task_id} was not removed")
 
     def _stuck(self, running: set[TaskId]) -> list[str]:
-        """The tasks that will not reach their desired state."""
-        found = []
-        for task_id, of in self.leader.assignments.items():
+        """Describe each task that has not reached its desired state."""
+        problems = []
+        for task_id, assigned in self.leader.assignments.items():
             state = self.leader.state(task_id)
-            is_waiting = state is TaskState.READY and of.task.desired_state is DesiredState.READY
-            is_over = state is not None and state in TERMINAL
-            if task_id not in running and not is_waiting and not is_over:
-                found.append(f"{task_id} is stuck in {state}")
-        return found
+            is_waiting = (
+                state is TaskState.READY and assigned.task.desired_state is DesiredState.READY
+            )
+            is_terminal = state is not None and state in TERMINAL
+            if task_id not in running and not is_waiting and not is_terminal:
+                problems.append(f"{task_id} is stuck in {state}")
+        return problems
 
 
 async def scenario(world: World) -> None:
@@ -198,7 +200,7 @@ def test_an_agent_survives_random_faults(seed: int) -> None:
 
 
 def is_noticed(seeds: range) -> bool:
-    """Whether one of the seeds finds a fault."""
+    """Return whether the scenario fails for any of the seeds."""
     for seed in seeds:
         try:
             simulate("worker-chaos", scenario, seed)
@@ -209,8 +211,10 @@ def is_noticed(seeds: range) -> bool:
 
 @pytest.mark.sim
 def test_ablation_reporting_unsaved_statuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Safeguard: a status is on disk before it is reported. Without this, a power failure
-    loses a counter that was used, and it is used again."""
+    """Check that the scenario fails if statuses are reported before they are saved.
+
+    A power failure then loses a counter that was already reported, and the counter is reused.
+    """
     take, save = Reports.take_unsaved, AgentCore._save
 
     def take_as_saved(self: Reports) -> tuple[TaskReport, ...]:
@@ -231,15 +235,17 @@ def test_ablation_reporting_unsaved_statuses(monkeypatch: pytest.MonkeyPatch) ->
 def test_ablation_appending_to_the_file_of_an_earlier_process(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Safeguard: the first save after a start rewrites the file. Without this, what a failed sync
-    left out of the file is missing before the records that follow."""
-    careful = StateStore.open
+    """Check that the scenario fails if the first save after startup does not rewrite the file.
 
-    def trusting(disk: Disk, cluster_id: ClusterId, node_id: NodeId) -> StateStore:
-        store = careful(disk, cluster_id, node_id)
+    Data lost by a failed sync then leaves a gap before the records that follow.
+    """
+    original_open = StateStore.open
+
+    def open_for_append(disk: Disk, cluster_id: ClusterId, node_id: NodeId) -> StateStore:
+        store = original_open(disk, cluster_id, node_id)
         if disk.read(PATH) is not None:
             store._file = disk.open(PATH)
         return store
 
-    monkeypatch.setattr(StateStore, "open", trusting)
+    monkeypatch.setattr(StateStore, "open", open_for_append)
     assert is_noticed(range(60))

@@ -1,4 +1,4 @@
-"""Configs, secrets and logins on a worker: there in time, and in memory only."""
+"""Tests that configs, secrets, and credentials reach a worker in time and stay in memory."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class Stage:
         await asyncio.Event().wait()
 
     def _prepared(self, of: Assignment) -> None:
-        for use in of.spec.task.run.secrets:
-            self.found.append((of.task.id, self.lives[-1].files.get(use.id)))
+        for reference in of.spec.task.run.secrets:
+            self.found.append((of.task.id, self.lives[-1].files.get(reference.id)))
 
     async def until_running(self, task_id: str) -> None:
         await self.world.eventually(
@@ -49,9 +49,9 @@ class Stage:
 
 
 def using(task_id: str) -> Assignment:
-    of = assignment(task_id)
-    run = replace(of.spec.task.run, secrets=(FileReference(name="word", id="s"),))
-    return replace(of, spec=replace(of.spec, task=replace(of.spec.task, run=run)))
+    assigned = assignment(task_id)
+    run = replace(assigned.spec.task.run, secrets=(FileReference(name="word", id="s"),))
+    return replace(assigned, spec=replace(assigned.spec, task=replace(assigned.spec.task, run=run)))
 
 
 async def a_worker_with_files(world: World) -> None:
@@ -61,30 +61,32 @@ async def a_worker_with_files(world: World) -> None:
     leader.files = {"s": SECRET, "c": CONFIG}
     leader.logins = (LOGIN,)
     leader.assignments[TaskId("t1")] = using("t1")
-    stage = Stage(world, leader, world.node("w1"))
-    stage.worker.main = stage.agent_lives
-    stage.worker.boot()
-    await stage.until_running("t1")
-    [dependencies] = stage.lives
+    harness = Stage(world, leader, world.node("w1"))
+    harness.worker.main = harness.agent_lives
+    harness.worker.boot()
+    await harness.until_running("t1")
+    [dependencies] = harness.lives
     assert dependencies.files == {"s": SECRET, "c": CONFIG}
     assert dependencies.logins == {"r.io": LOGIN}
     await leader.change_dependencies(removed=["c"], logins=[])
-    await world.eventually("the rest is gone", lambda: dependencies.logins == {}, within_s=1.0)
+    await world.eventually(
+        "the credentials are removed", lambda: dependencies.logins == {}, within_s=1.0
+    )
     assert set(dependencies.files) == {"s"}
 
-    # The agent restarts while managers are away: no task is prepared without its files.
+    # The agent restarts while there is no leader. No task may be prepared without its files.
     leader.is_leading = False
     leader.assignments[TaskId("t2")] = using("t2")
-    stage.worker.crash()
-    stage.worker.boot()
-    await world.eventually("another life", lambda: len(stage.lives) == 2, within_s=5.0)
+    harness.worker.crash()
+    harness.worker.boot()
+    await world.eventually("the agent restarts", lambda: len(harness.lives) == 2, within_s=5.0)
     leader.is_leading = True
-    await stage.until_running("t2")
-    assert set(stage.lives[1].files) == {"s"}
-    assert stage.found == [("t1", SECRET), ("t2", SECRET)]
+    await harness.until_running("t2")
+    assert set(harness.lives[1].files) == {"s"}
+    assert harness.found == [("t1", SECRET), ("t2", SECRET)]
 
     await leader.want("t1", DesiredState.SHUTDOWN)
-    disk = stage.worker.disk
+    disk = harness.worker.disk
     assert disk.names()
     for name in disk.names():
         content = disk.content(name)
@@ -92,6 +94,6 @@ async def a_worker_with_files(world: World) -> None:
         assert b"hunter2" not in bytes(content.visible), name
 
 
-def test_dependencies_are_in_memory_before_tasks_are_prepared_and_on_no_disk() -> None:
+def test_dependencies_arrive_before_prepare_and_never_reach_disk() -> None:
     for seed in SEEDS:
         simulate("dependencies", a_worker_with_files, seed)

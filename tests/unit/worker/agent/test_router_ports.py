@@ -1,4 +1,4 @@
-"""The ingress router isn't started while netproxy leaves its ports to other programs."""
+"""Tests that the ingress router waits while netproxy reserves its ports for other processes."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ ROUTER = replace(WEB, spec=router_spec(Router(PROCESS, "traefik"), shares_machin
 
 def test_a_router_starts_when_its_ports_are_free() -> None:
     async def body(env: Env) -> None:
-        answers = [f"port 80: {PORT_KEPT}", ""]
+        problems = [f"port 80: {PORT_KEPT}", ""]
         events: list[TaskEvent] = []
 
-        async def answer(data: bytes) -> bytes:
+        async def handle_request(data: bytes) -> bytes:
             assert codec.decode(RouterPortsRequest, data).ports == (80, 443)
-            return codec.encode(RouterPortsResponse(problem=answers.pop(0)))
+            return codec.encode(RouterPortsResponse(problem=problems.pop(0)))
 
         async def report(event: TaskEvent) -> None:
             events.append(event)
 
-        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/RouterPorts": answer}))
+        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/RouterPorts": handle_request}))
         machine = FakeMachine()
         engine = FakeEngine(machine, env)
         await engine.prepare(ROUTER, FACTS)
@@ -47,14 +47,14 @@ def test_a_router_starts_when_its_ports_are_free() -> None:
         task_id = ROUTER.task.id
         assert events[0] == CallFailed(task_id, Call.START, f"port 80: {PORT_KEPT}", True)
         assert isinstance(events[1], CallSucceeded)
-        # No other service is asked about.
+        # Ports are not checked for other services.
         await TaskNetwork(env, ADDRESS).check_ports(WEB.spec)
-        assert not answers
+        assert not problems
 
     in_simulation(body)
 
 
-def test_a_netproxy_of_an_earlier_release_is_not_waited_for() -> None:
+def test_port_check_is_skipped_with_older_netproxy() -> None:
     async def body(env: Env) -> None:
         await env.transport.listen(ADDRESS, Service({}))
         await TaskNetwork(env, ADDRESS).check_ports(ROUTER.spec)

@@ -1,4 +1,4 @@
-"""The agent's state on disk after crashes, power failures and errors."""
+"""Tests for the agent's persisted state after crashes, power failures, and I/O errors."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def status(counter: int) -> Change:
     return Change(statuses=(report,))
 
 
-def test_changes_add_up() -> None:
+def test_changes_accumulate() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         store = opened(node.boot())
@@ -38,11 +38,11 @@ def test_changes_add_up() -> None:
         await store.save(status(2))
         await store.save(Change(term=2, removed=(TaskId("t2"),)))
         node.crash(is_power_lost=True)
-        found = opened(node.boot()).state
-        assert found == store.state
-        assert found.term == 3
-        assert set(found.assignments) == {"t1"}
-        assert found.statuses[T1].counter == 2
+        state = opened(node.boot()).state
+        assert state == store.state
+        assert state.term == 3
+        assert set(state.assignments) == {"t1"}
+        assert state.statuses[T1].counter == 2
 
     simulate("store", scenario, 0)
 
@@ -52,12 +52,12 @@ def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
     async def scenario(world: World) -> None:
         node: SimNode = world.node("w1")
         rng = world.rng("test")
-        promised = 0
+        acknowledged = 0
         for _ in range(20):
             store = opened(node.boot())
-            found = store.state.statuses.get(T1, TaskStatus()).counter
-            assert found >= promised
-            counter = found
+            saved_counter = store.state.statuses.get(T1, TaskStatus()).counter
+            assert saved_counter >= acknowledged
+            counter = saved_counter
             for _ in range(rng.randint(0, 5)):
                 node.disk.behavior.sync_error = rng.choice([0.0, 0.3])
                 counter += 1
@@ -65,7 +65,7 @@ def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
                     await store.save(status(counter))
                 except OSError:
                     continue
-                promised = counter
+                acknowledged = counter
             if rng.random() < 0.5:
                 # A save that the crash interrupts.
                 node.env.spawn("save", store.save(status(counter + 1)))
@@ -75,7 +75,7 @@ def test_a_power_failure_loses_no_saved_change(seed: int) -> None:
     simulate("store", scenario, seed)
 
 
-def test_a_failed_save_does_not_count() -> None:
+def test_failed_save_is_not_applied() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         store = opened(node.boot())
@@ -92,7 +92,7 @@ def test_a_failed_save_does_not_count() -> None:
     simulate("store", scenario, 0)
 
 
-def test_the_file_stays_short() -> None:
+def test_file_is_compacted() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         store = opened(node.boot())
@@ -119,7 +119,7 @@ def test_reading_writes_nothing() -> None:
 
 
 @pytest.mark.parametrize(("cluster", "node_id"), [("other", "w1"), ("c", "w2")])
-def test_a_folder_of_another_node_is_refused(cluster: str, node_id: str) -> None:
+def test_state_directory_of_another_node_is_rejected(cluster: str, node_id: str) -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
         await opened(env).save(Change(term=1))
@@ -158,7 +158,7 @@ def test_a_torn_record_is_ignored(cut: int) -> None:
     simulate("store", scenario, 0)
 
 
-def test_a_damaged_file_is_set_aside_but_for_its_term() -> None:
+def test_corrupt_file_is_quarantined_and_term_is_recovered() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         env = node.boot()
@@ -168,16 +168,16 @@ def test_a_damaged_file_is_set_aside_but_for_its_term() -> None:
             await store.save(Change(term=counter))
         data = env.disk.read(PATH)
         assert data is not None
-        # Damage to the last record looks like a torn one, which is no error.
+        # A corrupt last record looks like a torn write, which is not an error.
         last = _last_record(data)
         terms = set()
-        for place in range(0, last, 7):
-            flipped = bytes(b ^ 1 if at == place else b for at, b in enumerate(data))
+        for offset in range(0, last, 7):
+            flipped = bytes(b ^ 1 if at == offset else b for at, b in enumerate(data))
             await env.disk.replace(PATH, data)
             node.disk.damage(PATH, partial(_replaced_by, flipped))
-            found = opened(env).state
-            assert (found.assignments, found.statuses) == ({}, {})
-            terms.add(found.term)
+            state = opened(env).state
+            assert (state.assignments, state.statuses) == ({}, {})
+            terms.add(state.term)
             assert env.disk.read(PATH) is None
             assert env.disk.list(".unreadable") == (PATH,)
         assert terms == {4}
@@ -186,7 +186,7 @@ def test_a_damaged_file_is_set_aside_but_for_its_term() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\0" * 100, b"garbage" * 100])
-def test_an_agent_starts_with_any_file(data: bytes) -> None:
+def test_agent_starts_with_garbage_state_file(data: bytes) -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         env = node.boot()
@@ -200,7 +200,7 @@ def test_an_agent_starts_with_any_file(data: bytes) -> None:
     simulate("store", scenario, 0)
 
 
-def test_a_file_of_a_newer_release_is_set_aside() -> None:
+def test_file_from_newer_release_is_quarantined() -> None:
     async def scenario(world: World) -> None:
         node = world.node("w1")
         env = node.boot()
@@ -214,7 +214,7 @@ def test_a_file_of_a_newer_release_is_set_aside() -> None:
 
 
 @pytest.mark.parametrize("tail", [b"\x01", bytes(5), bytes(50), b"\x40\0\0\0" + bytes(40)])
-def test_a_torn_end_is_ignored(tail: bytes) -> None:
+def test_torn_tail_is_ignored(tail: bytes) -> None:
     async def scenario(world: World) -> None:
         env = world.node("w1").boot()
         await opened(env).save(status(1))

@@ -1,4 +1,4 @@
-"""The agent's core: which leaders it accepts, what it saves and reports, and what it removes."""
+"""Tests for the agent core: leader terms, saving, status reporting, and task removal."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ T1 = TaskId("t1")
 
 
 def core_at_term(term: int) -> AgentCore:
-    """A worker without tasks that has accepted a leader of `term`."""
+    """Return a core with no tasks that has accepted a leader at `term`."""
     core = AgentCore(AgentState(term=term))
     [save] = core.begin(at(0.0), [])
     assert isinstance(save, SaveChange)
@@ -89,7 +89,7 @@ def test_a_known_term_is_accepted_at_once() -> None:
     assert StartCall(Call.PREPARE, assignment()) in effects
 
 
-def test_a_lower_term_is_left() -> None:
+def test_session_with_lower_term_is_closed() -> None:
     core = core_at_term(7)
     assert core.step(at(0.0), SessionOpened(S1, 6)) == [
         LeaveSession(S1, "stale leader term 6: already accepted term 7")
@@ -106,13 +106,13 @@ def test_a_full_disk_keeps_a_new_leader_waiting() -> None:
     assert isinstance(save, SaveChange)
     core.step(at(0.1), MessageReceived(S1, LeaderMessage(assignments=whole(assignment()))))
     assert core.step(at(0.2), ChangeSaved(save.number, "full")) == [ScheduleSave(1.2)]
-    [again] = core.step(at(1.2), SaveDue())
-    assert again == SaveChange(save.number + 1, Change(term=8))
+    [retry] = core.step(at(1.2), SaveDue())
+    assert retry == SaveChange(save.number + 1, Change(term=8))
     effects = core.step(at(1.3), ChangeSaved(save.number + 1))
     assert StartCall(Call.PREPARE, assignment()) in effects
 
 
-def test_a_leader_that_floods_a_worker_with_a_slow_disk_is_left() -> None:
+def test_session_is_closed_when_messages_pile_up_during_slow_save() -> None:
     core = core_at_term(7)
     core.step(at(0.0), SessionOpened(S1, 8))
     last: list[AgentEffect] = []
@@ -124,7 +124,7 @@ def test_a_leader_that_floods_a_worker_with_a_slow_disk_is_left() -> None:
     assert last == [LeaveSession(S1, "the disk is too slow to save the leader's term")]
 
 
-def test_saved_state_is_written_again_before_it_counts() -> None:
+def test_loaded_state_is_saved_again_before_it_is_reported() -> None:
     state = AgentState(term=7)
     state.assignments[T1] = assignment()
     state.statuses[T1] = TaskStatus(state=TaskState.RUNNING, counter=5, pid=101)
@@ -142,7 +142,7 @@ def test_saved_state_is_written_again_before_it_counts() -> None:
 # ------------------------------------------------------------------------------------ sets
 
 
-def test_a_gap_ends_the_session() -> None:
+def test_sequence_gap_closes_session() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
     core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
@@ -163,7 +163,7 @@ def test_a_set_is_applied_once_its_last_frame_has_arrived() -> None:
     assert [e.assignment.task.id for e in effects if isinstance(e, StartCall)] == ["t1", "t2"]
 
 
-def test_an_old_sessions_frames_are_ignored() -> None:
+def test_frames_from_previous_session_are_ignored() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
     core.step(at(0.0), SessionClosed())
@@ -182,23 +182,27 @@ def test_an_old_sessions_frames_are_ignored() -> None:
     )
 
 
-def test_ended_and_unplaced_tasks_are_not_taken_up() -> None:
+def test_finished_and_unscheduled_tasks_are_ignored() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
-    over = assignment("t1", state=TaskState.FAILED)
-    unplaced = assignment("t2", state=TaskState.PENDING)
+    finished = assignment("t1", state=TaskState.FAILED)
+    unscheduled = assignment("t2", state=TaskState.PENDING)
     assert (
-        core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(over, unplaced))))
+        core.step(
+            at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(finished, unscheduled)))
+        )
         == []
     )
 
 
-def test_a_worker_that_lost_its_disk_starts_nothing_a_second_time() -> None:
+def test_worker_that_lost_its_disk_does_not_restart_tasks() -> None:
     core = core_at_term(1)
     core.step(at(0.0), SessionOpened(S1, 1))
-    ran = assignment(state=TaskState.RUNNING)
-    ran = replace(ran, task=replace(ran.task, status=replace(ran.task.status, counter=40)))
-    effects = core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(ran))))
+    running = assignment(state=TaskState.RUNNING)
+    running = replace(
+        running, task=replace(running.task, status=replace(running.task.status, counter=40))
+    )
+    effects = core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole(running))))
     assert effects == [
         LogTransition(T1, TaskState.RUNNING, TaskState.FAILED, "lost"),
         ScheduleSave(0.025),
@@ -208,34 +212,34 @@ def test_a_worker_that_lost_its_disk_starts_nothing_a_second_time() -> None:
     assert task.status.counter == 41
 
 
-def test_a_dropped_task_leaves_the_disk_once_its_engine_has_removed_it() -> None:
-    play = Play()
-    play.quickly_run(assignment())
-    play.change(removed=["t1"])
-    play.flush()
-    play.saved()
-    assert play.disk.assignments[T1].task.desired_state is DesiredState.REMOVE
-    play.ended("t1", 143)
-    play.done(Call.STOP, "t1")
-    effects = play.core.step(at(0.0), CallSucceeded(T1, Call.REMOVE))
+def test_unassigned_task_is_deleted_from_disk_after_engine_removes_it() -> None:
+    driver = Play()
+    driver.quickly_run(assignment())
+    driver.change(removed=["t1"])
+    driver.flush()
+    driver.saved()
+    assert driver.disk.assignments[T1].task.desired_state is DesiredState.REMOVE
+    driver.ended("t1", 143)
+    driver.done(Call.STOP, "t1")
+    effects = driver.core.step(at(0.0), CallSucceeded(T1, Call.REMOVE))
     assert effects == [
         ForgetTask(T1),
     ]
-    play.flush()
-    play.saved()
-    assert play.disk.assignments == {}
-    assert play.disk.statuses == {}
+    driver.flush()
+    driver.saved()
+    assert driver.disk.assignments == {}
+    assert driver.disk.statuses == {}
 
 
-def test_dropped_tasks_are_not_reported() -> None:
-    play = Play()
-    play.quickly_run(assignment())
-    play.change(removed=["t1"])
-    play.ended("t1", 143)
-    play.done(Call.STOP, "t1")
-    play.flush()
-    play.saved()
-    assert "report" not in play.text
+def test_unassigned_tasks_are_not_reported() -> None:
+    driver = Play()
+    driver.quickly_run(assignment())
+    driver.change(removed=["t1"])
+    driver.ended("t1", 143)
+    driver.done(Call.STOP, "t1")
+    driver.flush()
+    driver.saved()
+    assert "report" not in driver.text
 
 
 def test_orphans_run_until_the_first_complete_set() -> None:
@@ -251,7 +255,7 @@ def test_orphans_run_until_the_first_complete_set() -> None:
     assert stops == ["old", "old"]  # a WAIT and a STOP
 
 
-def test_an_agent_goes_on_removing_what_an_earlier_one_began_to() -> None:
+def test_restarted_agent_resumes_orphan_removal() -> None:
     core, disk = AgentCore(AgentState()), AgentState()
     orphan = existing("old", ExistingState.PREPARED)
     core.begin(at(0.0), [orphan])
@@ -260,7 +264,7 @@ def test_an_agent_goes_on_removing_what_an_earlier_one_began_to() -> None:
     core.step(at(0.0), MessageReceived(S1, LeaderMessage(assignments=whole())))
     [save] = core.step(at(0.0), SaveDue())
     assert isinstance(save, SaveChange)
-    # Of what was written last, a crash may leave a part.
+    # A crash may persist only part of the last write.
     disk.apply(replace(save.change, statuses=()))
     core = AgentCore(disk)
     core.begin(at(1.0), [orphan])
@@ -272,57 +276,57 @@ def test_an_agent_goes_on_removing_what_an_earlier_one_began_to() -> None:
 
 
 def test_statuses_are_saved_before_they_are_sent() -> None:
-    play = Play()
-    play.begin()
-    play.welcome("s1", 1)
-    play.saved()
-    play.whole(assignment())
-    play.lines.clear()
-    play.flush()
-    assert "report" not in play.text
-    play.saved()
-    assert "report to s1: t1 preparing #2" in play.text
+    driver = Play()
+    driver.begin()
+    driver.welcome("s1", 1)
+    driver.saved()
+    driver.whole(assignment())
+    driver.lines.clear()
+    driver.flush()
+    assert "report" not in driver.text
+    driver.saved()
+    assert "report to s1: t1 preparing #2" in driver.text
 
 
-def test_a_new_session_gets_all_statuses_again() -> None:
-    play = Play()
-    play.quickly_run(assignment("t1"), assignment("t2"))
-    play.lose_session()
-    play.welcome("s2", 1)
-    assert "report to s2: t1 running #5, t2 running #5" in play.text
+def test_all_statuses_are_resent_in_new_session() -> None:
+    driver = Play()
+    driver.quickly_run(assignment("t1"), assignment("t2"))
+    driver.lose_session()
+    driver.welcome("s2", 1)
+    assert "report to s2: t1 running #5, t2 running #5" in driver.text
 
 
 def test_changes_during_a_save_wait_for_the_next_one() -> None:
-    play = Play()
-    play.begin()
-    play.welcome("s1", 1)
-    play.saved()
-    play.whole(assignment())
-    play.flush()
-    play.done(Call.PREPARE, "t1")
-    assert play.core.step(at(0.0), SaveDue()) == []
-    play.lines.clear()
-    play.saved()
-    assert play.text.splitlines() == [
+    driver = Play()
+    driver.begin()
+    driver.welcome("s1", 1)
+    driver.saved()
+    driver.whole(assignment())
+    driver.flush()
+    driver.done(Call.PREPARE, "t1")
+    assert driver.core.step(at(0.0), SaveDue()) == []
+    driver.lines.clear()
+    driver.saved()
+    assert driver.text.splitlines() == [
         "0 saved",
         "    report to s1: t1 preparing #2",
         "    save at 0.2",
     ]
 
 
-def test_intermediate_states_are_saved_late_or_with_the_next_one() -> None:
-    play = Play()
-    play.begin()
-    play.welcome("s1", 1)
-    play.saved()
-    play.whole(assignment())
-    play.flush()
-    play.saved()
-    play.lines.clear()
-    play.done(Call.PREPARE, "t1")
-    play.started("t1")
-    play.flush()
-    assert play.text.splitlines() == [
+def test_intermediate_states_are_saved_lazily() -> None:
+    driver = Play()
+    driver.begin()
+    driver.welcome("s1", 1)
+    driver.saved()
+    driver.whole(assignment())
+    driver.flush()
+    driver.saved()
+    driver.lines.clear()
+    driver.done(Call.PREPARE, "t1")
+    driver.started("t1")
+    driver.flush()
+    assert driver.text.splitlines() == [
         "0 done: prepare t1",
         "    t1: preparing -> ready, prepared",
         "    t1: ready -> starting, start requested",
@@ -337,46 +341,46 @@ def test_intermediate_states_are_saved_late_or_with_the_next_one() -> None:
     ]
 
 
-def test_a_failed_save_is_retried_with_the_newest_state() -> None:
-    play = Play()
-    play.begin()
-    play.welcome("s1", 1)
-    play.saved()
-    play.whole(assignment())
-    play.flush()
-    play.done(Call.PREPARE, "t1")
-    play.save_failed()
-    play.lines.clear()
-    play.flush()
-    assert play.text.splitlines()[1:] == ["    save t1 (wanted running), t1 starting #4"]
+def test_failed_save_is_retried_with_latest_state() -> None:
+    driver = Play()
+    driver.begin()
+    driver.welcome("s1", 1)
+    driver.saved()
+    driver.whole(assignment())
+    driver.flush()
+    driver.done(Call.PREPARE, "t1")
+    driver.save_failed()
+    driver.lines.clear()
+    driver.flush()
+    assert driver.text.splitlines()[1:] == ["    save t1 (wanted running), t1 starting #4"]
 
 
 def test_unacknowledged_batches_are_limited() -> None:
-    play = Play()
-    play.quickly_run(assignment())
-    play.change(assignment("t2"))
+    driver = Play()
+    driver.quickly_run(assignment())
+    driver.change(assignment("t2"))
     for _ in range(10):
-        play.core.step(
-            at(0.0), CallSucceeded(T1, Call.START, Started(pid=play.core_pid(), started_ns=0))
+        driver.core.step(
+            at(0.0), CallSucceeded(T1, Call.START, Started(pid=driver.core_pid(), started_ns=0))
         )
-        play.flush()
-        play.saved()
-    reports = [line for line in play.lines if line.startswith("    report")]
+        driver.flush()
+        driver.saved()
+    reports = [line for line in driver.lines if line.startswith("    report")]
     assert len(reports) == 4
-    play.lines.clear()
-    play.stored()
-    assert [line for line in play.lines if line.startswith("    report")]
+    driver.lines.clear()
+    driver.stored()
+    assert [line for line in driver.lines if line.startswith("    report")]
 
 
-def test_a_task_wanted_removed_stays_until_its_end_is_acknowledged() -> None:
-    play = Play()
+def test_task_is_removed_only_after_final_status_is_acknowledged() -> None:
+    driver = Play()
     web = assignment()
-    play.quickly_run(web)
-    play.change(wanted(web, DesiredState.REMOVE))
-    play.ended("t1", 143)
-    play.done(Call.STOP, "t1")
-    play.flush()
-    play.saved()
-    assert "remove t1" not in play.text
-    play.stored()
-    assert "remove t1" in play.text
+    driver.quickly_run(web)
+    driver.change(wanted(web, DesiredState.REMOVE))
+    driver.ended("t1", 143)
+    driver.done(Call.STOP, "t1")
+    driver.flush()
+    driver.saved()
+    assert "remove t1" not in driver.text
+    driver.stored()
+    assert "remove t1" in driver.text

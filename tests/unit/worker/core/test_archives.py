@@ -1,4 +1,4 @@
-"""The end of an archive is recognized in each of tar's formats, and nowhere else."""
+"""Tests for detecting the end of an archive in each tar format."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def why_incomplete(archive: bytes) -> str:
         "--format=posix --sparse-version=1.0",
     ],
 )
-def test_only_a_whole_archive_is_complete(tmp_path: Path, options: str) -> None:
+def test_archive_is_complete_only_after_last_byte(tmp_path: Path, options: str) -> None:
     (tmp_path / ("long" * 50)).write_bytes(b"x" + bytes(4096))
     (tmp_path / "link").symlink_to("long" * 50)
     (tmp_path / "hard").hardlink_to(tmp_path / ("long" * 50))
@@ -53,19 +53,19 @@ def test_only_a_whole_archive_is_complete(tmp_path: Path, options: str) -> None:
 
 
 @pytest.mark.parametrize("format_", [tarfile.GNU_FORMAT, tarfile.PAX_FORMAT])
-def test_a_size_that_does_not_fit_an_octal_field_is_followed(format_: Literal[1, 2]) -> None:
-    entry, piece = tarfile.TarInfo("large"), bytes(1 << 20)
+def test_size_too_large_for_octal_field_is_parsed(format_: Literal[1, 2]) -> None:
+    entry, chunk = tarfile.TarInfo("large"), bytes(1 << 20)
     entry.size = 8 << 30
     checker = ArchiveChecker()
     checker.feed(entry.tobuf(format_))
-    for _ in range(entry.size // len(piece)):
-        checker.feed(piece)
+    for _ in range(entry.size // len(chunk)):
+        checker.feed(chunk)
         assert checker.why_incomplete() == "the archive is truncated"
     checker.feed(bytes(MARKER_BYTES))
     assert not checker.why_incomplete()
 
 
-def test_zeros_in_place_of_entries_are_noticed() -> None:
+def test_zeros_in_place_of_entries_are_detected() -> None:
     entry = tarfile.TarInfo("file").tobuf()
     assert not why_incomplete(entry + bytes(PADDING_LIMIT_BYTES))
     assert "bytes of zeros" in why_incomplete(entry + bytes(2 * PADDING_LIMIT_BYTES))

@@ -1,4 +1,4 @@
-"""Retries of engine calls."""
+"""Tests for retries of engine calls."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ def delays(call: Call, *, is_retryable: bool, count: int) -> list[float | None]:
     return [calls.failed(call, is_retryable=is_retryable) for _ in range(count)]
 
 
-def test_a_preparation_is_given_up_after_a_while() -> None:
-    found = delays(Call.PREPARE, is_retryable=True, count=TRIES_LIMIT)
-    assert found == [0.5, 1.0, 2.0, 4.0, 8.0, None]
+def test_prepare_retries_are_limited() -> None:
+    delays_s = delays(Call.PREPARE, is_retryable=True, count=TRIES_LIMIT)
+    assert delays_s == [0.5, 1.0, 2.0, 4.0, 8.0, None]
     assert delays(Call.START, is_retryable=False, count=1) == [None]
 
 
-def test_stops_and_removals_are_never_given_up() -> None:
+def test_stop_and_remove_are_retried_forever() -> None:
     for call, is_retryable in itertools.product((Call.STOP, Call.REMOVE), (True, False)):
-        found = delays(call, is_retryable=is_retryable, count=9)
-        assert found == [0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0]
+        delays_s = delays(call, is_retryable=is_retryable, count=9)
+        assert delays_s == [0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0]
     assert None not in delays(Call.WAIT, is_retryable=True, count=20)
 
 

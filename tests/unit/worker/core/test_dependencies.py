@@ -1,4 +1,4 @@
-"""Configs, secrets and logins, and the calls that wait for them."""
+"""Tests for configs, secrets, and registry credentials, and the calls that wait for them."""
 
 from __future__ import annotations
 
@@ -37,23 +37,23 @@ def secret(id_: str, data: bytes = b"") -> FileDependency:
 
 
 def using(of: Assignment, *ids: str, engine: str = "process") -> Assignment:
-    uses = tuple(FileReference(name=f"name-{id_}", id=id_) for id_ in ids)
-    run = replace(of.spec.task.run, secrets=uses)
+    references = tuple(FileReference(name=f"name-{id_}", id=id_) for id_ in ids)
+    run = replace(of.spec.task.run, secrets=references)
     return replace(of, spec=replace(of.spec, task=replace(of.spec.task, run=run, engine=engine)))
 
 
-def in_session(play: Play) -> Play:
-    play.begin()
-    play.welcome("s1", 3)
-    play.saved()
-    play.lines.clear()
-    return play
+def in_session(driver: Play) -> Play:
+    driver.begin()
+    driver.welcome("s1", 3)
+    driver.saved()
+    driver.lines.clear()
+    return driver
 
 
 # -------------------------------------------------------------------------------------- sets
 
 
-def test_frames_are_joined_to_one_set_of_files_and_logins() -> None:
+def test_frames_are_merged_into_one_set_of_files_and_credentials() -> None:
     sequence = SetSequence()
     kind = AssignmentKind.COMPLETE
     first = AssignmentSet(
@@ -77,7 +77,7 @@ def test_frames_are_joined_to_one_set_of_files_and_logins() -> None:
     )
 
 
-def test_a_set_of_endless_files_is_refused_before_memory_is_full() -> None:
+def test_set_with_too_many_file_bytes_is_rejected() -> None:
     sequence = SetSequence()
     data = bytes(FILES_LIMIT_BYTES // 16)  # All frames share this object, to save memory.
     frame = AssignmentSet(
@@ -89,31 +89,31 @@ def test_a_set_of_endless_files_is_refused_before_memory_is_full() -> None:
         sequence.add(frame)
 
 
-# -------------------------------------------------------------------------------- -- updates
+# ----------------------------------------------------------------------------------- updates
 
 
-def test_a_complete_set_without_dependencies_counts_only_where_there_were_some() -> None:
+def test_empty_complete_set_only_clears_existing_dependencies() -> None:
     withheld = WithheldCalls()
-    nothing = AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=1)
-    some = replace(nothing, files=(secret("a"),))
-    assert withheld.updated(nothing) == []
-    assert withheld.updated(some) == [UpdateDependencies(some)]
-    assert withheld.updated(nothing) == [UpdateDependencies(nothing)]
+    empty = AssignmentSet(kind=AssignmentKind.COMPLETE, sequence=1)
+    with_files = replace(empty, files=(secret("a"),))
+    assert withheld.updated(empty) == []
+    assert withheld.updated(with_files) == [UpdateDependencies(with_files)]
+    assert withheld.updated(empty) == [UpdateDependencies(empty)]
 
 
-def test_an_increment_without_dependencies_has_no_effect_on_them() -> None:
+def test_increment_without_dependencies_does_not_update_them() -> None:
     withheld = WithheldCalls()
-    nothing = AssignmentSet(kind=AssignmentKind.INCREMENT, sequence=2)
-    assert withheld.updated(nothing) == []
+    empty = AssignmentSet(kind=AssignmentKind.INCREMENT, sequence=2)
+    assert withheld.updated(empty) == []
     for change in (
-        replace(nothing, files=(secret("a"),), files_removed=("b",)),
-        replace(nothing, logins=(LOGIN,), has_logins=True),
-        replace(nothing, has_logins=True),
+        replace(empty, files=(secret("a"),), files_removed=("b",)),
+        replace(empty, logins=(LOGIN,), has_logins=True),
+        replace(empty, has_logins=True),
     ):
         assert withheld.updated(change) == [UpdateDependencies(change)]
 
 
-def test_a_set_adds_and_removes_files_and_a_complete_one_replaces_everything() -> None:
+def test_increment_changes_files_and_complete_set_replaces_them() -> None:
     dependencies = Dependencies()
     first = AssignmentSet(
         kind=AssignmentKind.COMPLETE,
@@ -135,16 +135,16 @@ def test_a_set_adds_and_removes_files_and_a_complete_one_replaces_everything() -
     assert (dependencies.files, dependencies.logins) == ({}, {"r.io": LOGIN})
 
 
-# --------------------------------------------------------------------------------------- lives
+# --------------------------------------------------------------------------------- lifecycle
 
 
 def test_files_arrive_before_the_first_call_and_are_removed_after_the_last_task() -> None:
-    play = in_session(Play())
-    one = using(assignment(), "a")
-    play.whole(one, files=(secret("a"),), logins=(LOGIN,))
-    play.done(Call.PREPARE, "t1")
-    play.change(wanted(one, DesiredState.SHUTDOWN), files_removed=("a",))
-    assert play.text == trace(
+    driver = in_session(Play())
+    task = using(assignment(), "a")
+    driver.whole(task, files=(secret("a"),), logins=(LOGIN,))
+    driver.done(Call.PREPARE, "t1")
+    driver.change(wanted(task, DesiredState.SHUTDOWN), files_removed=("a",))
+    assert driver.text == trace(
         """
         0 the leader assigns t1 (wanted running)
             take in all: secret a, login r.io
@@ -165,17 +165,17 @@ def test_files_arrive_before_the_first_call_and_are_removed_after_the_last_task(
 
 def test_a_restarted_agent_withholds_calls_until_their_files_have_arrived() -> None:
     first = in_session(Play())
-    both = (using(assignment("t1"), "a"), using(assignment("t2"), "a"), assignment("t3"))
-    first.whole(*both, files=(secret("a"),))
+    assignments = (using(assignment("t1"), "a"), using(assignment("t2"), "a"), assignment("t3"))
+    first.whole(*assignments, files=(secret("a"),))
     first.done(Call.PREPARE, "t2")
     first.flush()
     first.saved()
-    play = Play(first.disk)
-    play.begin(existing("t2", ExistingState.PREPARED))
-    play.saved()
-    play.welcome("s2", 3)
-    play.whole(*both, files=(secret("a"),))
-    assert play.text == trace(
+    driver = Play(first.disk)
+    driver.begin(existing("t2", ExistingState.PREPARED))
+    driver.saved()
+    driver.welcome("s2", 3)
+    driver.whole(*assignments, files=(secret("a"),))
+    assert driver.text == trace(
         """
         0 the agent begins; its engine holds t2 prepared
             save at 0.2
@@ -193,36 +193,36 @@ def test_a_restarted_agent_withholds_calls_until_their_files_have_arrived() -> N
 
 
 @pytest.mark.parametrize(("engine", "is_withheld"), [("docker", True), ("process", False)])
-def test_tasks_that_may_need_a_login_wait_for_logins(engine: str, is_withheld: bool) -> None:
+def test_tasks_that_may_need_credentials_wait_for_them(engine: str, is_withheld: bool) -> None:
     first = in_session(Play())
     first.whole(using(assignment(), engine=engine))
     first.flush()
     first.saved()
-    play = Play(first.disk)
-    play.begin()
-    assert ("prepare t1" in play.text) is not is_withheld
-    assert "start t1" not in play.text
+    driver = Play(first.disk)
+    driver.begin()
+    assert ("prepare t1" in driver.text) is not is_withheld
+    assert "start t1" not in driver.text
 
 
-def test_a_withheld_call_is_not_made_for_a_task_that_is_stopped() -> None:
+def test_withheld_call_is_dropped_when_task_is_stopped() -> None:
     first = in_session(Play())
-    one = using(assignment(), "a")
-    first.whole(one, files=(secret("a"),))
+    task = using(assignment(), "a")
+    first.whole(task, files=(secret("a"),))
     first.flush()
     first.saved()
-    play = Play(first.disk)
-    play.begin()
-    play.saved()
-    play.welcome("s2", 3)
-    play.lines.clear()
-    play.whole(wanted(one, DesiredState.SHUTDOWN))
-    assert play.text == trace(
+    driver = Play(first.disk)
+    driver.begin()
+    driver.saved()
+    driver.welcome("s2", 3)
+    driver.lines.clear()
+    driver.whole(wanted(task, DesiredState.SHUTDOWN))
+    assert driver.text == trace(
         """
         0 the leader assigns t1 (wanted shutdown)
             stop t1
             save at 0.025
         """
     )
-    machine = play.core.task(TaskId("t1"))
+    machine = driver.core.task(TaskId("t1"))
     assert machine is not None
     assert machine.status.state is TaskState.PREPARING

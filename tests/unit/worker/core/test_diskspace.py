@@ -1,4 +1,4 @@
-"""How full a file system is, and what the node reports."""
+"""Tests for disk pressure levels and the disk conditions that a node reports."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def test_warnings_start_before_the_limit_and_do_not_flap() -> None:
     assert warnings == [f"the disk containing /state is over {s}% full" if s else "" for s in steps]
 
 
-def test_inodes_cause_warnings_and_problems_even_if_nothing_is_reclaimed() -> None:
+def test_inode_usage_is_reported_even_when_reclaiming_is_disabled() -> None:
     alarms = DiskAlarms(0)
     assert alarms.update([usage(1, inodes=91)]).warning.endswith("uses over 90% of its inodes")
     assert "is out of inodes" in alarms.update([usage(1, inodes=100)]).problem
 
 
-def test_a_disk_counts_as_full_until_it_has_clearly_more_space() -> None:
+def test_disk_full_condition_clears_with_hysteresis() -> None:
     alarms = DiskAlarms(85)
     problems = [
         alarms.update([DiskUsage("/state", 1, GIB, free * MIB)]).problem for free in (8, 7, 9, 11)

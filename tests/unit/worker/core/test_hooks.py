@@ -1,4 +1,4 @@
-"""When a task's hooks run, and what their failure means."""
+"""Tests for when a task's hooks run and how their failures are handled."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ STEP = (Hook(command=("step",), is_per_replica=True),)
 def task_with(
     health: HealthCheck | None = None, run: int = 0, state: TaskState = S.ASSIGNED, **hooks: Any
 ) -> Driver:
-    of = assignment(health=health)
-    spec = replace(of.spec.task, run=replace(of.spec.task.run, **hooks))
-    task = replace(of.task, run=run)
-    return Driver(replace(of, task=task, spec=replace(of.spec, task=spec)), state)
+    assigned = assignment(health=health)
+    spec = replace(assigned.spec.task, run=replace(assigned.spec.task.run, **hooks))
+    task = replace(assigned.task, run=run)
+    return Driver(replace(assigned, task=task, spec=replace(assigned.spec, task=spec)), state)
 
 
 def ready(**more: Any) -> Driver:
@@ -45,10 +45,10 @@ def running(**more: Any) -> Driver:
     return task
 
 
-# ------------------------------------------------------------------------------- at the start
+# ----------------------------------------------------------------------------------- startup
 
 
-def test_steps_for_the_place_come_before_the_program() -> None:
+def test_per_replica_pre_start_hooks_run_before_start() -> None:
     task = task_with(pre_start=(*HOOK, *STEP))
     task.begin()
     assert task.done(Call.PREPARE)[-1] == task.call(Call.PRE_START)
@@ -57,20 +57,20 @@ def test_steps_for_the_place_come_before_the_program() -> None:
     assert (task.status.state, task.status.message) == (S.STARTING, "starting")
 
 
-def test_steps_for_a_release_are_no_task_s_work() -> None:
+def test_per_revision_pre_start_hooks_are_not_run_by_task() -> None:
     task = task_with(pre_start=HOOK)
     task.begin()
     assert task.done(Call.PREPARE)[-1] == task.call(Call.START)
 
 
-def test_a_failed_step_is_a_failed_task_that_never_started() -> None:
+def test_failed_pre_start_hook_fails_task_without_starting_it() -> None:
     task = ready(pre_start=STEP)
     assert task.failed(Call.PRE_START, "no space") == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == moves("a hook failed", S.STARTING, S.FAILED)
     assert (task.status.error, task.status.cause) == ("no space", None)
 
 
-def test_a_start_that_is_tried_again_repeats_no_step() -> None:
+def test_retried_start_does_not_repeat_pre_start_hooks() -> None:
     task = ready(pre_start=STEP)
     task.done(Call.PRE_START)
     task.failed(Call.START, "busy", is_retryable=True)
@@ -87,13 +87,13 @@ def test_a_task_is_healthy_only_after_its_hooks(health: HealthCheck | None) -> N
     if health is None:
         assert effects == moves("started", S.STARTING, S.RUNNING)
     else:
-        # Its tests begin now, and so does the time in which failures don't count.
+        # Health checks and the start period begin only now.
         assert effects == [ScheduleCall(Call.PROBE, T1, 5.5)]
         task.due(Call.PROBE, 5.5)
         assert task.probed(None, 5.5)[0] == moves("healthy", S.STARTING, S.RUNNING)[0]
 
 
-def test_a_failed_hook_is_a_failed_task() -> None:
+def test_failed_post_start_hook_fails_task() -> None:
     task = ready(post_start=HOOK)
     task.started()
     assert task.failed(Call.POST_START, "post_start failed: exit code 5") == [task.call(Call.STOP)]
@@ -105,8 +105,10 @@ def test_a_failed_hook_is_a_failed_task() -> None:
 @pytest.mark.parametrize(
     ("run", "code", "state"), [(1, 0, S.COMPLETE), (1, 3, S.FAILED), (0, 0, S.FAILED)]
 )
-def test_a_program_that_ends_before_its_hooks(run: int, code: int, state: TaskState) -> None:
-    """A job is done when its program is; a service was never healthy."""
+def test_process_exits_before_post_start_hooks_finish(
+    run: int, code: int, state: TaskState
+) -> None:
+    """A job completes when its process exits, but a service task fails: it was never healthy."""
     task = ready(run=run, post_start=HOOK)
     task.started()
     task.failed(Call.POST_START, "the task's main process has exited", is_retryable=True)
@@ -115,23 +117,23 @@ def test_a_program_that_ends_before_its_hooks(run: int, code: int, state: TaskSt
 
 
 @pytest.mark.parametrize("is_failed", [True, False])
-def test_a_hook_may_end_after_its_program(*, is_failed: bool) -> None:
+def test_hook_result_after_process_exit_is_ignored(*, is_failed: bool) -> None:
     task = ready(post_start=HOOK, health=HEALTH)
     task.started()
     task.ended(1)
     before = task.status
     if is_failed:
-        why = "the task's main process has exited"
-        assert task.failed(Call.POST_START, why, is_retryable=True) == []
+        error = "the task's main process has exited"
+        assert task.failed(Call.POST_START, error, is_retryable=True) == []
     else:
         assert task.done(Call.POST_START) == []
     assert task.status == before
 
 
-# -------------------------------------------------------------------------------- at the stop
+# ---------------------------------------------------------------------------------- shutdown
 
 
-def test_the_stop_signal_comes_after_the_hooks() -> None:
+def test_stop_signal_is_sent_after_pre_stop_hooks() -> None:
     task = running(pre_stop=HOOK)
     assert task.want(DesiredState.SHUTDOWN) == [
         task.call(Call.PRE_STOP),
@@ -143,7 +145,7 @@ def test_the_stop_signal_comes_after_the_hooks() -> None:
     assert (task.status.state, task.status.error) == (S.SHUTDOWN, "")
 
 
-def test_a_failed_hook_is_a_warning() -> None:
+def test_failed_pre_stop_hook_is_only_a_warning() -> None:
     task = running(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     assert task.failed(Call.PRE_STOP, "exit code 5", is_retryable=True) == [task.call(Call.STOP)]
@@ -152,33 +154,33 @@ def test_a_failed_hook_is_a_warning() -> None:
     assert (task.status.state, task.status.error) == (S.SHUTDOWN, "exit code 5")
 
 
-def test_a_hook_has_the_grace_period_and_no_longer() -> None:
+def test_pre_stop_hook_is_limited_to_grace_period() -> None:
     task = running(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     old = task.machine.assignment
     run = replace(old.spec.task.run, stop_grace_ns=4 * SECOND_NS)
-    newest = replace(old, spec=replace(old.spec, task=replace(old.spec.task, run=run)))
-    assert task.machine.assign(at(1.0), newest) == [ScheduleCall(Call.STOP, T1, 4.0)]
+    latest = replace(old, spec=replace(old.spec, task=replace(old.spec.task, run=run)))
+    assert task.machine.assign(at(1.0), latest) == [ScheduleCall(Call.STOP, T1, 4.0)]
     assert task.due(Call.STOP, 4.0) == [task.call(Call.STOP)]
     task.ended(0)
     task.done(Call.STOP)
     assert (task.status.state, task.status.error) == (S.SHUTDOWN, LATE)
 
 
-def test_nothing_runs_for_a_program_that_has_ended_by_itself() -> None:
+def test_pre_stop_hooks_are_skipped_after_process_exits() -> None:
     task = running(pre_stop=HOOK)
     assert task.ended(0) == moves("process exited", S.RUNNING, S.COMPLETE)
     task.acknowledge()
     assert task.want(DesiredState.REMOVE) == [task.call(Call.REMOVE)]
 
 
-def test_a_program_may_end_during_its_last_hook() -> None:
+def test_process_may_exit_during_pre_stop_hook() -> None:
     task = running(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     assert task.ended(0) == moves("stopped", S.RUNNING, S.SHUTDOWN)
 
 
-def test_an_unhealthy_task_is_stopped_in_the_same_way() -> None:
+def test_unhealthy_task_runs_pre_stop_hooks() -> None:
     task = ready(health=HEALTH, pre_stop=HOOK)
     task.started()
     for now in (2.0, 3.0):
@@ -189,7 +191,7 @@ def test_an_unhealthy_task_is_stopped_in_the_same_way() -> None:
     assert effects[0] == task.call(Call.PRE_STOP)
 
 
-def test_who_can_t_wait_gets_no_hook() -> None:
+def test_urgent_stop_skips_pre_stop_hooks() -> None:
     task = running(pre_stop=HOOK)
     task.want(DesiredState.SHUTDOWN)
     assert task.machine.hurry(at(1.0)) == [task.call(Call.STOP)]
@@ -197,22 +199,22 @@ def test_who_can_t_wait_gets_no_hook() -> None:
     assert task.due(Call.STOP, 1.5) == [task.call(Call.STOP)]
 
 
-def test_a_task_that_may_be_replaced_already_gets_no_hook() -> None:
+def test_task_that_may_have_been_replaced_skips_pre_stop_hooks() -> None:
     task = running(pre_stop=HOOK)
     task.machine.stop_reason = "no response from a leader"
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
 
 
-# --------------------------------------------------------------------- a restart of the agent
+# ----------------------------------------------------------------------------- agent restart
 
 
-def test_hooks_under_way_are_taken_up_again() -> None:
-    """Engines know which have run."""
+def test_interrupted_hooks_are_resumed() -> None:
+    """The engine tracks which hooks have already run."""
     task = task_with(pre_start=STEP, state=S.STARTING)
-    found = existing("t1", ExistingState.PREPARED)
-    assert task.begin(existing=found) == [task.call(Call.PRE_START)]
+    engine_task = existing("t1", ExistingState.PREPARED)
+    assert task.begin(existing=engine_task) == [task.call(Call.PRE_START)]
     task = task_with(post_start=HOOK, state=S.STARTING)
-    found = existing("t1", ExistingState.RUNNING)
-    assert task.begin(existing=found) == [task.call(Call.WAIT), task.call(Call.POST_START)]
+    engine_task = existing("t1", ExistingState.RUNNING)
+    assert task.begin(existing=engine_task) == [task.call(Call.WAIT), task.call(Call.POST_START)]
     task = task_with(post_start=HOOK, state=S.RUNNING)
-    assert task.begin(existing=found) == [task.call(Call.WAIT)]
+    assert task.begin(existing=engine_task) == [task.call(Call.WAIT)]

@@ -1,4 +1,4 @@
-"""Processes that the kernel has killed for memory while their task goes on."""
+"""Tests for reporting OOM kills in a task that keeps running."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T1 = TaskId("t1")
 BEGIN_NS = 10**18
 
 
-def test_a_server_that_loses_its_workers_all_the_time_is_reported_once_a_minute() -> None:
+def test_repeated_oom_kills_are_reported_once_a_minute() -> None:
     machine = TaskMachine(assignment(T1), TaskStatus(state=TaskState.RUNNING, pid=7))
     reports = []
     for second in range(0, 130, 10):
@@ -26,7 +26,7 @@ def test_a_server_that_loses_its_workers_all_the_time_is_reported_once_a_minute(
     assert reports == [(0, 1), (60, 61), (120, 121)]
 
 
-def test_what_is_long_ago_is_no_problem_any_more() -> None:
+def test_old_oom_kills_expire() -> None:
     machine = TaskMachine(assignment(T1), TaskStatus(state=TaskState.RUNNING, pid=7))
     seen = []
     for wall_ns in (BEGIN_NS, BEGIN_NS + FORGOTTEN_NS - 1, BEGIN_NS + FORGOTTEN_NS):

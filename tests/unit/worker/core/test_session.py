@@ -1,4 +1,4 @@
-"""How a worker finds the leader, keeps its session, and gives it up."""
+"""Tests for how a worker finds the leader, maintains its session, and closes it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ BEAT_S = 2.0
 
 
 class FirstManager(random.Random):
-    """A generator that picks the first manager and the longest delay."""
+    """A random generator that always picks the first manager and the longest delay."""
 
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:
         return 0
@@ -109,7 +109,7 @@ def test_nothing_happens_before_the_agent_has_started() -> None:
     assert core.step(0.0, RaiseTerm(3)) == []
 
 
-def test_it_connects_and_registers() -> None:
+def test_worker_connects_and_registers() -> None:
     core = session()
     [connect, tick] = core.step(0.0, AgentStarted(7))
     assert isinstance(connect, Connect)
@@ -133,35 +133,35 @@ def test_the_first_heartbeat_is_sent_at_once_and_then_one_per_period() -> None:
     assert core.step(2.0, TimerFired(2.0)) == [beat(2), SetTimer(4.0)]
 
 
-def test_a_changed_description_begins_a_new_session_with_the_same_leader() -> None:
-    news = NodeDescription(hostname="w1", notes=(("a", "b"),))
+def test_description_change_opens_new_session_with_same_leader() -> None:
+    description = NodeDescription(hostname="w1", notes=(("a", "b"),))
     core = in_session()
-    [hang_up, closed, connect, _] = core.step(3.0, DescriptionChanged(news))
-    assert isinstance(hang_up, Disconnect)
+    [disconnect, closed, connect, _] = core.step(3.0, DescriptionChanged(description))
+    assert isinstance(disconnect, Disconnect)
     assert isinstance(closed, SessionClosed)
     assert isinstance(connect, Connect)
     assert connect.address == "m1"
     [send, _] = core.step(3.1, Connected(connect.connection))
     assert isinstance(send, Send)
     assert send.message.register is not None
-    assert send.message.register.description == news
+    assert send.message.register.description == description
     core.check_invariants()
 
 
-def test_a_description_that_changes_before_the_registration_is_part_of_it() -> None:
-    news = NodeDescription(hostname="w1", notes=(("a", "b"),))
+def test_description_change_before_registration_is_included() -> None:
+    description = NodeDescription(hostname="w1", notes=(("a", "b"),))
     core = session()
-    assert core.step(0.0, DescriptionChanged(news)) == []
+    assert core.step(0.0, DescriptionChanged(description)) == []
     [connect, _] = core.step(0.0, AgentStarted(0))
     assert isinstance(connect, Connect)
-    assert core.step(0.1, DescriptionChanged(news)) == []
+    assert core.step(0.1, DescriptionChanged(description)) == []
     [send, _] = core.step(0.2, Connected(connect.connection))
     assert isinstance(send, Send)
     assert send.message.register is not None
-    assert send.message.register.description == news
+    assert send.message.register.description == description
 
 
-def test_two_silent_periods_end_a_session() -> None:
+def test_two_missed_heartbeats_close_session() -> None:
     core = in_session()
     for now in (0.0, 2.0):
         assert core.step(now, TimerFired(now))[0] == beat(int(now / 2) + 1)
@@ -172,16 +172,16 @@ def test_two_silent_periods_end_a_session() -> None:
     ]
 
 
-def test_a_silent_manager_is_not_the_next_one_to_be_tried() -> None:
-    """A suspended process still accepts connections, and would cost another deadline."""
+def test_unresponsive_manager_is_not_retried_next() -> None:
+    """A suspended process still accepts connections, so retrying it would waste another timeout."""
     for seed in range(20):
         core = SessionCore(HELLO, KnownManagers(("m1", "m2", "m3")), random.Random(seed))
         core.step(0.0, AgentStarted(0))
-        silent = core.address
+        unresponsive = core.address
         core.step(REGISTER_DEADLINE_S, TimerFired(REGISTER_DEADLINE_S))
         core.step(100.0, TimerFired(100.0))
         assert core.phase is Phase.CONNECTING
-        assert core.address != silent
+        assert core.address != unresponsive
 
 
 def test_a_suspended_worker_keeps_its_session() -> None:
@@ -213,7 +213,7 @@ def test_a_redirect_to_the_leader_is_followed_at_once() -> None:
     assert addresses(effects) == ["m7"]
 
 
-def test_redirects_in_a_circle_end_in_a_pause() -> None:
+def test_redirect_loop_causes_backoff() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     for leader in ("m2", "m1", "m2"):
@@ -223,28 +223,28 @@ def test_redirects_in_a_circle_end_in_a_pause() -> None:
     assert effects == [Disconnect("not me"), SetTimer(0.2)]
 
 
-def test_a_redirect_to_the_same_manager_ends_in_a_pause() -> None:
+def test_redirect_to_same_manager_causes_backoff() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     effects = core.step(0.1, Disconnected(core.connection, "not yet", "m1"))
     assert effects == [Disconnect("not yet"), SetTimer(0.2)]
 
 
-def test_the_search_goes_round_and_slows_down() -> None:
+def test_managers_are_tried_round_robin_with_backoff() -> None:
     core = session()
     tried = addresses(core.step(0.0, AgentStarted(0)))
-    now, pauses = 0.0, []
+    now, delays = 0.0, []
     for _ in range(7):
         [_, tick] = core.step(now, Disconnected(core.connection, "refused"))
         assert isinstance(tick, SetTimer)
-        pauses.append(round(tick.due - now, 3))
+        delays.append(round(tick.due - now, 3))
         now = tick.due
         tried += addresses(core.step(now, TimerFired(now)))
     assert tried == ["m1", "m2"] * 4
-    assert pauses == [0.1, 0.2, 0.4, 0.8, 1.6, LONGEST_BACKOFF_S, LONGEST_BACKOFF_S]
+    assert delays == [0.1, 0.2, 0.4, 0.8, 1.6, LONGEST_BACKOFF_S, LONGEST_BACKOFF_S]
 
 
-def test_jitter_never_lengthens_a_pause_and_never_halves_it_twice() -> None:
+def test_jittered_backoff_stays_within_bounds() -> None:
     core = SessionCore(HELLO, KnownManagers(("m1",)), random.Random(1))
     core.step(0.0, AgentStarted(0))
     for _ in range(50):
@@ -254,7 +254,7 @@ def test_jitter_never_lengthens_a_pause_and_never_halves_it_twice() -> None:
         core.step(tick.due, TimerFired(tick.due))
 
 
-def test_a_leader_of_a_lower_term_is_refused() -> None:
+def test_leader_with_lower_term_is_rejected() -> None:
     core = session()
     core.step(0.0, AgentStarted(5))
     core.step(0.0, Connected(core.connection))
@@ -262,7 +262,7 @@ def test_a_leader_of_a_lower_term_is_refused() -> None:
     assert effects == [Disconnect("stale leader term 4: already accepted term 5"), SetTimer(0.1)]
 
 
-def test_a_raised_term_is_in_the_next_registration() -> None:
+def test_next_registration_includes_raised_term() -> None:
     core = in_session(term=5)
     core.step(1.0, RaiseTerm(5))
     core.step(1.0, Disconnected(core.connection, "gone"))
@@ -273,7 +273,7 @@ def test_a_raised_term_is_in_the_next_registration() -> None:
     assert send.message.register.highest_term == 5
 
 
-def test_a_format_that_is_not_known_is_refused() -> None:
+def test_unknown_session_format_is_rejected() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(0.0, Connected(core.connection))
@@ -284,7 +284,7 @@ def test_a_format_that_is_not_known_is_refused() -> None:
     ]
 
 
-def test_a_manager_that_does_not_answer_the_registration_first_is_left() -> None:
+def test_message_before_registration_response_closes_connection() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(0.0, Connected(core.connection))
@@ -295,7 +295,7 @@ def test_a_manager_that_does_not_answer_the_registration_first_is_left() -> None
     ]
 
 
-def test_a_manager_that_accepts_and_stays_silent_is_left() -> None:
+def test_registration_timeout_closes_connection() -> None:
     core = session()
     core.step(0.0, AgentStarted(0))
     core.step(1.0, Connected(core.connection))
@@ -304,7 +304,7 @@ def test_a_manager_that_accepts_and_stays_silent_is_left() -> None:
     assert effects == [Disconnect("m1 did not register this node in time"), SetTimer(6.1)]
 
 
-def test_the_agent_can_leave_its_session_and_no_other() -> None:
+def test_agent_can_only_leave_current_session() -> None:
     core = in_session()
     assert core.step(1.0, LeaveSession(SessionId("s0"), "late")) == []
     assert core.step(1.0, LeaveSession(S1, "expected assignment set 2, got 3")) == [
@@ -319,11 +319,11 @@ def test_a_restarted_agent_drops_the_session() -> None:
     effects = core.step(1.0, AgentStarted(1))
     assert effects[:2] == [Disconnect("the agent has started"), SessionClosed()]
     assert addresses(effects) == ["m2"]
-    assert core.step(1.0, AgentStarted(2)) == []  # It has sent nothing yet.
+    assert core.step(1.0, AgentStarted(2)) == []  # Nothing has been sent yet.
 
 
 def tried_in_turn(core: SessionCore, rounds: int) -> list[str]:
-    """The addresses it tries while no manager answers."""
+    """Fail `rounds` connection attempts and return the addresses that are tried next."""
     now, tried = 1000.0, []
     for _ in range(rounds):
         [*_, tick] = core.step(now, Disconnected(core.connection, "refused"))
@@ -342,10 +342,10 @@ def test_reported_managers_are_tried_first_and_configured_ones_after_failures() 
     assert core.step(1.0, reported) == []
     tried = tried_in_turn(core, 10)
     assert set(tried[:1]) <= {"m2", "m5"}
-    assert tried.count("m1") == 3, "it was configured, and is asked again where no other answers"
+    assert tried.count("m1") == 3, "a configured manager is retried when no other manager responds"
 
 
-def test_a_registration_names_the_managers_that_were_reported() -> None:
+def test_registration_includes_reported_managers() -> None:
     core = in_session()
     reported = LeaderMessage(managers=ManagerAddresses(addresses=("m2", "m5")))
     core.step(1.0, FrameReceived(core.connection, reported))
@@ -370,50 +370,50 @@ def with_datagrams(*, return_within_s: float = 0.0) -> SessionCore:
     core.step(0.0, Connected(core.connection))
     registered = welcome().registered
     assert registered is not None
-    answer = replace(registered, heartbeat_key=b"k", return_within_ns=int(return_within_s * 1e9))
-    effects = core.step(0.0, FrameReceived(core.connection, LeaderMessage(registered=answer)))
+    response = replace(registered, heartbeat_key=b"k", return_within_ns=int(return_within_s * 1e9))
+    effects = core.step(0.0, FrameReceived(core.connection, LeaderMessage(registered=response)))
     assert UseDatagrams(S1, b"k") in effects
     return core
 
 
-def test_heartbeats_are_datagrams_while_these_are_answered() -> None:
+def test_heartbeats_use_only_datagrams_while_acknowledged() -> None:
     core = with_datagrams()
     assert core.step(0.0, TimerFired(0.0)) == [SendDatagram(1), beat(1), SetTimer(BEAT_S)]
     assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1)]
     assert core.step(2.0, TimerFired(2.0)) == [SendDatagram(2), SetTimer(4.0)]
-    # This one or its answer is lost, so the next one is sent on the stream as well.
+    # Heartbeat 2 or its response was lost, so the next one is also sent on the stream.
     assert core.step(4.0, TimerFired(4.0)) == [SendDatagram(3), beat(3), SetTimer(6.0)]
     core.step(4.1, DatagramAnswered(3))
     assert core.step(6.0, TimerFired(6.0)) == [SendDatagram(4), SetTimer(8.0)]
 
 
-def test_answers_on_the_stream_are_enough() -> None:
+def test_heartbeat_responses_on_stream_keep_session_alive() -> None:
     core = with_datagrams()
     for number in range(1, 9):
         now = BEAT_S * (number - 1)
         assert core.step(now, TimerFired(now))[:2] == [SendDatagram(number), beat(number)]
-        answer = LeaderMessage(heartbeat=Heartbeat(number=number))
-        assert core.step(now, FrameReceived(core.connection, answer)) == [RecordAnswer(number)]
+        response = LeaderMessage(heartbeat=Heartbeat(number=number))
+        assert core.step(now, FrameReceived(core.connection, response)) == [RecordAnswer(number)]
 
 
-def test_workers_of_a_large_cluster_return_within_the_time_that_the_leader_has_named() -> None:
+def test_large_cluster_workers_reconnect_within_window_set_by_leader() -> None:
     core = with_datagrams(return_within_s=4.0)
     effects = core.step(10.0, Disconnected(core.connection, "gone"))
     assert effects[-1] == SetTimer(14.0)
 
 
-def test_workers_of_a_large_cluster_are_invited_by_the_leader() -> None:
+def test_large_cluster_workers_reconnect_when_invited() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
     core.step(0.1, DatagramAnswered(1))
-    assert core.step(1.0, Invited("m2")) == [], "it has a session"
+    assert core.step(1.0, Invited("m2")) == [], "the worker already has a session"
     core.step(10.0, Disconnected(core.connection, "gone"))
     assert addresses(core.step(13.0, Invited("m2"))) == ["m2"]
 
 
-def test_workers_of_a_large_cluster_stand_by_once_datagrams_are_answered() -> None:
+def test_large_cluster_workers_open_standby_after_first_datagram_response() -> None:
     core = with_datagrams(return_within_s=4.0)
-    others = tuple(each for each in core.managers if each != core.address)
+    others = tuple(address for address in core.managers if address != core.address)
     assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1), KeepStandby(others)]
     assert core.step(2.1, DatagramAnswered(2)) == [RecordAnswer(2)]
     managers = LeaderMessage(managers=ManagerAddresses(addresses=(core.address, "m9")))
@@ -427,13 +427,13 @@ def test_after_an_invitation_the_first_heartbeat_is_only_a_datagram() -> None:
     core.step(11.0, Connected(core.connection))
     registered = welcome().registered
     assert registered is not None
-    answer = LeaderMessage(registered=replace(registered, heartbeat_key=b"k"))
-    core.step(11.0, FrameReceived(core.connection, answer))
+    response = LeaderMessage(registered=replace(registered, heartbeat_key=b"k"))
+    core.step(11.0, FrameReceived(core.connection, response))
     assert core.step(11.0, TimerFired(11.0)) == [SendDatagram(1), SetTimer(13.0)]
     assert core.step(13.0, TimerFired(13.0)) == [SendDatagram(2), beat(2), SetTimer(15.0)]
 
 
-def test_workers_that_no_leader_answers_return_before_they_are_considered_lost() -> None:
+def test_uninvited_workers_reconnect_before_grace_period_expires() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
     core.step(0.1, DatagramAnswered(1))
@@ -449,15 +449,15 @@ def test_workers_that_no_leader_answers_return_before_they_are_considered_lost()
     assert tries > 1
 
 
-def test_an_answer_counts_once() -> None:
+def test_duplicate_datagram_response_is_ignored() -> None:
     core = with_datagrams()
     core.step(0.0, TimerFired(0.0))
     assert core.step(0.1, DatagramAnswered(1)) == [RecordAnswer(1)]
-    # As where somebody sends a recorded one again.
+    # Simulate a replayed response.
     assert core.step(0.2, DatagramAnswered(1)) == []
 
 
-def test_a_worker_waits_as_long_as_the_leader_registers_others() -> None:
+def test_worker_keeps_waiting_while_queued_by_leader() -> None:
     core = with_datagrams(return_within_s=4.0)
     core.step(0.0, TimerFired(0.0))
     core.step(0.1, DatagramAnswered(1))
@@ -466,7 +466,7 @@ def test_a_worker_waits_as_long_as_the_leader_registers_others() -> None:
         assert core.step(now, Queued()) == [SetTimer(now + INVITED_WITHIN_S)]
         assert core.step(now + 1.0, TimerFired(10.0 + INVITED_WITHIN_S)) == []
     assert addresses(core.step(50.0 + INVITED_WITHIN_S, TimerFired(50.0 + INVITED_WITHIN_S)))
-    assert core.step(71.0, Queued()) == [], "it is on its way"
+    assert core.step(71.0, Queued()) == [], "the worker is already connecting"
 
 
 def test_deadlines_grow_while_managers_are_too_busy() -> None:

@@ -1,4 +1,4 @@
-"""Two tasks of one slot on one node run one after the other, except in start-first updates."""
+"""Tests that tasks in one slot on a node never overlap, except in start-first updates."""
 
 from __future__ import annotations
 
@@ -17,162 +17,164 @@ NEW = assignment("new", slot=1)
 NEW_RELEASE = assignment("new", slot=1, revision=2)
 
 
-def starts(play: Play) -> list[str]:
-    """The tasks with a START call."""
-    calls = (line.split() for line in play.lines if line.startswith("    start "))
+def starts(driver: Play) -> list[str]:
+    """Return the IDs of the tasks that received a START call."""
+    calls = (line.split() for line in driver.lines if line.startswith("    start "))
     return [call[1] for call in calls if len(call) == 2]
 
 
 def running(*assignments: Assignment) -> Play:
-    """An agent with running tasks."""
-    play = Play()
-    play.quickly_run(*assignments)
-    play.now = 10.0
-    return play
+    """Return an agent that is running the given tasks."""
+    driver = Play()
+    driver.quickly_run(*assignments)
+    driver.now = 10.0
+    return driver
 
 
-def end(play: Play, task_id: str) -> None:
-    play.ended(task_id, 143)
-    play.done(Call.STOP, task_id)
+def end(driver: Play, task_id: str) -> None:
+    driver.ended(task_id, 143)
+    driver.done(Call.STOP, task_id)
 
 
 @pytest.mark.parametrize("new", [NEW, NEW_RELEASE])
-def test_a_task_waits_for_one_of_its_slot_that_is_to_stop(new: Assignment) -> None:
-    play = running(OLD)
-    play.change(new, wanted(OLD, DesiredState.SHUTDOWN))
-    play.done(Call.PREPARE, "new")
-    play.now = 10.2
-    play.due(Call.START, "new")
-    assert starts(play) == []
-    task = play.core.task(new.task.id)
+def test_task_waits_for_stopping_task_in_same_slot(new: Assignment) -> None:
+    driver = running(OLD)
+    driver.change(new, wanted(OLD, DesiredState.SHUTDOWN))
+    driver.done(Call.PREPARE, "new")
+    driver.now = 10.2
+    driver.due(Call.START, "new")
+    assert starts(driver) == []
+    task = driver.core.task(new.task.id)
     assert task is not None
     assert task.status.message == "waiting for task old in the same slot to stop"
-    end(play, "old")
-    play.now = 10.4
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
+    end(driver, "old")
+    driver.now = 10.4
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
 
 
-def test_a_task_waits_for_one_of_its_slot_that_is_not_assigned_any_more() -> None:
-    play = running(OLD)
-    play.change(NEW, removed=["old"])
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == []
-    end(play, "old")
-    play.now = 10.2
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
+def test_task_waits_for_unassigned_task_in_same_slot() -> None:
+    driver = running(OLD)
+    driver.change(NEW, removed=["old"])
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == []
+    end(driver, "old")
+    driver.now = 10.2
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
 
 
 def test_a_start_first_update_runs_both() -> None:
-    play = running(OLD)
-    play.change(NEW_RELEASE)
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == ["new"]
+    driver = running(OLD)
+    driver.change(NEW_RELEASE)
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == ["new"]
 
 
 def test_runs_of_a_job_may_overlap() -> None:
     first, second = (
-        replace(given, task=replace(given.task, run=run))
-        for run, given in enumerate((OLD, NEW), start=1)
+        replace(assigned, task=replace(assigned.task, run=run))
+        for run, assigned in enumerate((OLD, NEW), start=1)
     )
-    play = running(first)
-    play.change(second)
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == ["new"]
+    driver = running(first)
+    driver.change(second)
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == ["new"]
 
 
-def test_a_successor_of_the_same_release_waits_also_while_both_are_wanted() -> None:
-    """Its node was lost and has returned, and managers have yet to choose between the two tasks."""
-    play = running(OLD)
-    play.change(NEW)
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == []
+def test_replacement_of_same_revision_waits_while_both_are_desired() -> None:
+    """The node was lost and has returned, and the managers have not yet chosen between the
+    tasks.
+    """
+    driver = running(OLD)
+    driver.change(NEW)
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == []
 
 
-def test_other_slots_and_services_wait_for_nothing() -> None:
+def test_tasks_in_other_slots_and_services_do_not_wait() -> None:
     other = assignment("other", slot=1)
     other = replace(other, task=replace(other.task, service_name="db"))
-    play = running(OLD)
-    play.change(wanted(OLD, DesiredState.SHUTDOWN), assignment("second", slot=2), other)
-    play.done(Call.PREPARE, "second")
-    play.done(Call.PREPARE, "other")
-    assert starts(play) == ["second", "other"]
+    driver = running(OLD)
+    driver.change(wanted(OLD, DesiredState.SHUTDOWN), assignment("second", slot=2), other)
+    driver.done(Call.PREPARE, "second")
+    driver.done(Call.PREPARE, "other")
+    assert starts(driver) == ["second", "other"]
 
 
-def test_a_restarted_agent_starts_nothing_beside_what_it_adopts() -> None:
-    """The new task was ready when the agent died, and its engine still has both."""
+def test_restarted_agent_waits_for_adopted_task_in_same_slot() -> None:
+    """The new task was ready when the agent died, and the engine still has both tasks."""
     before = running(OLD)
     before.change(wanted(NEW, DesiredState.RUNNING), wanted(OLD, DesiredState.SHUTDOWN))
     before.done(Call.PREPARE, "new")
     before.flush()
     before.saved()
-    play = Play(before.disk)
-    play.now = 20.0
-    play.begin(existing("new", ExistingState.PREPARED), existing("old", ExistingState.RUNNING))
-    assert starts(play) == []
-    end(play, "old")
-    play.now = 20.2
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
+    driver = Play(before.disk)
+    driver.now = 20.0
+    driver.begin(existing("new", ExistingState.PREPARED), existing("old", ExistingState.RUNNING))
+    assert starts(driver) == []
+    end(driver, "old")
+    driver.now = 20.2
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
 
 
-def test_a_start_that_is_tried_again_waits_as_well() -> None:
-    play = running(OLD)
-    play.change(NEW_RELEASE)
-    play.done(Call.PREPARE, "new")
-    play.failed(Call.START, "new", "busy", is_retryable=True)
-    play.change(wanted(OLD, DesiredState.SHUTDOWN))
-    play.now = 10.5
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
-    end(play, "old")
-    play.now = 10.7
-    play.due(Call.START, "new")
-    assert starts(play) == ["new", "new"]
+def test_retried_start_also_waits() -> None:
+    driver = running(OLD)
+    driver.change(NEW_RELEASE)
+    driver.done(Call.PREPARE, "new")
+    driver.failed(Call.START, "new", "busy", is_retryable=True)
+    driver.change(wanted(OLD, DesiredState.SHUTDOWN))
+    driver.now = 10.5
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
+    end(driver, "old")
+    driver.now = 10.7
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new", "new"]
 
 
-def test_a_task_waits_for_an_orphan_of_its_slot() -> None:
-    """The agent has lost its state, but engines know the slots of their tasks."""
-    play = Play()
-    play.begin(replace(existing("old", ExistingState.RUNNING), name="web.1"))
-    play.welcome("s1", 1)
-    play.saved()
-    play.whole(NEW)
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == []
-    end(play, "old")
-    play.now = 0.2
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
+def test_task_waits_for_orphan_in_same_slot() -> None:
+    """The agent has lost its state, but the engine knows each task's slot."""
+    driver = Play()
+    driver.begin(replace(existing("old", ExistingState.RUNNING), name="web.1"))
+    driver.welcome("s1", 1)
+    driver.saved()
+    driver.whole(NEW)
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == []
+    end(driver, "old")
+    driver.now = 0.2
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
 
 
-# ------------------------------------------------------------- tasks that must never run twice
+# ------------------------------------------------------------------------ at-most-once tasks
 
 
 def once(task_id: str) -> Assignment:
-    """A task that stops after 30 s without a leader."""
-    given = assignment(task_id, is_published=True)
-    spec = replace(given.spec.task, stop_after_disconnect_ns=30 * SECOND_NS)
-    return replace(given, spec=replace(given.spec, task=spec))
+    """Return an assignment for a task that stops after 30 s without a leader."""
+    assigned = assignment(task_id, is_published=True)
+    spec = replace(assigned.spec.task, stop_after_disconnect_ns=30 * SECOND_NS)
+    return replace(assigned, spec=replace(assigned.spec, task=spec))
 
 
-def stops(play: Play) -> list[str]:
-    """The tasks with a STOP call."""
-    calls = (line.split() for line in play.lines if line.startswith("    stop "))
+def stops(driver: Play) -> list[str]:
+    """Return the IDs of the tasks that received a STOP call."""
+    calls = (line.split() for line in driver.lines if line.startswith("    stop "))
     return [call[1] for call in calls if len(call) == 2]
 
 
-def test_a_task_that_must_never_run_twice_stops_when_no_leader_answers() -> None:
-    play = running(once("db"), assignment("web"))
-    play.lose_session()
-    play.silent(29.9)
-    assert stops(play) == []
-    play.now = 11.0
-    play.silent(30.0)
-    assert stops(play) == ["db"]
-    end(play, "db")
-    db = play.core.task(TaskId("db"))
+def test_at_most_once_task_stops_when_no_leader_responds() -> None:
+    driver = running(once("db"), assignment("web"))
+    driver.lose_session()
+    driver.silent(29.9)
+    assert stops(driver) == []
+    driver.now = 11.0
+    driver.silent(30.0)
+    assert stops(driver) == ["db"]
+    end(driver, "db")
+    db = driver.core.task(TaskId("db"))
     assert db is not None
     assert (db.status.state, db.status.error) == (
         TaskState.SHUTDOWN,
@@ -180,29 +182,29 @@ def test_a_task_that_must_never_run_twice_stops_when_no_leader_answers() -> None
     )
 
 
-def test_a_restarted_agent_starts_none_without_a_leader() -> None:
-    """Managers may have replaced it on another node."""
+def test_restarted_agent_does_not_start_at_most_once_task_without_leader() -> None:
+    """The managers may have replaced the task on another node."""
     before = running(assignment("web"))
     before.change(once("db"))
     before.done(Call.PREPARE, "db")
     before.flush()
     before.saved()
-    play = Play(before.disk)
-    play.now = 20.0
-    play.begin(existing("db", ExistingState.PREPARED), existing("web", ExistingState.RUNNING))
-    assert starts(play) == []
-    play.saved()
-    play.welcome("s2", 1)
-    play.now = 20.2
-    play.due(Call.START, "db")
-    assert starts(play) == ["db"]
+    driver = Play(before.disk)
+    driver.now = 20.0
+    driver.begin(existing("db", ExistingState.PREPARED), existing("web", ExistingState.RUNNING))
+    assert starts(driver) == []
+    driver.saved()
+    driver.welcome("s2", 1)
+    driver.now = 20.2
+    driver.due(Call.START, "db")
+    assert starts(driver) == ["db"]
 
 
 def test_a_restarted_agent_stops_tasks_that_had_no_leader_for_too_long() -> None:
     before = running(once("db"))
-    play = Play(before.disk)
-    play.now = 50.0
-    play.begin(existing("db", ExistingState.RUNNING))
-    assert "    look for a leader's answer at 50" in play.lines
-    play.silent(40.0)
-    assert stops(play) == ["db"]
+    driver = Play(before.disk)
+    driver.now = 50.0
+    driver.begin(existing("db", ExistingState.RUNNING))
+    assert "    look for a leader's answer at 50" in driver.lines
+    driver.silent(40.0)
+    assert stops(driver) == ["db"]

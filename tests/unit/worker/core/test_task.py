@@ -1,4 +1,4 @@
-"""One task: all events, each with the whole list of effects."""
+"""Tests for the task state machine, checking the full list of effects for each event."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ S = TaskState
 
 
 class Driver:
-    """A task machine with a method for each event."""
+    """A wrapper around a task state machine with one method per event."""
 
     def __init__(self, of: Assignment, state: TaskState = S.ASSIGNED, *, counter: int = 0) -> None:
         self.machine = TaskMachine(of, TaskStatus(state=state, counter=counter))
@@ -86,8 +86,10 @@ class Driver:
         return self._checked(self.machine.acknowledge(at(now)))
 
     def call(self, call: Call) -> StartCall:
-        of = self.machine.assignment
-        return StartCall(call, of, of.spec.task.run.health if call is Call.PROBE else None)
+        assigned = self.machine.assignment
+        return StartCall(
+            call, assigned, assigned.spec.task.run.health if call is Call.PROBE else None
+        )
 
     def _checked(self, effects: list[TaskEffect]) -> list[TaskEffect]:
         self.machine.check_invariants()
@@ -110,7 +112,7 @@ def running(*, health: HealthCheck | None = None, is_published: bool = False) ->
     return task
 
 
-# ------------------------------------------------------------------------------- getting there
+# ----------------------------------------------------------------------------------- startup
 
 
 def test_an_assigned_task_is_accepted_and_prepared() -> None:
@@ -131,7 +133,7 @@ def test_a_prepared_task_is_started() -> None:
     ]
 
 
-def test_the_progress_of_a_preparation_is_the_tasks_message() -> None:
+def test_prepare_progress_becomes_status_message() -> None:
     task = Driver(assignment())
     task.begin()
     counter = task.status.counter
@@ -158,7 +160,7 @@ def test_progress_of_a_task_that_is_being_stopped_is_ignored() -> None:
     assert task.status == before
 
 
-def test_a_task_without_a_health_test_runs_once_it_is_started() -> None:
+def test_task_without_health_check_is_running_once_started() -> None:
     task = Driver(assignment())
     task.begin()
     task.done(Call.PREPARE)
@@ -170,20 +172,20 @@ def test_a_task_without_a_health_test_runs_once_it_is_started() -> None:
 
 
 @pytest.mark.parametrize("health", [None, HEALTH])
-def test_a_status_has_the_engines_id_of_the_container(health: HealthCheck | None) -> None:
-    """Also that of a container which an older agent has started."""
+def test_status_includes_container_id(health: HealthCheck | None) -> None:
+    """The ID is also recorded for a container that an older agent started."""
     task = running(health=health)
     assert task.status.container_id == b""
     started = Started(pid=101, started_ns=0, container_id=b"c1")
-    found = ExistingTask(task_id=T1, engine="docker", started=started)
+    engine_task = ExistingTask(task_id=T1, engine="docker", started=started)
     task = Driver(task.machine.assignment, S.RUNNING, counter=task.status.counter)
-    task.begin(existing=found)
+    task.begin(existing=engine_task)
     assert (task.status.container_id, task.status.state) == (b"c1", S.RUNNING)
     task.ended(0, 2.0)
     assert task.status.container_id == b"c1"
 
 
-def test_a_task_wanted_ready_waits_there() -> None:
+def test_task_with_desired_state_ready_is_not_started() -> None:
     task = Driver(assignment(desired=DesiredState.READY))
     task.begin()
     assert task.done(Call.PREPARE) == moves("prepared", S.PREPARING, S.READY)
@@ -197,7 +199,7 @@ def test_the_desired_state_never_goes_backward() -> None:
     assert task.machine.desired is DesiredState.RUNNING
 
 
-def test_every_status_has_its_own_counter() -> None:
+def test_each_status_change_increments_counter() -> None:
     task = Driver(assignment(), counter=40)
     task.begin()
     assert task.status.counter == 42
@@ -206,19 +208,19 @@ def test_every_status_has_its_own_counter() -> None:
     assert task.status.counter == 45
 
 
-# ------------------------------------------------------------------------- what goes wrong
+# ---------------------------------------------------------------------------------- failures
 
 
-def test_a_task_that_can_not_be_prepared_is_rejected() -> None:
+def test_task_that_cannot_be_prepared_is_rejected() -> None:
     task = Driver(assignment())
     task.begin()
-    # Part of it may be done, and is undone first.
+    # The task may be partially prepared, so it is cleaned up first.
     assert task.failed(Call.PREPARE, "no such user") == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == moves("can't be prepared here", S.PREPARING, S.REJECTED)
     assert task.status.error == "no such user"
 
 
-def test_a_task_that_can_not_be_started_fails_once_it_is_stopped() -> None:
+def test_task_that_cannot_start_fails_after_it_is_stopped() -> None:
     task = Driver(assignment())
     task.begin()
     task.done(Call.PREPARE)
@@ -227,20 +229,20 @@ def test_a_task_that_can_not_be_started_fails_once_it_is_stopped() -> None:
     assert task.status.error == "no such program"
 
 
-def test_temporary_errors_are_retried_but_not_for_ever() -> None:
+def test_temporary_errors_are_retried_up_to_limit() -> None:
     task = Driver(assignment())
     task.begin()
     now = 0.0
     delays, reported = [], []
     for _ in range(TRIES_LIMIT - 1):
         effects = task.failed(Call.PREPARE, "busy", now, is_retryable=True)
-        [put_off] = effects
-        assert isinstance(put_off, ScheduleCall)
-        delays.append(put_off.due - now)
-        now = put_off.due
+        [retry] = effects
+        assert isinstance(retry, ScheduleCall)
+        delays.append(retry.due - now)
+        now = retry.due
         assert task.due(Call.PREPARE, now) == [task.call(Call.PREPARE)]
         reported.append(task.status)
-    # The reason is reported at once, and only once.
+    # The error is reported immediately, and only once.
     assert {(status.state, status.message) for status in reported} == {(S.PREPARING, "busy")}
     assert len({status.counter for status in reported}) == 1
     assert delays == [0.5, 1.0, 2.0, 4.0, 8.0]
@@ -250,7 +252,7 @@ def test_temporary_errors_are_retried_but_not_for_ever() -> None:
     assert task.status.error == "busy (tried 6 times)"
 
 
-def test_a_success_ends_a_row_of_failures() -> None:
+def test_success_resets_backoff() -> None:
     task = Driver(assignment())
     task.begin()
     task.failed(Call.PREPARE, "busy", is_retryable=True)
@@ -270,22 +272,22 @@ def test_a_replaced_timer_has_no_effect() -> None:
     assert task.due(Call.PREPARE, 0.6) == []
 
 
-def test_a_stop_is_tried_until_it_works() -> None:
+def test_stop_is_retried_until_it_succeeds() -> None:
     task = running()
     task.want(DesiredState.SHUTDOWN)
     now = 0.0
     for _ in range(20):
-        [put_off] = task.failed(Call.STOP, "the engine is away", now)
-        assert isinstance(put_off, ScheduleCall)
-        assert put_off.due - now <= 30.0
-        now = put_off.due
+        [retry] = task.failed(Call.STOP, "the engine is away", now)
+        assert isinstance(retry, ScheduleCall)
+        assert retry.due - now <= 30.0
+        now = retry.due
         assert task.due(Call.STOP, now) == [task.call(Call.STOP)]
     task.ended(143, now)
     task.done(Call.STOP, now)
     assert task.status.state is S.SHUTDOWN
 
 
-# ---------------------------------------------------------------------------------- its end
+# ------------------------------------------------------------------------------- termination
 
 
 @pytest.mark.parametrize(
@@ -297,7 +299,7 @@ def test_a_stop_is_tried_until_it_works() -> None:
         (127, "exit code 127: no go", S.FAILED, "task: non-zero exit (127): no go"),
     ],
 )
-def test_a_task_ends_without_a_request(
+def test_task_that_exits_on_its_own_gets_final_state(
     code: int, reason: str, state: TaskState, error: str
 ) -> None:
     task = running()
@@ -305,15 +307,15 @@ def test_a_task_ends_without_a_request(
     assert (task.status.error, task.status.exit_code, task.status.pid) == (error, code, None)
 
 
-def test_a_task_that_others_have_stopped_is_not_complete() -> None:
-    task, why = running(), "the Docker engine sent it SIGTERM"
-    exit_ = Exit(exit_code=0, ended_ns=0, reason=why, is_interrupted=True)
+def test_externally_stopped_task_fails() -> None:
+    task, reason = running(), "the Docker engine sent it SIGTERM"
+    exit_ = Exit(exit_code=0, ended_ns=0, reason=reason, is_interrupted=True)
     task.machine.step(at(0.0), CallSucceeded(T1, Call.WAIT, exit_))
-    assert (task.status.state, task.status.error) == (S.FAILED, f"exit code 0: {why}")
+    assert (task.status.state, task.status.error) == (S.FAILED, f"exit code 0: {reason}")
 
 
 @pytest.mark.parametrize("code", [0, 1, 143])
-def test_a_wanted_stop_is_a_shutdown_whatever_the_code(code: int) -> None:
+def test_requested_stop_is_shutdown_for_any_exit_code(code: int) -> None:
     task = running()
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
     assert task.ended(code) == []
@@ -322,7 +324,7 @@ def test_a_wanted_stop_is_a_shutdown_whatever_the_code(code: int) -> None:
 
 
 @pytest.mark.parametrize(("code", "is_forced"), [(0, False), (143, False), (137, True)])
-def test_a_killed_task_has_a_message_that_says_so(code: int, is_forced: bool) -> None:
+def test_status_message_reports_forced_kill(code: int, is_forced: bool) -> None:
     task = running()
     task.want(DesiredState.SHUTDOWN)
     task.ended(code)
@@ -331,21 +333,21 @@ def test_a_killed_task_has_a_message_that_says_so(code: int, is_forced: bool) ->
     assert task.status.error == ""
 
 
-def test_a_stop_under_way_takes_over_another_policy() -> None:
+def test_stop_in_progress_picks_up_new_stop_policy() -> None:
     task = running()
     old, run = task.machine.assignment, task.machine.assignment.spec.task.run
 
-    def longer(grace_ns: int) -> Assignment:
+    def with_grace(grace_ns: int) -> Assignment:
         spec = replace(old.spec.task, run=replace(run, stop_grace_ns=grace_ns))
         return replace(old, spec=replace(old.spec, task=spec))
 
-    assert task.machine.assign(at(1.0), longer(1)) == []
+    assert task.machine.assign(at(1.0), with_grace(1)) == []
     assert task.want(DesiredState.SHUTDOWN) == [StartCall(Call.STOP, task.machine.assignment)]
-    wanted = task.machine.assignment.task
-    assert task.machine.assign(at(2.0), longer(9)) == [
-        StartCall(Call.STOP, replace(longer(9), task=wanted))
+    stopping = task.machine.assignment.task
+    assert task.machine.assign(at(2.0), with_grace(9)) == [
+        StartCall(Call.STOP, replace(with_grace(9), task=stopping))
     ]
-    assert task.machine.assign(at(3.0), longer(9)) == []
+    assert task.machine.assign(at(3.0), with_grace(9)) == []
 
 
 def test_the_stop_may_return_before_the_wait() -> None:
@@ -360,7 +362,7 @@ def test_a_task_that_never_started_is_shut_down_at_once() -> None:
     assert task.begin() == moves("stop requested", S.ASSIGNED, S.SHUTDOWN)
 
 
-def test_a_preparation_under_way_is_cancelled_by_the_stop() -> None:
+def test_stop_cancels_prepare_in_progress() -> None:
     task = Driver(assignment())
     task.begin()
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
@@ -368,7 +370,7 @@ def test_a_preparation_under_way_is_cancelled_by_the_stop() -> None:
     assert task.done(Call.STOP) == moves("stop requested", S.PREPARING, S.SHUTDOWN)
 
 
-def test_a_task_that_starts_before_its_stop_has_its_exit_code() -> None:
+def test_task_that_starts_while_stopping_reports_exit_code() -> None:
     task = Driver(assignment())
     task.begin()
     task.done(Call.PREPARE)
@@ -379,7 +381,7 @@ def test_a_task_that_starts_before_its_stop_has_its_exit_code() -> None:
     assert (task.status.state, task.status.exit_code) == (S.SHUTDOWN, 143)
 
 
-def test_an_ended_task_is_removed_once_its_end_is_acknowledged() -> None:
+def test_finished_task_is_removed_after_final_status_is_acknowledged() -> None:
     task = running()
     task.want(DesiredState.SHUTDOWN)
     task.ended(143)
@@ -404,7 +406,7 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
     task = Driver(assignment(desired=DesiredState.READY))
     task.begin()
     task.done(Call.PREPARE)
-    # It may be connected to networks, whose addresses are reused once it is over.
+    # The task may be attached to networks, and its addresses are reused once it has finished.
     assert task.drop() == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == [
         *moves("stop requested", S.READY, S.SHUTDOWN),
@@ -416,47 +418,47 @@ def test_an_unstarted_task_is_removed_as_well() -> None:
 # --------------------------------------------------------------------------------- draining
 
 
-def test_a_published_task_is_stopped_once_its_requests_are_answered() -> None:
+def test_published_task_is_stopped_after_requests_drain() -> None:
     task = running(is_published=True)
     assert task.want(DesiredState.SHUTDOWN, 10.0) == [
         ScheduleCall(Call.DRAIN, T1, 10.0 + DRAIN_DEADLINE_S)
     ]
-    # Requests already sent get a moment to arrive.
-    ends = 10.4 + DRAIN_WINDOW_S
-    assert task.drain(10.4) == [ScheduleCall(Call.DRAIN, T1, ends)]
+    # Requests in flight get a short time to arrive.
+    window_end = 10.4 + DRAIN_WINDOW_S
+    assert task.drain(10.4) == [ScheduleCall(Call.DRAIN, T1, window_end)]
     assert task.drain(10.5) == []
-    assert task.due(Call.DRAIN, ends) == [
+    assert task.due(Call.DRAIN, window_end) == [
         task.call(Call.DRAIN),
-        ScheduleCall(Call.STOP, T1, ends + 10.0),
+        ScheduleCall(Call.STOP, T1, window_end + 10.0),
     ]
     assert task.done(Call.DRAIN) == [task.call(Call.STOP)]
-    assert task.due(Call.STOP, ends + 10.0) == []
+    assert task.due(Call.STOP, window_end + 10.0) == []
 
 
 def test_the_drain_timeout_limits_the_wait_for_requests() -> None:
-    made = assignment(is_published=True)
-    run = replace(made.spec.task.run, drain_timeout_ns=3 * SECOND_NS)
-    spec = replace(made.spec, task=replace(made.spec.task, run=run))
-    task = Driver(replace(made, spec=spec))
+    assigned = assignment(is_published=True)
+    run = replace(assigned.spec.task.run, drain_timeout_ns=3 * SECOND_NS)
+    spec = replace(assigned.spec, task=replace(assigned.spec.task, run=run))
+    task = Driver(replace(assigned, spec=spec))
     task.begin()
     task.done(Call.PREPARE)
     task.started()
     task.drain(9.0)
-    # It is drained already.
+    # The task is already drained.
     assert task.want(DesiredState.SHUTDOWN, 10.0) == [ScheduleCall(Call.DRAIN, T1, 10.0)]
     assert task.due(Call.DRAIN, 10.0)[-1] == ScheduleCall(Call.STOP, T1, 13.0)
     assert task.due(Call.STOP, 13.0) == [task.call(Call.STOP)]
 
 
-def test_the_newest_drain_timeout_counts_from_when_the_wait_began() -> None:
+def test_updated_drain_timeout_counts_from_start_of_wait() -> None:
     task = running(is_published=True)
     old = task.machine.assignment
     run = replace(old.spec.task.run, drain_timeout_ns=3 * SECOND_NS)
-    newest = replace(old, spec=replace(old.spec, task=replace(old.spec.task, run=run)))
+    latest = replace(old, spec=replace(old.spec, task=replace(old.spec.task, run=run)))
     task.drain(9.0)
     task.want(DesiredState.SHUTDOWN, 10.0)
     task.due(Call.DRAIN, 10.0)
-    assert task.machine.assign(at(12.0), newest) == [ScheduleCall(Call.STOP, T1, 13.0)]
+    assert task.machine.assign(at(12.0), latest) == [ScheduleCall(Call.STOP, T1, 13.0)]
 
 
 def test_without_a_netproxy_a_task_is_stopped_at_once() -> None:
@@ -468,7 +470,7 @@ def test_without_a_netproxy_a_task_is_stopped_at_once() -> None:
     assert task.status.state is S.RUNNING
 
 
-def test_a_task_that_ends_while_its_requests_are_waited_for_is_over() -> None:
+def test_task_that_exits_while_waiting_for_requests_is_shut_down() -> None:
     task = running(is_published=True)
     task.drain(9.0)
     task.want(DesiredState.SHUTDOWN, 10.0)
@@ -477,11 +479,11 @@ def test_a_task_that_ends_while_its_requests_are_waited_for_is_over() -> None:
     assert task.done(Call.DRAIN) == []
 
 
-def test_a_task_on_networks_is_drained_without_a_published_port_as_well() -> None:
-    """Clients reach it by names and virtual addresses."""
-    made = assignment()
+def test_task_on_network_is_drained_without_published_port() -> None:
+    """Clients reach the task through DNS names and virtual IPs."""
+    assigned = assignment()
     attached = (Attachment(network_id=NetworkId("app"), address="10.0.0.3"),)
-    task = Driver(replace(made, task=replace(made.task, attachments=attached)))
+    task = Driver(replace(assigned, task=replace(assigned.task, attachments=attached)))
     task.begin()
     task.done(Call.PREPARE)
     task.started()
@@ -497,7 +499,7 @@ def test_an_unacknowledged_drain_ends_at_its_deadline() -> None:
     assert task.drain(20.0) == []
 
 
-def test_a_published_task_that_never_was_healthy_is_stopped_at_once() -> None:
+def test_published_task_that_was_never_healthy_is_stopped_immediately() -> None:
     task = Driver(assignment(health=HEALTH, is_published=True))
     task.begin()
     task.done(Call.PREPARE)
@@ -505,7 +507,7 @@ def test_a_published_task_that_never_was_healthy_is_stopped_at_once() -> None:
     assert task.want(DesiredState.SHUTDOWN) == [task.call(Call.STOP)]
 
 
-def test_a_task_that_ends_while_it_drains_was_shut_down() -> None:
+def test_task_that_exits_while_draining_is_shut_down() -> None:
     task = running(is_published=True)
     task.want(DesiredState.SHUTDOWN)
     assert task.ended(0) == moves("stopped", S.RUNNING, S.SHUTDOWN)
@@ -515,7 +517,7 @@ def test_a_task_that_ends_while_it_drains_was_shut_down() -> None:
 # ----------------------------------------------------------------------------------- health
 
 
-def test_running_means_healthy() -> None:
+def test_task_is_running_only_once_healthy() -> None:
     task = Driver(assignment(health=HEALTH))
     task.begin()
     task.done(Call.PREPARE)
@@ -538,7 +540,7 @@ def test_a_task_that_has_lost_its_volumes_fails_with_the_reason() -> None:
     assert task.status.error == "its storage is gone"
 
 
-def test_enough_failures_in_a_row_end_a_task() -> None:
+def test_consecutive_probe_failures_fail_task() -> None:
     task = running(health=HEALTH)
     assert task.probed("refused", 2.0) == [ScheduleCall(Call.PROBE, T1, 3.0)]
     assert task.status.is_healthy
@@ -554,7 +556,7 @@ def test_enough_failures_in_a_row_end_a_task() -> None:
 
 
 @pytest.mark.parametrize(
-    ("complaint", "line"),
+    ("output", "line"),
     [
         ("", ""),
         (" \n ", ""),
@@ -566,8 +568,8 @@ def test_enough_failures_in_a_row_end_a_task() -> None:
         ("x" * 200, "x" * 200),
     ],
 )
-def test_the_output_of_a_health_test_is_shortened_to_one_line(complaint: str, line: str) -> None:
-    assert gist(complaint) == line
+def test_health_check_output_is_shortened_to_one_line(output: str, line: str) -> None:
+    assert gist(output) == line
 
 
 def test_a_task_that_never_becomes_healthy_fails_as_well() -> None:
@@ -585,24 +587,24 @@ def test_a_task_that_never_becomes_healthy_fails_as_well() -> None:
     assert task.done(Call.STOP) == moves("unhealthy", S.STARTING, S.FAILED)
 
 
-def test_a_slow_start_says_why_although_failures_do_not_count_yet() -> None:
-    """Once: each report is written to the managers' database."""
+def test_slow_start_reports_probe_failure_during_start_period() -> None:
+    """The failure is reported only once, because each report is written to the managers' store."""
     task = Driver(assignment(health=replace(HEALTH, interval_ns=600 * SECOND_NS)))
     task.begin()
     task.done(Call.PREPARE)
     task.started()
-    seen = []
+    messages = []
     for now in (0.5, 9.9, 10.0, 40.0):
         task.due(Call.PROBE, now)
         task.probed(f"refused at {now}", now)
-        seen.append(task.status.message)
-    fails = "health check failing: refused at 10.0"
-    assert seen == ["starting", "starting", fails, fails]
+        messages.append(task.status.message)
+    failing = "health check failing: refused at 10.0"
+    assert messages == ["starting", "starting", failing, failing]
     task.probed(None, 41.0)
     assert (task.status.state, task.status.message) == (S.RUNNING, "healthy")
 
 
-def test_an_end_before_the_first_success_is_a_failure_whatever_the_code() -> None:
+def test_exit_before_healthy_fails_for_any_exit_code() -> None:
     task = Driver(assignment(health=HEALTH))
     task.begin()
     task.done(Call.PREPARE)
@@ -612,7 +614,7 @@ def test_an_end_before_the_first_success_is_a_failure_whatever_the_code() -> Non
     assert task.status.error == "exited before becoming healthy: exit code 0"
 
 
-def test_an_engine_that_cannot_test_counts_as_a_failed_test() -> None:
+def test_permanent_probe_error_counts_as_failed_probe() -> None:
     task = running(health=HEALTH)
     task.failed(Call.PROBE, "no such program", 2.0)
     task.failed(Call.PROBE, "no such program", 3.0)
@@ -621,7 +623,7 @@ def test_an_engine_that_cannot_test_counts_as_a_failed_test() -> None:
     assert task.status.error == "unhealthy: no such program"
 
 
-def test_a_health_test_of_none_tests_nothing() -> None:
+def test_health_check_none_disables_probes() -> None:
     none = HealthCheck(test=("NONE",))
     task = Driver(assignment(health=none))
     task.begin()
@@ -633,14 +635,14 @@ def test_a_health_test_of_none_tests_nothing() -> None:
 # --------------------------------------------------------------------------------- adoption
 
 
-def test_a_running_task_is_adopted_as_it_is() -> None:
+def test_running_task_is_adopted_unchanged() -> None:
     task = Driver(assignment(), S.RUNNING, counter=5)
     task.machine.status = replace(task.status, pid=101)
     assert task.begin(50.0, existing("t1", ExistingState.RUNNING)) == [task.call(Call.WAIT)]
     assert (task.status.counter, task.status.pid) == (5, 101)
 
 
-def test_a_healthy_task_is_tested_on_after_its_adoption() -> None:
+def test_probes_continue_after_healthy_task_is_adopted() -> None:
     task = Driver(assignment(health=HEALTH), S.RUNNING)
     task.machine.status = replace(task.status, pid=101)
     effects = task.begin(50.0, existing("t1", ExistingState.RUNNING))
@@ -649,7 +651,7 @@ def test_a_healthy_task_is_tested_on_after_its_adoption() -> None:
 
 
 @pytest.mark.parametrize("state", [S.ASSIGNED, S.ACCEPTED, S.PREPARING, S.READY, S.STARTING])
-def test_a_task_that_its_engine_has_started_since_the_last_save_is_adopted(
+def test_task_started_since_last_save_is_adopted(
     state: TaskState,
 ) -> None:
     task = Driver(assignment(), state)
@@ -666,7 +668,7 @@ def test_a_task_that_its_engine_has_started_since_the_last_save_is_adopted(
         (DesiredState.SHUTDOWN, 4, S.SHUTDOWN),
     ],
 )
-def test_a_task_may_end_while_the_agent_is_down(
+def test_task_that_exited_while_agent_was_down_gets_final_state(
     desired: DesiredState, code: int, state: TaskState
 ) -> None:
     task = Driver(assignment(desired=desired), S.RUNNING)
@@ -676,7 +678,7 @@ def test_a_task_may_end_while_the_agent_is_down(
 
 
 @pytest.mark.parametrize("state", [S.STARTING, S.RUNNING])
-def test_a_task_that_its_engine_has_lost_is_not_started_again(state: TaskState) -> None:
+def test_task_missing_from_engine_is_not_restarted(state: TaskState) -> None:
     task = Driver(assignment(), state)
     assert task.begin() == moves("lost", state, S.FAILED)
     assert task.status.error == "task not found in the engine"
@@ -693,12 +695,12 @@ def test_a_task_that_its_engine_has_lost_is_not_started_again(state: TaskState) 
 )
 def test_an_interrupted_call_is_repeated(state: TaskState, is_prepared: bool, call: Call) -> None:
     task = Driver(assignment(), state)
-    has = existing("t1", ExistingState.PREPARED) if is_prepared else None
-    assert task.begin(0.0, has) == [task.call(call)]
+    engine_task = existing("t1", ExistingState.PREPARED) if is_prepared else None
+    assert task.begin(0.0, engine_task) == [task.call(call)]
     assert task.status.counter == 0
 
 
-def test_a_ready_task_continues_from_there() -> None:
+def test_adopted_ready_task_is_started() -> None:
     task = Driver(assignment(), S.READY)
     assert task.begin(0.0, existing("t1", ExistingState.PREPARED)) == [
         *moves("start requested", S.READY, S.STARTING),
@@ -714,29 +716,29 @@ def test_an_interrupted_stop_is_repeated() -> None:
 
 
 def test_an_unsaved_preparation_is_undone() -> None:
-    """An agent may die between its engine's answer and the next save."""
+    """The agent may die between the engine's response and the next save."""
     task = Driver(assignment(desired=DesiredState.SHUTDOWN))
     assert task.begin(0.0, existing("t1", ExistingState.PREPARED)) == [task.call(Call.STOP)]
     task.done(Call.STOP)
     assert (task.status.state, task.status.message) == (S.SHUTDOWN, "never started")
 
 
-def test_a_process_of_a_task_that_is_over_is_stopped() -> None:
+def test_process_of_finished_task_is_stopped() -> None:
     task = Driver(assignment(), S.FAILED)
     assert task.begin(0.0, existing("t1", ExistingState.RUNNING)) == [task.call(Call.STOP)]
     assert task.done(Call.STOP) == []
 
 
-def test_a_running_task_that_can_not_go_on_is_stopped_and_has_failed() -> None:
+def test_adopted_task_with_problem_is_stopped_and_fails() -> None:
     task = Driver(assignment(), S.RUNNING)
-    found = replace(existing("t1", ExistingState.RUNNING), problem="its record is damaged")
-    assert task.begin(0.0, found) == [task.call(Call.WAIT), task.call(Call.STOP)]
+    engine_task = replace(existing("t1", ExistingState.RUNNING), problem="its record is damaged")
+    assert task.begin(0.0, engine_task) == [task.call(Call.WAIT), task.call(Call.STOP)]
     task.done(Call.STOP)
     task.machine.step(at(1.0), CallSucceeded(T1, Call.WAIT, Exit(exit_code=0, ended_ns=0)))
     assert (task.status.state, task.status.error) == (S.FAILED, "its record is damaged")
 
 
-def test_an_illegal_move_raises_with_the_history() -> None:
+def test_illegal_transition_error_includes_history() -> None:
     task = Driver(assignment(), S.NEW)
     with pytest.raises(IllegalMove) as raised:
         task.begin(0.0, existing("t1", ExistingState.RUNNING))
@@ -746,10 +748,10 @@ def test_an_illegal_move_raises_with_the_history() -> None:
     ]
 
 
-# --------------------------------------------------------- what its engine knows of its health
+# ------------------------------------------------------- health checks reported by the engine
 
 
-def test_a_health_check_from_the_engine_replaces_the_specs() -> None:
+def test_health_check_from_engine_overrides_spec() -> None:
     task = Driver(assignment())
     task.begin()
     task.done(Call.PREPARE)
@@ -760,26 +762,27 @@ def test_a_health_check_from_the_engine_replaces_the_specs() -> None:
         ScheduleCall(Call.PROBE, T1, 0.5),
     ]
     assert task.due(Call.PROBE, 1.0) == [StartCall(Call.PROBE, task.machine.assignment, HEALTH)]
-    # Managers don't know this check, and learn how long it may take, and that there is one.
+    # The managers do not know about this check, so the status reports that it exists and how long
+    # it may take.
     assert task.status.start_bound_ns == HEALTH.start_bound_ns > 0
     assert task.probed(None, 1.0)[:1] == moves("healthy", S.STARTING, S.RUNNING)
     assert (task.status.start_bound_ns, task.status.has_image_check) == (0, True)
 
 
-def test_a_healthy_task_reports_a_file_that_it_writes_to() -> None:
+def test_healthy_task_reports_written_file() -> None:
     task = Driver(assignment(health=HEALTH))
     task.begin()
     task.done(Call.PREPARE)
     task.started()
     task.due(Call.PROBE, 0.5)
-    found = CallSucceeded(T1, Call.PROBE, Healthy(written_file="/srv/db"))
-    effects = task.machine.step(at(0.5), found)
+    result = CallSucceeded(T1, Call.PROBE, Healthy(written_file="/srv/db"))
+    effects = task.machine.step(at(0.5), result)
     assert effects[:1] == moves("healthy", S.STARTING, S.RUNNING)
     assert task.status.written_file == "/srv/db"
 
 
 @pytest.mark.parametrize(("health", "state"), [(None, S.COMPLETE), (HEALTH, S.FAILED)])
-def test_an_adopted_end_before_the_engines_test_was_a_success(
+def test_adopted_exited_task_fails_only_if_image_has_health_check(
     health: HealthCheck | None, state: TaskState
 ) -> None:
     task = Driver(assignment(), S.STARTING)
@@ -789,7 +792,7 @@ def test_an_adopted_end_before_the_engines_test_was_a_success(
     assert task.status.state is state
 
 
-def test_a_health_test_that_could_not_run_is_repeated_and_no_failure() -> None:
+def test_temporary_probe_error_is_retried_and_not_counted() -> None:
     task = running(health=HEALTH)
     now = 2.0
     for _ in range(10 * HEALTH.retries):
@@ -799,7 +802,7 @@ def test_a_health_test_that_could_not_run_is_repeated_and_no_failure() -> None:
         ]
         now += 1.0
     assert task.status.state is S.RUNNING
-    # A test that can never run counts as a failed one.
+    # A probe that can never run counts as a failure.
     for _ in range(HEALTH.retries):
         task.due(Call.PROBE, now)
         effects = task.failed(Call.PROBE, "no such test", now)

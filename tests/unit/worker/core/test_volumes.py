@@ -1,4 +1,4 @@
-"""A worker starts no task on unrecorded volumes, and none next to a forgotten writer."""
+"""Tests that a task waits until its volumes are recorded and no unassigned task uses them."""
 
 from __future__ import annotations
 
@@ -28,40 +28,43 @@ def mounting(given: Assignment, source: str) -> Assignment:
 
 
 def test_a_task_starts_once_its_anonymous_volumes_are_recorded() -> None:
-    play, db = running(assignment("web", slot=9)), with_task(assignment("db"), retains_volumes=True)
-    play.change(db)
-    play.done(Call.PREPARE, "db", Prepared(volumes=VOLUMES))
-    assert starts(play) == []
-    play.change(with_task(db, volumes=VOLUMES))
-    play.now = 10.2
-    play.due(Call.START, "db")
-    assert starts(play) == ["db"]
+    driver, db = (
+        running(assignment("web", slot=9)),
+        with_task(assignment("db"), retains_volumes=True),
+    )
+    driver.change(db)
+    driver.done(Call.PREPARE, "db", Prepared(volumes=VOLUMES))
+    assert starts(driver) == []
+    driver.change(with_task(db, volumes=VOLUMES))
+    driver.now = 10.2
+    driver.due(Call.START, "db")
+    assert starts(driver) == ["db"]
 
 
 @pytest.mark.parametrize(
     "db", [assignment("db"), mounting(with_task(assignment("db"), retains_volumes=True), GENERATED)]
 )
 def test_scratch_and_named_volumes_need_no_record(db: Assignment) -> None:
-    play = running(assignment("web", slot=9))
-    play.change(db)
-    play.done(Call.PREPARE, "db", Prepared(volumes=VOLUMES))
-    assert starts(play) == ["db"]
+    driver = running(assignment("web", slot=9))
+    driver.change(db)
+    driver.done(Call.PREPARE, "db", Prepared(volumes=VOLUMES))
+    assert starts(driver) == ["db"]
 
 
-def test_a_task_waits_for_a_dropped_task_of_another_service_on_its_volume() -> None:
-    play = running(mounting(with_task(assignment("old"), service_name="db"), "data"))
+def test_task_waits_for_unassigned_task_of_another_service_on_same_volume() -> None:
+    driver = running(mounting(with_task(assignment("old"), service_name="db"), "data"))
     new = mounting(with_task(assignment("new"), service_name="postgres"), "data")
-    play.change(new, removed=["old"])
-    play.done(Call.PREPARE, "new")
-    assert starts(play) == []
-    end(play, "old")
-    play.now = 10.2
-    play.due(Call.START, "new")
-    assert starts(play) == ["new"]
+    driver.change(new, removed=["old"])
+    driver.done(Call.PREPARE, "new")
+    assert starts(driver) == []
+    end(driver, "old")
+    driver.now = 10.2
+    driver.due(Call.START, "new")
+    assert starts(driver) == ["new"]
 
 
 @pytest.mark.parametrize(
-    ("given", "is_retained"),
+    ("assigned", "is_retained"),
     [
         (assignment("db"), False),
         (with_task(assignment("db"), retains_volumes=True), True),
@@ -71,6 +74,6 @@ def test_a_task_waits_for_a_dropped_task_of_another_service_on_its_volume() -> N
     ],
 )
 def test_only_known_scratch_volumes_are_deleted(
-    given: Assignment | None, is_retained: bool
+    assigned: Assignment | None, is_retained: bool
 ) -> None:
-    assert retained_volumes(given, VOLUMES) == ((GENERATED,) if is_retained else ())
+    assert retained_volumes(assigned, VOLUMES) == ((GENERATED,) if is_retained else ())

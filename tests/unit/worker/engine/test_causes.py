@@ -1,4 +1,4 @@
-"""What can be done about a task: found in what engines really say."""
+"""Tests for deriving actionable failure causes from the engines' actual error messages."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def _exit(code: int, words: str = "", *, is_oom: bool = False) -> str:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "facts"),
+    ("message", "code", "facts"),
     [
         (_no_program(), ProblemCode.NO_PROGRAM, {"program": "nope"}),
         (_exit(127, "setpriv: failed to execute x: No such file"), ProblemCode.NO_PROGRAM, {}),
@@ -76,12 +76,14 @@ def _exit(code: int, words: str = "", *, is_oom: bool = False) -> str:
         ),
     ],
 )
-def test_what_engines_say(words: str, code: ProblemCode, facts: dict[str, str]) -> None:
+def test_cause_is_derived_from_engine_error(
+    message: str, code: ProblemCode, facts: dict[str, str]
+) -> None:
     cause = Cause(code=code, facts=tuple(facts.items()))
-    assert causes.of_failure(words, is_started=True) == cause
+    assert causes.of_failure(message, is_started=True) == cause
 
 
-def test_what_nothing_can_be_done_about() -> None:
+def test_unrecognized_error_has_cause_only_before_start() -> None:
     assert causes.of_failure("exit code 3", is_started=True) is None
     assert causes.of_failure("no /srv", is_started=False) == Cause(code=ProblemCode.NOT_STARTED)
 
@@ -96,5 +98,5 @@ def test_what_nothing_can_be_done_about() -> None:
         ("out of memory", False),
     ],
 )
-def test_health_tests_without_their_program(output: str, is_missing: bool) -> None:
+def test_missing_health_check_executable_is_detected(output: str, is_missing: bool) -> None:
     assert (causes.of_health_test(output) is not None) is is_missing

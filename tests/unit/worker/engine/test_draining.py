@@ -1,4 +1,4 @@
-"""Stops wait for requests under way, as reported by the node's netproxy."""
+"""Tests that a stop waits for in-flight requests, as reported by the node's netproxy."""
 
 from __future__ import annotations
 
@@ -21,60 +21,60 @@ TASK = replace(assignment().task, address="127.32.16.5")
 
 
 async def wait(env: Env, answer: Callable[[bytes], Coroutine[None, None, bytes]]) -> float:
-    """Wait for a task's requests. Returns how long that took."""
+    """Wait for the task's requests to finish and return the elapsed time in seconds."""
     await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": answer}))
-    began = env.now()
+    started_at = env.now()
     await TaskNetwork(env, ADDRESS).answered(TASK)
-    return env.now() - began
+    return env.now() - started_at
 
 
-def test_a_stop_waits_for_requests_under_way() -> None:
+def test_stop_waits_for_in_flight_requests() -> None:
     async def body(env: Env) -> None:
-        asked: list[BusyRequest] = []
+        requests: list[BusyRequest] = []
 
-        async def answer(data: bytes) -> bytes:
-            asked.append(codec.decode(BusyRequest, data))
-            return codec.encode(BusyResponse(is_busy=len(asked) <= 50))
+        async def handle(data: bytes) -> bytes:
+            requests.append(codec.decode(BusyRequest, data))
+            return codec.encode(BusyResponse(is_busy=len(requests) <= 50))
 
-        took_s = await wait(env, answer)
-        assert set(asked) == {BusyRequest(task_id=TASK.id, address=TASK.address)}
-        assert len(asked) == 51
-        assert took_s >= 50 * BUSY_PERIOD_S
+        elapsed_s = await wait(env, handle)
+        assert set(requests) == {BusyRequest(task_id=TASK.id, address=TASK.address)}
+        assert len(requests) == 51
+        assert elapsed_s >= 50 * BUSY_PERIOD_S
 
     in_simulation(body)
 
 
-def test_a_silent_netproxy_does_not_block_a_stop() -> None:
+def test_unresponsive_netproxy_does_not_block_stop() -> None:
     async def body(env: Env) -> None:
-        async def answer(_: bytes) -> bytes:
+        async def hang(_: bytes) -> bytes:
             await asyncio.Event().wait()
             return b""
 
-        assert UNANSWERED_S <= await wait(env, answer) < 2 * UNANSWERED_S
+        assert UNANSWERED_S <= await wait(env, hang) < 2 * UNANSWERED_S
 
     in_simulation(body)
 
 
-def test_a_restarted_netproxy_is_asked_again() -> None:
+def test_request_is_retried_after_netproxy_restart() -> None:
     async def body(env: Env) -> None:
         listener = await env.transport.listen(ADDRESS, Service({}))
         await listener.close()
         network = TaskNetwork(env, ADDRESS)
         waiting = env.spawn("wait", network.answered(TASK))
         await env.clock.sleep(UNANSWERED_S / 2)
-        answers = iter((True, True, False))
+        responses = iter((True, True, False))
 
-        async def answer(_: bytes) -> bytes:
-            return codec.encode(BusyResponse(is_busy=next(answers)))
+        async def handle(_: bytes) -> bytes:
+            return codec.encode(BusyResponse(is_busy=next(responses)))
 
-        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": answer}))
+        await env.transport.listen(ADDRESS, Service({"skep.v1.Attach/Busy": handle}))
         await waiting
-        assert next(answers, None) is None
+        assert next(responses, None) is None
 
     in_simulation(body)
 
 
-def test_without_a_netproxy_the_wait_is_refused() -> None:
+def test_wait_fails_without_netproxy() -> None:
     async def body(env: Env) -> None:
         with pytest.raises(Retryable):
             await TaskNetwork(env).answered(TASK)

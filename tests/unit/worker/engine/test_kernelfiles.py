@@ -1,4 +1,4 @@
-"""Files that stay open between reads."""
+"""Tests for kernel files that are kept open between reads."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from skep.worker.engine.adapters.kernelfiles import OpenFiles
 
 
 def open_in(folder: Path) -> list[str]:
-    found = []
-    for each in Path("/proc/self/fd").iterdir():
+    paths = []
+    for fd in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):
-            found.append(Path(os.readlink(each)))
-    return sorted(path.name for path in found if path.parent == folder)
+            paths.append(Path(os.readlink(fd)))
+    return sorted(path.name for path in paths if path.parent == folder)
 
 
-def test_a_file_is_open_while_it_is_read_in_each_round(tmp_path: Path) -> None:
+def test_file_stays_open_while_read_every_round(tmp_path: Path) -> None:
     files = OpenFiles()
     for name in "ab":
         (tmp_path / name).write_text("1")
@@ -35,13 +35,13 @@ def test_a_file_is_open_while_it_is_read_in_each_round(tmp_path: Path) -> None:
     assert open_in(tmp_path) == []
 
 
-def test_a_file_that_can_not_be_read_is_closed(tmp_path: Path) -> None:
+def test_unreadable_file_is_closed(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     assert OpenFiles().read(str(tmp_path / "folder")) is None
     assert open_in(tmp_path) == []
 
 
-def test_most_descriptors_are_left_to_others(
+def test_open_files_are_limited_to_fraction_of_descriptor_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (8, 8))

@@ -1,4 +1,4 @@
-"""What an agent reads from a registry is limited, and one registry does not delay another."""
+"""Tests that registry reads are limited and that one registry cannot delay another."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 @dataclass
 class Scripted(Registry):
-    """A registry with other responses for the paths that contain one of these texts."""
+    """A registry that overrides the response for paths that contain a key of `handlers`."""
 
     handlers: dict[str, Handler] = field(default_factory=dict)
 
@@ -76,7 +76,7 @@ def encode_index(*children: bytes) -> bytes:
 
 
 async def read_manifests(cluster: Cluster, *manifests: bytes) -> None:
-    """Serve an image's manifests, and read them in this order as an engine does."""
+    """Serve an image's manifests and read them in the given order, as an engine does."""
     assert isinstance(cluster.registry, Scripted)
     cluster.registry.handlers |= {digest_of(data): send_chunked(data) for data in manifests}
     name = parse_image(f"{cluster.registry.server}/team/web@{digest_of(manifests[0])}")
@@ -123,7 +123,7 @@ def test_indexes_are_limited_in_depth_and_in_total(
         ("layers", -1, 1, "invalid size"),
     ],
 )
-def test_what_a_manifest_lists_is_limited(key: str, size: int, count: int, error: str) -> None:
+def test_manifest_descriptors_are_limited(key: str, size: int, count: int, error: str) -> None:
     descriptor = {"digest": LAYER.digest, "size": size}
     with pytest.raises(Rejected, match=error):
         references(json.dumps({key: [descriptor] * count or descriptor}).encode())
@@ -177,7 +177,7 @@ def test_a_blob_that_cannot_fit_is_not_requested(tmp_path: Path) -> None:
     test_transfers.run(tmp_path, test_transfers.Node, test)
 
 
-def test_attempts_that_bring_a_byte_each_end(
+def test_transfer_with_one_byte_per_attempt_is_aborted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def test(transfers: Transfers, node: test_transfers.Node) -> None:
@@ -204,8 +204,8 @@ def test_a_stalled_registry_does_not_delay_other_images(
             is_stalled.set()
             return await send_chunked(b"{", is_complete=False)(request)
 
-        async with serving(Scripted(handlers={"/": stall})) as other:
-            stalled = parse_image(f"{other.server}/team/slow@{digest_of(b'slow')}")
+        async with serving(Scripted(handlers={"/": stall})) as slow_registry:
+            stalled = parse_image(f"{slow_registry.server}/team/slow@{digest_of(b'slow')}")
             cluster.nodes[0].images.know(stalled, None)
             waiting = asyncio.create_task(cluster.nodes[1].pull(stalled))
             await is_stalled.wait()
@@ -218,7 +218,7 @@ def test_a_stalled_registry_does_not_delay_other_images(
     run(tmp_path, Registry(), 2, test)
 
 
-# ---------------------------------------------------------------------------------- the client
+# ------------------------------------------------------------------------------- HTTP client
 
 
 @contextlib.asynccontextmanager
@@ -276,7 +276,7 @@ def test_stalled_responses_do_not_use_up_connections() -> None:
     async def test() -> None:
         stall = send_chunked(b"{", is_complete=False)
         async with connect(stall) as (http, url), contextlib.AsyncExitStack() as responses:
-            # By default, aiohttp opens 100.
+            # By default, aiohttp allows 100 connections.
             for _ in range(101):
                 await responses.enter_async_context(http.request("GET", url, Route()))
 
@@ -286,7 +286,7 @@ def test_stalled_responses_do_not_use_up_connections() -> None:
 @pytest.mark.parametrize(
     ("body", "expected"), [(b"canary\n", "canary"), (b"x" * 2000, "")], ids=["short", "long"]
 )
-def test_the_response_of_a_user_s_domain_is_limited(body: bytes, expected: str) -> None:
+def test_challenge_response_from_user_domain_is_limited(body: bytes, expected: str) -> None:
     async def test() -> None:
         async with serving(Scripted(handlers={"/": send_chunked(body)})) as server:
             challenge = mock.Mock(token="t1")
@@ -306,18 +306,18 @@ def test_daemons_have_no_other_http_client() -> None:
     assert files == ["skep/rpc/boundedhttp.py"]
 
 
-# ------------------------------------------------------------------------- the engine's progress
+# ---------------------------------------------------------------------- engine pull progress
 
 
 def follow(*lines: tuple[float, str, str, int]) -> None:
-    """Apply lines of (time, layer, status, downloaded bytes)."""
+    """Feed progress lines, each given as (time, layer, status, downloaded bytes)."""
     progress, pace = Progress("web"), Pace("the download", 0.0)
     for now, layer, status, current in lines:
         line = {"id": layer, "status": status, "progressDetail": {"current": current}}
         progress.follow(read_line(json.dumps(line).encode()), pace, now)
 
 
-def test_an_engine_s_download_must_keep_its_pace() -> None:
+def test_engine_download_below_minimum_rate_is_aborted() -> None:
     follow(*((60.0 * n, "a", "Downloading", n * 400_000) for n in range(20)))
     with pytest.raises(TooSlow, match="less than 1 MiB in 180 s"):
         follow(*((60.0 * n, "a", "Downloading", n * 1000) for n in range(20)))
@@ -335,11 +335,11 @@ def test_waiting_and_unpacking_do_not_count_as_slow() -> None:
     )
 
 
-def test_an_engine_s_layers_are_limited() -> None:
+def test_engine_layer_count_is_limited() -> None:
     with pytest.raises(LimitExceeded):
         follow(*((0, str(n), "Waiting", 0) for n in range(limits.DESCRIPTORS_LIMIT + 2)))
 
 
-def test_other_errors_of_an_engine_are_not_limits() -> None:
+def test_other_engine_errors_are_not_treated_as_limits() -> None:
     name = ImageName(server="example.com", repository="web", tag="1")
     assert isinstance(failure("quota exceeds limit", name, None), Retryable)

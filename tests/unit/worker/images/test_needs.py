@@ -1,4 +1,4 @@
-"""Which images a node may delete, with the managers' real rules and a real registry."""
+"""Tests for which images a node may delete, using the managers' logic and a real registry."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Managers:
     async def close(self) -> None: ...
 
     def retain(self, name: str, digest: str = "", policy: PullPolicy = PullPolicy.MISSING) -> None:
-        """Have only an earlier revision of a service use this image."""
+        """Create a service that uses this image only in an earlier revision."""
         run = RunSpec(image="other:1")
         spec = ServiceSpec(name="web", task=TaskSpec(run=run, engine=DOCKER))
         self.store.create(spec)
@@ -92,7 +92,7 @@ def test_a_needed_image_is_deleted_only_while_its_registry_serves_it(tmp_path: P
     asyncio.run(body())
 
 
-def test_an_image_that_is_needed_by_its_tag_stays_once_the_tag_has_moved(tmp_path: Path) -> None:
+def test_image_needed_by_tag_is_retained_after_tag_moves(tmp_path: Path) -> None:
     async def body() -> None:
         managers = Managers(MemoryStore())
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
@@ -105,7 +105,7 @@ def test_an_image_that_is_needed_by_its_tag_stays_once_the_tag_has_moved(tmp_pat
     asyncio.run(body())
 
 
-def test_an_image_stays_if_its_service_never_pulls(tmp_path: Path) -> None:
+def test_image_is_retained_if_pull_policy_is_never(tmp_path: Path) -> None:
     async def body() -> None:
         managers = Managers(MemoryStore())
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
@@ -116,7 +116,7 @@ def test_an_image_stays_if_its_service_never_pulls(tmp_path: Path) -> None:
     asyncio.run(body())
 
 
-def test_a_private_image_stays_unless_the_node_can_log_in(tmp_path: Path) -> None:
+def test_private_image_is_retained_unless_node_has_credentials(tmp_path: Path) -> None:
     async def body() -> None:
         managers, private = (
             Managers(MemoryStore()),
@@ -148,16 +148,16 @@ def test_a_pushed_image_is_deleted_only_while_a_reachable_node_stores_it(
 
 
 @pytest.mark.parametrize(
-    ("is_in_engine", "is_keeper", "stays"),
+    ("is_in_engine", "is_keeper", "is_retained"),
     [(False, False, True), (True, True, True), (True, False, False)],
 )
-def test_the_cache_keeps_the_last_copies_of_an_image_that_its_registry_has_lost(
+def test_cache_retains_last_copies_of_image_missing_from_registry(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,
     is_in_engine: bool,
     is_keeper: bool,
-    stays: bool,
+    is_retained: bool,
 ) -> None:
     monkeypatch.setattr(node_module, "PRESSURE_UNUSED_S", -1.0)
 
@@ -165,16 +165,16 @@ def test_the_cache_keeps_the_last_copies_of_an_image_that_its_registry_has_lost(
         managers = Managers(MemoryStore(), is_keeper=is_keeper)
         async with node_images(managers, tmp_path) as images, serving(Registry()) as registry:
             scope = images.store.for_login(registry.server, "")
-            lost, unneeded, own = (scope.add(data) for data in (b"a", b"b", b"c"))
+            lost, unneeded, pushed = (scope.add(data) for data in (b"a", b"b", b"c"))
             images.store.add_pulled(lost.digest, (lost,))
             images.store.add_pulled(unneeded.digest, (unneeded,))
-            images.store.add_pushed_image(scope, own.digest, (own,))
-            images.directed(NodeDirective(images=(KeptImage(digest=own.digest, is_known=True),)))
+            images.store.add_pushed_image(scope, pushed.digest, (pushed,))
+            images.directed(NodeDirective(images=(KeptImage(digest=pushed.digest, is_known=True),)))
             images.has_image = mock.AsyncMock(return_value=is_in_engine)
             managers.retain(f"{registry.server}/web:1", lost.digest)
             async for _ in images.remove_images(include_needed=True):
                 pass
-            missing = scope.missing((lost, unneeded, own))
-            assert missing == ([unneeded] if stays else [lost, unneeded])
+            missing = scope.missing((lost, unneeded, pushed))
+            assert missing == ([unneeded] if is_retained else [lost, unneeded])
 
     asyncio.run(body())

@@ -1,4 +1,4 @@
-"""Nodes give each other images by mutual TLS, and only what managers allow."""
+"""Tests for peer-to-peer image transfers over mutual TLS, as authorized by the managers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ LAYER = b"0123456789" * (PIECE_BYTES // 4)
 
 
 class Managers:
-    """Knows where the image is, and lets only some nodes read it."""
+    """Fake managers that locate the image and allow only the given nodes to read it."""
 
     def __init__(self, *readers: str) -> None:
         self.readers = readers
@@ -55,7 +55,7 @@ class Managers:
 
 
 class Stage:
-    """Node w1, which has an image of one layer, and others that connect to it."""
+    """Node w1, which stores a single-layer image, and the peers that connect to it."""
 
     def __init__(self, folder: Path, managers: Managers) -> None:
         self.made = Identities(folder / "identities")
@@ -69,68 +69,68 @@ class Stage:
         self.other = scope.add(b"of another image")
 
     def peers(self, name: str, links: TcpTransport | None = None) -> Peers:
-        """Another node, or something that claims to be one."""
+        """Return the peer endpoint of the named node, optionally with a custom transport."""
         links = links or node_links(self.made.credentials(Role.WORKER, name))
         env = real_env(name, mock.Mock(), mock.Mock())
         managers: Any = self.managers
         return Peers(env, self.store, Work(env, name, 1), managers, links)
 
     async def read(self, of: Peers, blob: Blob, offset: int = 0) -> bytes:
-        """A blob, as `of` gets it from w1."""
-        pieces = of.read(self.image.digest, blob.digest, offset)
-        return b"".join([data async for data in pieces])
+        """Read a blob from w1 through the given peer."""
+        chunks = of.read(self.image.digest, blob.digest, offset)
+        return b"".join([data async for data in chunks])
 
 
 def run(folder: Path, test: Callable[[Stage], Awaitable[None]]) -> None:
-    async def whole() -> None:
-        stage = Stage(folder, Managers("w2"))
-        listener = await stage.peers("w1").listen("127.0.0.1:0")
-        stage.managers.sources = ImageSources(addresses=(listener.address,))
+    async def main() -> None:
+        harness = Stage(folder, Managers("w2"))
+        listener = await harness.peers("w1").listen("127.0.0.1:0")
+        harness.managers.sources = ImageSources(addresses=(listener.address,))
         try:
             async with asyncio.timeout(DEADLINE_S):
-                await test(stage)
+                await test(harness)
         finally:
             await listener.close()
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
 def test_a_node_reads_what_it_needs_from_any_offset(tmp_path: Path) -> None:
-    async def test(stage: Stage) -> None:
-        node = stage.peers("w2")
-        assert await stage.read(node, stage.layer) == LAYER
-        assert await stage.read(node, stage.layer, 1_000_003) == LAYER[1_000_003:]
-        other = tmp_path / "images/blobs" / stage.other.digest.removeprefix("sha256:")
-        os.utime(other, (0, 0))
+    async def test(harness: Stage) -> None:
+        node = harness.peers("w2")
+        assert await harness.read(node, harness.layer) == LAYER
+        assert await harness.read(node, harness.layer, 1_000_003) == LAYER[1_000_003:]
+        unrelated_path = tmp_path / "images/blobs" / harness.other.digest.removeprefix("sha256:")
+        os.utime(unrelated_path, (0, 0))
         with pytest.raises(CallError, match="not found on this node"):
-            await stage.read(node, stage.other)
-        assert other.stat().st_mtime == 0, "a file of another image counts as used"
+            await harness.read(node, harness.other)
+        assert unrelated_path.stat().st_mtime == 0, "a blob of another image was marked as used"
 
     run(tmp_path, test)
 
 
-def test_a_node_that_does_not_need_an_image_gets_nothing_of_it(tmp_path: Path) -> None:
-    async def test(stage: Stage) -> None:
+def test_node_that_does_not_need_image_is_denied(tmp_path: Path) -> None:
+    async def test(harness: Stage) -> None:
         with pytest.raises(CallError, match="w3 doesn't need it"):
-            await stage.read(stage.peers("w3"), stage.layer)
+            await harness.read(harness.peers("w3"), harness.layer)
 
     run(tmp_path, test)
 
 
-def test_users_managers_and_strangers_get_nothing(tmp_path: Path) -> None:
-    async def test(stage: Stage) -> None:
-        others = Identities(tmp_path / "others")
+def test_users_managers_and_other_clusters_are_denied(tmp_path: Path) -> None:
+    async def test(harness: Stage) -> None:
+        other_cluster = Identities(tmp_path / "others")
         for credentials in (
-            stage.made.credentials(Role.ADMIN, "w2"),
-            stage.made.credentials(Role.MANAGER, "w2"),
-            others.credentials(Role.WORKER, "w2"),
+            harness.made.credentials(Role.ADMIN, "w2"),
+            harness.made.credentials(Role.MANAGER, "w2"),
+            other_cluster.credentials(Role.WORKER, "w2"),
             None,
         ):
             links = TcpTransport(FRAME_LIMIT_BYTES, credentials, Role.WORKER)
-            found = b""
+            data = b""
             with contextlib.suppress(CallError, StreamBroken):
-                found = await stage.read(stage.peers("w2", links), stage.layer)
-            assert found == b"", credentials
+                data = await harness.read(harness.peers("w2", links), harness.layer)
+            assert data == b"", credentials
 
     run(tmp_path, test)
 
@@ -138,48 +138,48 @@ def test_users_managers_and_strangers_get_nothing(tmp_path: Path) -> None:
 def test_invalid_offsets_and_digests_are_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def test(stage: Stage) -> None:
-        node = stage.peers("w2")
+    async def test(harness: Stage) -> None:
+        node = harness.peers("w2")
         for offset in (-1, len(LAYER) + 1, 2**63 - 1):
             with pytest.raises(CallError, match="outside the blob"):
-                await stage.read(node, stage.layer, offset)
+                await harness.read(node, harness.layer, offset)
         with pytest.raises(CallError, match="is not a digest"):
-            await stage.read(node, Blob(digest="sha256:../marker", size_bytes=1))
+            await harness.read(node, Blob(digest="sha256:../marker", size_bytes=1))
 
     run(tmp_path, test)
     assert [record.exc_info for record in caplog.records] == [None] * 4
 
 
-def open_unread_stream(stage: Stage, certificate: bytes, stalled: asyncio.Semaphore) -> Any:
-    """Return a stream that requests the layer, and releases `stalled` instead of reading it."""
+def open_unread_stream(harness: Stage, certificate: bytes, stalled: asyncio.Semaphore) -> Any:
+    """Return a stream that requests the layer, then releases `stalled` and never reads."""
 
     async def send(frame: bytes) -> None:
         stalled.release()
         await asyncio.Event().wait()
 
-    request = codec.encode(ReadBlobRequest(image=stage.image.digest, digest=stage.layer.digest))
+    request = codec.encode(ReadBlobRequest(image=harness.image.digest, digest=harness.layer.digest))
     return mock.Mock(
         certificate=certificate, send=send, receive=mock.AsyncMock(return_value=request)
     )
 
 
-def test_a_node_that_does_not_read_holds_only_its_share_until_a_deadline(
+def test_stalled_peer_holds_limited_slots_until_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def test(stage: Stage) -> None:
-        stage.managers.readers = ("w2", "w3")
-        server, stalled = stage.peers("w1"), asyncio.Semaphore(0)
+    async def test(harness: Stage) -> None:
+        harness.managers.readers = ("w2", "w3")
+        server, stalled = harness.peers("w1"), asyncio.Semaphore(0)
         listener = await server.listen("127.0.0.1:0")
-        stage.managers.sources = ImageSources(addresses=(listener.address,))
-        certificate = stage.made.credentials(Role.WORKER, "w3").present.chain
+        harness.managers.sources = ImageSources(addresses=(listener.address,))
+        certificate = harness.made.credentials(Role.WORKER, "w3").present.chain
         monkeypatch.setattr(peers, "SEND_DEADLINE_S", 3600.0)
         unread = [
-            asyncio.create_task(server._serve(open_unread_stream(stage, certificate, stalled)))
+            asyncio.create_task(server._serve(open_unread_stream(harness, certificate, stalled)))
             for _ in range(2 * peers.READERS_LIMIT)
         ]
         for _ in range(peers.PEER_READERS_LIMIT):
             await stalled.acquire()
-        assert await stage.read(stage.peers("w2"), stage.layer) == LAYER
+        assert await harness.read(harness.peers("w2"), harness.layer) == LAYER
         assert stalled.locked()
         for task in unread:
             task.cancel()
@@ -187,7 +187,7 @@ def test_a_node_that_does_not_read_holds_only_its_share_until_a_deadline(
 
         monkeypatch.setattr(peers, "SEND_DEADLINE_S", 0.001)
         with pytest.raises(TimeoutError):
-            await server._serve(open_unread_stream(stage, certificate, stalled))
+            await server._serve(open_unread_stream(harness, certificate, stalled))
         await listener.close()
 
     run(tmp_path, test)

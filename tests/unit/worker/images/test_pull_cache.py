@@ -1,5 +1,8 @@
-"""Nodes give each other images of registries: each crosses the cluster's line once, and only those
-get one to whose login the registry gives it."""
+"""Tests for the pull-through cache that nodes share.
+
+Each image is downloaded from its registry once, and is served only for credentials that the
+registry accepts.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ LOGIN = "keeper", "honey"
 
 
 class Node:
-    """One node's agent, as far as it has to do with images."""
+    """The image-related parts of one node's agent."""
 
     def __init__(self, cluster: Cluster, place: int) -> None:
         self.cluster, self.place = cluster, place
@@ -69,7 +72,7 @@ class Node:
         await self.images.close()
 
     async def pull(self, name: ImageName, login: RegistryLogin | None = None) -> int:
-        """Read all of an image, as an engine does; returns how many bytes its layers have."""
+        """Read a whole image as an engine does, and return the total size of its blobs."""
         offer = await self.images.offer(name, login)
         assert offer is not None
         manifest = await self.images.manifest(offer.repository, name.digest)
@@ -85,13 +88,13 @@ class Node:
 
     async def _read(self, repository: str, digest: str, size: int) -> int:
         assert await self.images.size(repository, digest) == size
-        pieces = [data async for data in self.images.read(repository, digest, 0)]
-        assert sum(map(len, pieces)) == size
+        chunks = [data async for data in self.images.read(repository, digest, 0)]
+        assert sum(map(len, chunks)) == size
         return size
 
 
 class Managers:
-    """Answers the calls of one node. Nodes have their numbers as the image's order."""
+    """Fake managers for one node. Nodes are ranked by index for every image."""
 
     def __init__(self, cluster: Cluster, place: int) -> None:
         self.cluster, self.place = cluster, place
@@ -100,11 +103,11 @@ class Managers:
         if isinstance(request, CheckReaderRequest):
             return CheckReaderResponse()
         assert isinstance(request, LocatePulledRequest)
-        above, first = self.place, []
-        while above:
-            above = (above - 1) // 2
-            first.append(above)
-        others = [each for each in range(3) if each not in (*first, self.place)]
+        parent, first = self.place, []
+        while parent:
+            parent = (parent - 1) // 2
+            first.append(parent)
+        others = [index for index in range(3) if index not in (*first, self.place)]
         return PulledSources(
             first=self.cluster.addresses(first),
             others=self.cluster.addresses(others),
@@ -113,15 +116,15 @@ class Managers:
 
 
 class Cluster:
-    """Some nodes beside a registry."""
+    """A set of nodes and a registry."""
 
     def __init__(self, folder: Path, registry: Registry, count: int) -> None:
         self.folder, self.registry = folder, registry
         self.made = Identities(folder / "identities")
-        self.nodes = [Node(self, place) for place in range(count)]
+        self.nodes = [Node(self, index) for index in range(count)]
 
     def addresses(self, places: list[int]) -> tuple[str, ...]:
-        nodes = (self.nodes[place] for place in places if place < len(self.nodes))
+        nodes = (self.nodes[index] for index in places if index < len(self.nodes))
         return tuple(node.listener.address for node in nodes if node.listener is not None)
 
     def put(self, image: Image) -> ImageName:
@@ -136,7 +139,7 @@ def run(
     folder: Path, registry: Registry, count: int, test: Callable[[Cluster], Awaitable[None]]
 ) -> None:
     @contextlib.asynccontextmanager
-    async def running() -> AsyncIterator[Cluster]:
+    async def start_cluster() -> AsyncIterator[Cluster]:
         cluster = Cluster(folder, registry, count)
         try:
             for node in cluster.nodes:
@@ -147,26 +150,26 @@ def run(
                 await node.close()
                 await node.work.close(1.0)
 
-    async def whole() -> None:
-        async with asyncio.timeout(DEADLINE_S), serving(registry), running() as cluster:
+    async def main() -> None:
+        async with asyncio.timeout(DEADLINE_S), serving(registry), start_cluster() as cluster:
             await test(cluster)
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
 def big() -> Image:
     return make_image({"big": os.urandom(3_000_000)})
 
 
-def test_an_image_that_all_nodes_need_at_once_leaves_its_registry_once(tmp_path: Path) -> None:
+def test_concurrent_pulls_download_image_from_registry_once(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(image := big())
         sizes = await asyncio.gather(*(node.pull(name) for node in cluster.nodes))
         assert min(sizes) > 3_000_000
-        asked = cluster.registry.asked
-        assert sorted(asked) == sorted({*asked}), "each once"
-        assert len(asked) == 1 + len(references(image.manifest).blobs)
-        # No node gives it to more than two others.
+        requests = cluster.registry.asked
+        assert sorted(requests) == sorted({*requests}), "each path must be requested only once"
+        assert len(requests) == 1 + len(references(image.manifest).blobs)
+        # No node serves the image to more than two peers.
         assert max(node.peers.sent_bytes for node in cluster.nodes) < 2.1 * sizes[0]
 
     run(tmp_path, Registry(), 7, test)
@@ -177,7 +180,7 @@ def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None
         name = cluster.put(big())
         await cluster.nodes[1].pull(name)
         cluster.registry.fail_status = 503
-        # Also from an agent that has been started again since.
+        # The cache survives an agent restart.
         await cluster.nodes[1].close()
         cluster.nodes[1] = Node(cluster, 1)
         await cluster.nodes[1].start()
@@ -187,7 +190,7 @@ def test_a_node_gets_an_image_while_its_registry_is_down(tmp_path: Path) -> None
     run(tmp_path, Registry(), 3, test)
 
 
-def test_an_image_is_only_for_those_whose_login_the_registry_accepts(tmp_path: Path) -> None:
+def test_private_image_requires_credentials_that_registry_accepts(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(big())
         await cluster.nodes[0].pull(name, cluster.login())
@@ -195,14 +198,14 @@ def test_an_image_is_only_for_those_whose_login_the_registry_accepts(tmp_path: P
             with pytest.raises(RegistryError):
                 await node.pull(name)
         assert not await cluster.nodes[0].images.is_public(name, cluster.login())
-        # Others with that login don't need the registry.
+        # Other nodes with the same credentials do not need the registry.
         cluster.registry.fail_status = 503
         assert await cluster.nodes[1].pull(name, cluster.login()) > 3_000_000
 
     run(tmp_path, Registry(auth="token", users=dict([LOGIN])), 2, test)
 
 
-def test_what_anyone_may_have_is_for_all(tmp_path: Path) -> None:
+def test_public_image_is_served_without_credentials(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(big())
         await cluster.nodes[0].pull(name, cluster.login())
@@ -220,12 +223,14 @@ def test_the_agent_finds_the_digest_of_a_tag_without_a_pull(tmp_path: Path) -> N
         assert await images.digest(by_tag, cluster.login()) == name.digest
         assert await images.digest(by_tag, None) == ""
         assert await images.digest(replace(by_tag, tag="2"), cluster.login()) == ""
-        assert not [each for each in cluster.registry.asked if each.startswith("GET /v2/team")]
+        assert not [
+            request for request in cluster.registry.asked if request.startswith("GET /v2/team")
+        ]
 
     run(tmp_path, Registry(auth="token", users=dict([LOGIN])), 1, test)
 
 
-def test_nodes_that_have_nothing_are_passed_over(tmp_path: Path) -> None:
+def test_unavailable_peers_are_skipped(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name = cluster.put(big())
         await cluster.nodes[0].close()

@@ -1,4 +1,4 @@
-"""Knowing a digest does not give a stack the content of another stack's blobs."""
+"""Tests that knowing a digest does not give a stack access to another stack's blobs."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.unit.worker.images.test_pull_cache import LOGIN, Cluster, Node, run
 
 CANARY = image_of((layer_of({"canary": b"the bank's canary"}),))
 BLOBS = references(CANARY.manifest).blobs
-# The same manifest and another one, both without the content.
+# An identical manifest and a modified one, both without the blobs.
 COPIED = replace(CANARY, blobs={})
 FORGED = replace(COPIED, manifest=CANARY.manifest + b" ")
 
@@ -56,8 +56,11 @@ def push(store: BlobStore, stack: str, image: Image) -> None:
 
 
 async def wait_until_stored(cluster: Cluster) -> None:
-    """Wait for all transfers. A reader gets a blob's last byte before the blob is verified, renamed
-    and added to its scope."""
+    """Wait for all transfers to finish.
+
+    A reader receives a blob's last byte before the blob is verified, renamed, and added to its
+    scope.
+    """
     pending = [transfer for node in cluster.nodes for transfer in node.transfers._open.values()]
     await asyncio.gather(*(transfer.work for transfer in pending), return_exceptions=True)
 
@@ -78,24 +81,26 @@ async def obtain(node: Node, name: ImageName) -> bytes:
 
 
 @pytest.mark.parametrize("origin", ["pushed", "pulled"])
-def test_a_user_s_registry_cannot_name_another_stack_s_blobs(tmp_path: Path, origin: str) -> None:
+def test_external_registry_cannot_reference_blobs_of_another_stack(
+    tmp_path: Path, origin: str
+) -> None:
     async def test(cluster: Cluster) -> None:
         if origin == "pushed":
             push(BlobStore(tmp_path / "w0"), "bank", CANARY)
         else:
             await cluster.nodes[0].pull(cluster.put(CANARY), cluster.login())
             await wait_until_stored(cluster)
-        async with serving(Registry()) as own:
+        async with serving(Registry()) as external:
             index = replace(COPIED, manifest=list_of(CANARY, "amd64"))
             for image in (index, FORGED, COPIED):
-                name = put(own, image)
-                # Node 0 has the blobs, and node 1 asks it for them.
+                name = put(external, image)
+                # Node 0 has the blobs, and node 1 requests them from it.
                 for node in cluster.nodes:
                     assert await obtain(node, name) == b""
                     assert await node.images.is_public(name, None)
                     assert await obtain(node, name) == b""
             # A registry that has the content proves it by sending it. It is still stored once.
-            content = await obtain(cluster.nodes[1], put(own, CANARY, "shop/honest"))
+            content = await obtain(cluster.nodes[1], put(external, CANARY, "shop/honest"))
             assert content == b"".join(CANARY.blobs[blob.digest] for blob in BLOBS)
         await wait_until_stored(cluster)
         files = [path.read_bytes() for path in (tmp_path / "w0").rglob("*") if path.is_file()]
@@ -104,12 +109,12 @@ def test_a_user_s_registry_cannot_name_another_stack_s_blobs(tmp_path: Path, ori
     run(tmp_path, private_registry(), 2, test)
 
 
-def test_a_node_does_not_fetch_with_its_login_for_another_node(tmp_path: Path) -> None:
+def test_node_does_not_use_its_credentials_for_another_node(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         name, node = cluster.put(CANARY), cluster.nodes[0]
         node.images.know(name, cluster.login())
-        async with serving(Registry()) as own:
-            assert await obtain(node, put(own, COPIED)) == b""
+        async with serving(Registry()) as external:
+            assert await obtain(node, put(external, COPIED)) == b""
         request = ReadBlobRequest(image=name.digest, digest=BLOBS[1].digest, repository=name.name)
         with pytest.raises(CallError):
             await anext(node.images.give(request, "w2"))
@@ -117,13 +122,13 @@ def test_a_node_does_not_fetch_with_its_login_for_another_node(tmp_path: Path) -
     run(tmp_path, private_registry(), 1, test)
 
 
-def test_a_blob_is_downloaded_once_for_all_that_its_registry_accepts(tmp_path: Path) -> None:
+def test_blob_is_downloaded_once_for_all_accepted_credentials(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         node, login = cluster.nodes[0], cluster.login()
         await node.pull(cluster.put(CANARY), login)
         await wait_until_stored(cluster)
-        other = msgspec.structs.replace(login, server=f"shop@{login.server}")
-        await node.pull(put(cluster.registry, FORGED), other)
+        other_login = msgspec.structs.replace(login, server=f"shop@{login.server}")
+        await node.pull(put(cluster.registry, FORGED), other_login)
         assert cluster.registry.count(f"HEAD /v2/shop/web/blobs/{BLOBS[1].digest}") >= 1
         assert cluster.registry.count("GET /v2/shop/web/blobs/") == 0
         rejected = msgspec.structs.replace(login, server=f"spy@{login.server}", password="wrong")
@@ -150,7 +155,7 @@ def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> N
     async def test(shared: transfers.Transfers, bank: test_transfers.Node) -> None:
         offsets = []
 
-        async def nothing(digest: str, offset: int) -> AsyncIterator[bytes]:
+        async def read_nothing(digest: str, offset: int) -> AsyncIterator[bytes]:
             offsets.append(offset)
             yield b""
 
@@ -159,7 +164,7 @@ def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> N
         reader = shared.read(store.for_login("r.io", "bank@r.io"), bank.read, blob, 0)
         assert await anext(reader)
         with pytest.raises(Retryable):
-            await anext(shared.read(store.for_login("r.io", ""), nothing, blob, 0))
+            await anext(shared.read(store.for_login("r.io", ""), read_nothing, blob, 0))
         assert offsets == [0]
         bank.may_go_on.set()
         assert [data async for data in reader]
@@ -167,18 +172,20 @@ def test_another_scope_neither_joins_nor_resumes_a_transfer(tmp_path: Path) -> N
     test_transfers.run(tmp_path, test_transfers.Node, test)
 
 
-def test_the_engine_reads_a_pushed_blob_only_under_its_image_s_name(tmp_path: Path) -> None:
+def test_engine_reads_pushed_blob_only_under_its_image_name(tmp_path: Path) -> None:
     async def body() -> None:
-        own = image_of((layer_of({"shop": b"1"}),))
+        shop_image = image_of((layer_of({"shop": b"1"}),))
         async with node_images(mock.AsyncMock(), tmp_path) as images:
-            for stack, image in (("bank", CANARY), ("shop", own)):
+            for stack, image in (("bank", CANARY), ("shop", shop_image)):
                 push(images.store, stack, image)
                 await images.offer(f"{stack}/web", image.digest)
             assert await images.manifest("bank/web", CANARY.digest) == CANARY.manifest
             assert await images.manifest("shop/web", CANARY.digest) is None
             assert await images.size("shop/web", BLOBS[1].digest) is None
             with pytest.raises(Rejected, match="has not been uploaded"):
-                images.store.add_pushed_image(images.store.for_stack("shop"), own.digest, BLOBS)
+                images.store.add_pushed_image(
+                    images.store.for_stack("shop"), shop_image.digest, BLOBS
+                )
 
     asyncio.run(body())
 
@@ -204,7 +211,7 @@ def test_blobs_of_0_2_0_get_the_scopes_of_the_images_that_list_them(tmp_path: Pa
     assert store.for_image(pushed.digest).missing(blobs) == [private, public]
     assert store.for_login("r.io", "bank@r.io").missing(blobs) == [pushed]
     assert store.for_login("r.io", "").missing(blobs) == [pushed, private]
-    # A manifest that only named blobs gets nothing when they arrive later.
+    # A manifest that merely referenced blobs gains no access when they arrive later.
     push(store, "bank", CANARY)
     store.prepare()
     assert store.for_login("r.io", "").missing(BLOBS) == list(BLOBS)

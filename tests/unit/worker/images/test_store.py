@@ -1,4 +1,4 @@
-"""The files of a node's images, and the pushes that bring them."""
+"""Tests for a node's blob store and for image pushes."""
 
 from __future__ import annotations
 
@@ -46,31 +46,31 @@ MANIFEST = json.dumps({"config": described(CONFIG), "layers": [described(LAYER)]
 
 @pytest.fixture
 def store(tmp_path: Path) -> BlobStore:
-    made = BlobStore(tmp_path / "images")
-    made.prepare()
-    return made
+    blob_store = BlobStore(tmp_path / "images")
+    blob_store.prepare()
+    return blob_store
 
 
 def push(
     store: BlobStore, *inputs: PushInput, name: str = "shop/web", readable: str = ""
 ) -> list[PushOutput]:
-    """The answers to the requests of one push."""
+    """Run one push with the given requests and return the responses."""
 
     async def test() -> list[PushOutput]:
         env = real_env("w1", mock.Mock(), mock.Mock(spec=RealDisk))
-        work, answers = Work(env, "test", 1), list[PushOutput]()
+        work, responses = Work(env, "test", 1), list[PushOutput]()
 
-        async def given() -> AsyncIterator[PushInput]:
-            for each in inputs:
-                yield each
+        async def requests() -> AsyncIterator[PushInput]:
+            for request in inputs:
+                yield request
 
-        async def answer(output: PushOutput) -> None:
-            answers.append(output)
+        async def respond(output: PushOutput) -> None:
+            responses.append(output)
 
         job = PushJob(name=name, readable=(readable,) if readable else ())
-        await Pushes(env, store, work).serve(job, given(), answer)
+        await Pushes(env, store, work).serve(job, requests(), respond)
         await work.close(0.0)
-        return answers
+        return responses
 
     return asyncio.run(test())
 
@@ -91,19 +91,19 @@ def whole() -> tuple[PushInput, ...]:
 
 
 def test_an_image_is_pushed_and_found_again(store: BlobStore) -> None:
-    answers = push(store, *whole())
-    assert [answer.problem for answer in answers] == ["", "", ""]
-    assert answers[-1].number == 9
-    assert [blob.digest for blob in answers[-1].blobs] == [
-        digest_of(each) for each in (MANIFEST, CONFIG, LAYER)
+    responses = push(store, *whole())
+    assert [response.problem for response in responses] == ["", "", ""]
+    assert responses[-1].number == 9
+    assert [blob.digest for blob in responses[-1].blobs] == [
+        digest_of(data) for data in (MANIFEST, CONFIG, LAYER)
     ]
-    assert store.image(digest_of(MANIFEST)) == answers[-1].blobs
+    assert store.image(digest_of(MANIFEST)) == responses[-1].blobs
     find = PushInput(find=(digest_of(LAYER), digest_of(b"other")))
-    (found,) = push(store, find)
-    assert found.blobs == (Blob(digest=digest_of(LAYER), size_bytes=len(LAYER)),)
+    (lookup,) = push(store, find)
+    assert lookup.blobs == (Blob(digest=digest_of(LAYER), size_bytes=len(LAYER)),)
 
 
-def test_a_blob_is_no_secret_to_those_who_may_read_its_image_and_to_no_others(
+def test_blob_is_visible_only_to_readers_of_its_image(
     store: BlobStore,
 ) -> None:
     push(store, *whole())
@@ -114,32 +114,34 @@ def test_a_blob_is_no_secret_to_those_who_may_read_its_image_and_to_no_others(
     index = json.dumps({"manifests": [described(MANIFEST)]}).encode()
     stolen = push(store, PushInput(manifest=Manifest(data=index, tag="1")), name="bank/web")
     assert "has not been uploaded" in stolen[0].problem
-    (found,) = push(store, find, name="shop-pr-1/db", readable=digest_of(MANIFEST))
-    assert len(found.blobs) == 1
-    (found,) = push(
+    (lookup,) = push(store, find, name="shop-pr-1/db", readable=digest_of(MANIFEST))
+    assert len(lookup.blobs) == 1
+    (lookup,) = push(
         store, PushInput(layers=("sha256:plain",)), name="shop/db", readable=digest_of(MANIFEST)
     )
-    assert found.layers[0].blob.digest == digest_of(LAYER)
+    assert lookup.layers[0].blob.digest == digest_of(LAYER)
 
 
-def test_nothing_incomplete_becomes_an_image(store: BlobStore) -> None:
+def test_incomplete_or_invalid_push_is_rejected(store: BlobStore) -> None:
     wrong = push(store, *sent(LAYER, digest=digest_of(b"other")))
     assert "blob digest mismatch" in wrong[0].problem
-    alone = push(store, *sent(LAYER), PushInput(manifest=Manifest(data=MANIFEST, tag="1")))
-    assert f"references {digest_of(CONFIG)}, which has not been uploaded" in alone[1].problem
+    without_config = push(store, *sent(LAYER), PushInput(manifest=Manifest(data=MANIFEST, tag="1")))
+    assert (
+        f"references {digest_of(CONFIG)}, which has not been uploaded" in without_config[1].problem
+    )
     for data in (b"", b"{}", b"[]", b'{"layers": [{"digest": "../x", "size": 1}]}'):
-        (answer,) = push(store, PushInput(manifest=Manifest(data=data, tag="1")))
-        assert answer.problem
+        (response,) = push(store, PushInput(manifest=Manifest(data=data, tag="1")))
+        assert response.problem
 
 
-def test_a_full_disk_is_named(store: BlobStore) -> None:
+def test_full_disk_is_reported(store: BlobStore) -> None:
     with mock.patch.object(BlobFiles, "check_room", side_effect=NoRoom("0 MiB free")):
-        answers = push(store, PushInput(layers=("sha256:plain",)), *sent(LAYER))
-    assert all(answer.is_full for answer in answers[:2])
-    assert answers[0].problem == "node w1 has no space left for images"
+        responses = push(store, PushInput(layers=("sha256:plain",)), *sent(LAYER))
+    assert all(response.is_full for response in responses[:2])
+    assert responses[0].problem == "node w1 has no space left for images"
 
 
-def test_a_blob_that_was_cut_takes_no_space_after_its_push(store: BlobStore) -> None:
+def test_partial_upload_is_deleted_after_push(store: BlobStore) -> None:
     half, *_ = sent(LAYER)
     push(store, half)
     assert not list(store.for_stack("shop").part("x").parent.iterdir())
@@ -147,23 +149,23 @@ def test_a_blob_that_was_cut_takes_no_space_after_its_push(store: BlobStore) -> 
 
 def test_only_unneeded_files_are_deleted(store: BlobStore) -> None:
     push(store, *whole())
-    other = store.for_login("r.io", "").add(b"unused")
-    assert store.clean((digest_of(MANIFEST),)) == 0, "all of it is new"
+    unused = store.for_login("r.io", "").add(b"unused")
+    assert store.clean((digest_of(MANIFEST),)) == 0, "recently added blobs must be retained"
     assert store.clean((digest_of(MANIFEST),), unused_s=-1.0) == 6
-    assert store.for_login("r.io", "").size(other.digest) is None
+    assert store.for_login("r.io", "").size(unused.digest) is None
     assert store.for_image(digest_of(MANIFEST)).missing(store.image(digest_of(MANIFEST))) == []
     store.clean((), unused_s=-1.0)
     assert store.for_stack("shop").size(digest_of(LAYER)) is None
 
 
-def test_the_same_image_may_be_pushed_twice_at_a_time(store: BlobStore) -> None:
+def test_same_image_can_be_pushed_concurrently(store: BlobStore) -> None:
     with ThreadPoolExecutor(8) as threads:
         pushed = list(threads.map(lambda _: push(store, *whole()), range(16)))
-    assert [answers[-1].problem for answers in pushed] == [""] * 16
+    assert [responses[-1].problem for responses in pushed] == [""] * 16
     assert store.for_image(digest_of(MANIFEST)).missing(store.image(digest_of(MANIFEST))) == []
 
 
-def test_a_blob_with_other_content_is_refused(store: BlobStore) -> None:
+def test_blob_with_wrong_digest_is_rejected(store: BlobStore) -> None:
     scope = store.for_stack("shop")
     part = scope.part("x")
     scope.append(part, b"abc")
@@ -180,7 +182,7 @@ def test_under_pressure_fetched_blobs_are_deleted_before_those_of_a_push(store: 
 
 
 @pytest.mark.parametrize("form", ["sha256:../../marker", "../../marker", "sha256:{root}/marker"])
-def test_no_digest_leads_out_of_the_store(store: BlobStore, tmp_path: Path, form: str) -> None:
+def test_digest_cannot_escape_store_directory(store: BlobStore, tmp_path: Path, form: str) -> None:
     marker, digest = tmp_path / "marker", form.format(root=tmp_path)
     marker.write_bytes(b"canary")
     scope = store.for_stack("shop")

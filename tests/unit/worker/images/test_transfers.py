@@ -1,4 +1,4 @@
-"""Blobs that come from other nodes, and are read while they arrive."""
+"""Tests for blob transfers from other nodes, which can be read while in progress."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ DEADLINE_S = 30.0
 
 
 class Impatient(LoopClock):
-    """Pauses take no time."""
+    """A clock on which `sleep` returns immediately."""
 
     async def sleep(self, delay_s: float) -> None:
         await asyncio.sleep(0)
 
 
 class Node:
-    """Another node, whose connections break after so many bytes each."""
+    """A peer that drops each connection after the next byte count in `breaks`."""
 
     scope: ScopedBlobs
-    """Where its blobs are stored."""
+    """The scope that stores the blobs fetched from this peer."""
 
     def __init__(self, *breaks: int) -> None:
         self.breaks = list(breaks)
@@ -55,51 +55,51 @@ class Node:
 def run(
     folder: Path, node: Callable[[], Node], test: Callable[[Transfers, Node], Awaitable[None]]
 ) -> None:
-    async def whole() -> None:
+    async def main() -> None:
         env: Env = real_env("w1", mock.Mock(), mock.Mock())
         env = Env(**{**vars(env), "clock": Impatient()})
-        store, work, other = BlobStore(folder), Work(env, "test", 2), node()
+        store, work, peer = BlobStore(folder), Work(env, "test", 2), node()
         store.prepare()
-        other.scope = store.for_login("r.io", "")
+        peer.scope = store.for_login("r.io", "")
         async with asyncio.timeout(DEADLINE_S):
-            await test(Transfers(env, work), other)
-        assert other.scope.size(BLOB.digest) in (None, len(DATA))
+            await test(Transfers(env, work), peer)
+        assert peer.scope.size(BLOB.digest) in (None, len(DATA))
         await work.close(1.0)
 
-    asyncio.run(whole())
+    asyncio.run(main())
 
 
 async def content(transfers: Transfers, node: Node, offset: int = 0) -> bytes:
     return b"".join([data async for data in transfers.read(node.scope, node.read, BLOB, offset)])
 
 
-def test_a_cut_transfer_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_transfer_resumes_at_offset(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
         assert await content(transfers, node) == DATA
         assert node.offsets == [0, 3000, 3500]
         assert await content(transfers, node, 5000) == DATA[5000:]
-        assert len(node.offsets) == 3, "it is here now"
+        assert len(node.offsets) == 3, "the blob must be read from the local store"
 
     run(tmp_path, lambda: Node(3000, 500), test)
 
 
-def test_many_readers_get_what_arrives_once(tmp_path: Path) -> None:
+def test_concurrent_readers_share_one_transfer(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
         node.may_go_on.clear()
         reader = transfers.read(node.scope, node.read, BLOB, 0)
         first = await anext(reader)
         assert first == DATA[: len(first)]
-        assert 0 < len(first) < len(DATA), "passed on before all of it is here"
-        others = [asyncio.create_task(content(transfers, node, at)) for at in (0, 7000)]
+        assert 0 < len(first) < len(DATA), "data must be forwarded before the transfer completes"
+        readers = [asyncio.create_task(content(transfers, node, at)) for at in (0, 7000)]
         node.may_go_on.set()
         assert first + b"".join([data async for data in reader]) == DATA
-        assert [await each for each in others] == [DATA, DATA[7000:]]
+        assert [await task for task in readers] == [DATA, DATA[7000:]]
         assert node.offsets == [0]
 
     run(tmp_path, Node, test)
 
 
-def test_it_gives_up_on_nodes_that_have_nothing_and_begins_again_later(tmp_path: Path) -> None:
+def test_transfer_fails_without_progress_and_resumes_later(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
         with pytest.raises(Retryable, match="cannot download"):
             await transfers.fetch(node.scope, node.read, BLOB)
@@ -110,13 +110,13 @@ def test_it_gives_up_on_nodes_that_have_nothing_and_begins_again_later(tmp_path:
     run(tmp_path, lambda: Node(2000, *[0] * ATTEMPTS), test)
 
 
-def test_a_refusal_of_a_manager_is_an_attempt_as_well(tmp_path: Path) -> None:
+def test_permission_denied_counts_as_failed_attempt(tmp_path: Path) -> None:
     async def test(transfers: Transfers, node: Node) -> None:
-        async def refused(digest: str, offset: int) -> AsyncIterator[bytes]:
+        async def denied(digest: str, offset: int) -> AsyncIterator[bytes]:
             raise CallError(Code.PERMISSION_DENIED, "not this one")
             yield b""
 
         with pytest.raises(Retryable, match="not this one"):
-            await transfers.fetch(node.scope, refused, BLOB)
+            await transfers.fetch(node.scope, denied, BLOB)
 
     run(tmp_path, Node, test)

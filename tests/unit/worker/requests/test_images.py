@@ -1,4 +1,4 @@
-"""The leader's requests for the digests of images."""
+"""Tests for the leader's requests to resolve image digests."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LOGIN = RegistryLogin(server="docker.io", username="keeper", password="honey")
 
 
 class Resolver:
-    """Knows web:1 for any login, and never answers for "slow"."""
+    """A fake resolver that resolves web:1 for any credentials and hangs for "slow"."""
 
     async def resolve(self, image: str, login: RegistryLogin | None) -> str:
         if image == "slow":
@@ -33,21 +33,26 @@ def question(image: str, login: RegistryLogin | None = LOGIN) -> ImageRequest:
     return ImageRequest(request_id=f"of {image}", image=image, login=login)
 
 
-def test_each_question_gets_a_digest_or_a_reason() -> None:
+def test_each_request_gets_digest_or_error() -> None:
     async def body(env: Env) -> None:
         def requests(resolver: Resolver | None) -> LeaderRequests:
             logs = LogPublisher(env, ClusterId("c"), NodeId("w1"), {})
             execs = ExecRunner(env, ClusterId("c"), NodeId("w1"), {})
             return LeaderRequests(env, logs, execs, resolver, lambda _: None)
 
-        answers: list[ImageResponse] = []
+        responses: list[ImageResponse] = []
         served = requests(Resolver())
-        for each in (question("slow"), question("web:1"), question("web:2"), question("x", None)):
-            assert served.begin("m1", LeaderMessage(image=each), answers.append)
-        without = LeaderMessage(image=question("web:3"))
-        assert requests(None).begin("m1", without, answers.append)
+        for message in (
+            question("slow"),
+            question("web:1"),
+            question("web:2"),
+            question("x", None),
+        ):
+            assert served.begin("m1", LeaderMessage(image=message), responses.append)
+        no_engine = LeaderMessage(image=question("web:3"))
+        assert requests(None).begin("m1", no_engine, responses.append)
         await env.clock.sleep(1.0)
-        assert {each.request_id: (each.digest, each.error) for each in answers} == {
+        assert {message.request_id: (message.digest, message.error) for message in responses} == {
             "of web:1": ("sha256:a", ""),
             "of web:2": ("", "there is none"),
             "of x": ("", "it needs a login"),
@@ -56,6 +61,6 @@ def test_each_question_gets_a_digest_or_a_reason() -> None:
         assert len(served._images) == 1
         served.end_session()
         await env.clock.sleep(0.1)
-        assert (len(served._images), len(answers)) == (0, 4)
+        assert (len(served._images), len(responses)) == (0, 4)
 
     in_simulation(body)

@@ -1,4 +1,4 @@
-"""When a leader last answered, by the machine's own clock."""
+"""Tests for tracking the last leader response, using the machine's own clock."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def about(seconds: float) -> object:
     return pytest.approx(seconds, abs=0.01)
 
 
-def test_silence_counts_from_when_the_answered_heartbeat_was_sent() -> None:
+def test_silence_is_measured_from_when_acknowledged_heartbeat_was_sent() -> None:
     async def body(env: Env) -> None:
         contact = LeaderContact(env)
         assert contact.silent_s() == math.inf
@@ -34,7 +34,7 @@ def test_silence_counts_from_when_the_answered_heartbeat_was_sent() -> None:
     in_simulation(body, range(1))
 
 
-def test_a_restarted_agent_knows_it_but_a_restarted_machine_does_not() -> None:
+def test_last_contact_survives_agent_restart_but_not_reboot() -> None:
     async def scenario(world: World) -> None:
         node = world.node("node")
         before = LeaderContact(node.boot())
@@ -56,7 +56,7 @@ def test_a_restarted_agent_knows_it_but_a_restarted_machine_does_not() -> None:
     simulate("test", scenario, 1)
 
 
-def test_its_file_stays_small() -> None:
+def test_contact_file_stays_small() -> None:
     async def body(env: Env) -> None:
         contact = LeaderContact(env)
         contact.keep()

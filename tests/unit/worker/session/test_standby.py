@@ -1,4 +1,4 @@
-"""Connections to the managers that don't lead."""
+"""Tests for standby connections to the managers that are not the leader."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ READY_S = FIRST_AFTER_S[1] + 3 * DEADLINE_S
 
 
 class Connection:
-    """To a manager that follows, hangs or is down, as its address says; also its own stream."""
+    """A fake channel and stream to a manager that follows, hangs, or is down, by address."""
 
     certificate = b""
 
@@ -45,7 +45,7 @@ class Connection:
 
 
 class Connections(list[Connection]):
-    """A transport that keeps all that it has made."""
+    """A fake transport that records every connection it creates."""
 
     async def listen(self, address: str, service: Service) -> Listener:
         raise NotImplementedError
@@ -55,41 +55,43 @@ class Connections(list[Connection]):
         return self[-1]
 
     def open_ones(self) -> list[str]:
-        return [each.peer for each in self if not each.is_closed]
+        return [connection.peer for connection in self if not connection.is_closed]
 
 
 def standing_by(env: Env) -> tuple[StandbyConnections, Connections]:
-    made = Connections()
-    return StandbyConnections(dataclasses.replace(env, transport=made), "Session"), made
+    connections = Connections()
+    return StandbyConnections(
+        dataclasses.replace(env, transport=connections), "Session"
+    ), connections
 
 
-def test_only_connections_that_were_answered_are_kept_and_used_now_and_then() -> None:
+def test_only_responsive_connections_are_kept_and_refreshed() -> None:
     async def body(env: Env) -> None:
-        standby, made = standing_by(env)
+        standby, connections = standing_by(env)
         standby.keep(("follows", "down", "hangs"))
         await asyncio.sleep(FIRST_AFTER_S[0] - 1.0)
-        assert not made, "the leader registers others"
+        assert not connections, "the leader is still registering other workers"
         await asyncio.sleep(READY_S + REFRESH_S)
         standby.pause()
         await asyncio.sleep(1.0)
-        assert made.open_ones() == ["follows"]
-        assert made[0].asked > 1
-        assert standby.take("follows") is made[0]
-        assert standby.take("follows") is not made[0]
+        assert connections.open_ones() == ["follows"]
+        assert connections[0].asked > 1
+        assert standby.take("follows") is connections[0]
+        assert standby.take("follows") is not connections[0]
 
     in_simulation(body)
 
 
-def test_connections_end_when_they_are_no_longer_wanted() -> None:
+def test_connections_are_closed_when_no_longer_needed() -> None:
     async def body(env: Env) -> None:
-        standby, made = standing_by(env)
+        standby, connections = standing_by(env)
         standby.keep(("m1", "m2"))
         await asyncio.sleep(READY_S)
         standby.keep(("m2", "m3"))
         await asyncio.sleep(READY_S)
-        assert made.open_ones() == ["m2", "m3"]
+        assert connections.open_ones() == ["m2", "m3"]
         await standby.close()
         await asyncio.sleep(REFRESH_S)
-        assert made.open_ones() == []
+        assert connections.open_ones() == []
 
     in_simulation(body)

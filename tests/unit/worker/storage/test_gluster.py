@@ -1,4 +1,4 @@
-"""Which commands bring Gluster's volume to what the managers want."""
+"""Tests for the commands that reconcile the Gluster volume with the managers' directive."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ VOLUME_INFO = """<?xml version="1.0"?><cliOutput><volInfo><volumes><volume><name
 
 
 def bricks(*addresses: str) -> tuple[Brick, ...]:
-    return tuple(Brick(node_id=NodeId(f"id-{each}"), address=each) for each in addresses)
+    return tuple(Brick(node_id=NodeId(f"id-{address}"), address=address) for address in addresses)
 
 
 def wanted(*addresses: str) -> StorageDirective:
@@ -45,7 +45,7 @@ def wanted(*addresses: str) -> StorageDirective:
 
 
 class Machine:
-    """Gluster's answers, as far as they matter here."""
+    """A minimal model of Gluster's state."""
 
     def __init__(self) -> None:
         self.volume: SeenVolume | None = None
@@ -53,14 +53,14 @@ class Machine:
         self.is_growing = False
 
     def bring_about(self, directive: StorageDirective) -> list[str]:
-        done = []
+        commands = []
         while command := next_command(
             directive, FOLDER, self.volume, self.peers, is_growing=self.is_growing
         ):
             self.execute(command)
-            # Options are many words.
-            done.append(" ".join(command[:2] if command[1] == "set" else command))
-        return done
+            # Omit the long list of options.
+            commands.append(" ".join(command[:2] if command[1] == "set" else command))
+        return commands
 
     def execute(self, command: tuple[str, ...]) -> None:
         match command:
@@ -68,16 +68,16 @@ class Machine:
                 self.peers.add(address)
             case ("peer", "detach", address, "force"):
                 self.peers.discard(address)
-            case ("volume", "create", "skep", *more):
-                self.volume = SeenVolume(tuple(m for m in more if ":" in m), False, {})
-            case ("volume", "set", "skep", *words) if self.volume:
-                options = dict(zip(words[::2], words[1::2], strict=True))
+            case ("volume", "create", "skep", *arguments):
+                self.volume = SeenVolume(tuple(m for m in arguments if ":" in m), False, {})
+            case ("volume", "set", "skep", *settings) if self.volume:
+                options = dict(zip(settings[::2], settings[1::2], strict=True))
                 self.volume = self.volume._replace(options={**self.volume.options, **options})
             case ("volume", "start", "skep") if self.volume:
                 self.volume = self.volume._replace(is_started=True)
-            case ("volume", "add-brick", "skep", "replica", "3", "arbiter", "1", *more):
+            case ("volume", "add-brick", "skep", "replica", "3", "arbiter", "1", *arguments):
                 assert self.volume is not None
-                added = (*self.volume.bricks, *(m for m in more if ":" in m))
+                added = (*self.volume.bricks, *(m for m in arguments if ":" in m))
                 self.volume = self.volume._replace(bricks=added)
                 self.is_growing = True
             case ("volume", "replace-brick", "skep", old, new, "commit", "force"):
@@ -88,17 +88,17 @@ class Machine:
                 raise AssertionError(command)
 
 
-def test_from_one_copy_to_three_and_a_replacement() -> None:
+def test_volume_grows_from_one_brick_to_three_and_replaces_one() -> None:
     machine = Machine()
     assert machine.bring_about(wanted("a")) == [
         *("volume create skep a:/store force", "volume set", "volume start skep")
     ]
-    # Both at once: two copies alone could become two truths.
+    # Add both bricks at once, because two replicas alone are prone to split-brain.
     assert machine.bring_about(wanted("a", "b", "c")) == [
         *("volume set", "peer probe b", "peer probe c"),
         "volume add-brick skep replica 3 arbiter 1 b:/store c:/store force",
     ]
-    # Until the new copies are complete, nodes read from the first one.
+    # Until the new bricks are complete, nodes read from the first one.
     assert machine.bring_about(wanted("a", "b", "c")) == []
     machine.is_growing = False
     assert machine.bring_about(wanted("a", "b", "c")) == ["volume set"]
@@ -109,40 +109,42 @@ def test_from_one_copy_to_three_and_a_replacement() -> None:
     assert machine.bring_about(wanted("a", "d", "c")) == []
 
 
-def test_new_copies_are_complete_once_all_nodes_write_to_them() -> None:
+def test_new_bricks_are_complete_once_all_clients_write_to_them() -> None:
     def status(*copies: str) -> str:
         clients = [
             "".join(f"<client><hostname>{host}:49{n}</hostname></client>" for host in copy)
             for n, copy in enumerate(copies)
         ]
-        found = "".join(f"<node><clientsStatus>{each}</clientsStatus></node>" for each in clients)
-        return f"<cliOutput>{found}</cliOutput>"
+        nodes = "".join(
+            f"<node><clientsStatus>{client_list}</clientsStatus></node>" for client_list in clients
+        )
+        return f"<cliOutput>{nodes}</cliOutput>"
 
     assert have_same_clients(status("abb", "bab", "bba"))
-    # A node with the old copies; one that is just changing over; and a copy that doesn't answer.
+    # A client on the old bricks, a client that is switching over, and an unresponsive brick.
     assert not have_same_clients(status("abc", "ab", "ab"))
     assert not have_same_clients(status("aab", "ab", "ab"))
     assert not have_same_clients(status("ab", "ab"))
 
 
-def test_what_copies_lack_is_added_to_what_gluster_knows() -> None:
+def test_pending_counters_are_incremented() -> None:
     assert accused(b"", is_folder=False) == bytes((0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0))
-    # It subtracts what it knew when it has healed.
+    # After a heal, Gluster subtracts the count that it had read.
     assert accused(bytes(11) + b"\x02", is_folder=True) == bytes((*[0] * 7, 1, 0, 0, 0, 3))
 
 
-def test_it_is_encrypted_and_left_to_members_before_it_starts() -> None:
+def test_volume_is_encrypted_and_restricted_to_members_before_start() -> None:
     machine = Machine()
     machine.execute(next_command(wanted("a"), FOLDER, None, ()))
     command = next_command(wanted("a"), FOLDER, machine.volume, ())
-    words = " ".join(command)
-    assert "server.ssl on" in words
-    # Other nodes would wait for the locks of a lost one.
-    assert "server.tcp-user-timeout 6" in words
-    assert "auth.ssl-allow id-a,id-b,id-c,id-d,id-e" in words
+    command_line = " ".join(command)
+    assert "server.ssl on" in command_line
+    # Otherwise, other nodes would wait for the locks held by a lost node.
+    assert "server.tcp-user-timeout 6" in command_line
+    assert "auth.ssl-allow id-a,id-b,id-c,id-d,id-e" in command_line
 
 
-def test_answers_are_read() -> None:
+def test_cli_output_is_parsed() -> None:
     assert read_volume(VOLUME_INFO) == SeenVolume(("a:/store",), True, {"client.ssl": "on"})
     assert read_volume("<cliOutput><opRet>-1</opRet></cliOutput>") is None
     assert read_peers("<a><hostnames><hostname>b</hostname></hostnames></a>") == {"b"}
@@ -159,12 +161,12 @@ def test_answers_are_read() -> None:
     ("statuses", "pending", "expected"),
     [
         (("Connected", "Connected", "Connected"), 0, ""),
-        # The lost one may have what another one misses.
+        # The lost brick may have data that another brick is missing.
         (("Connected", "Connected", "Connected"), 3, "3 files are waiting to be healed"),
         (("Connected", "Connected", "-"), 0, "c:/store is not connected"),
     ],
 )
-def test_a_copy_is_replaced_only_if_no_other_needs_it(
+def test_brick_is_replaced_only_if_no_other_needs_it(
     statuses: tuple[str, ...], pending: int, expected: str
 ) -> None:
     bricks = "".join(
@@ -179,7 +181,7 @@ def test_a_copy_is_replaced_only_if_no_other_needs_it(
     assert not is_at("10.0.0.1:/store", ["10.0.0.10"])
 
 
-def test_only_the_clusters_nodes_reach_management_and_copies() -> None:
+def test_only_cluster_nodes_can_reach_management_and_brick_ports() -> None:
     port = copy_port("/usr/sbin/glusterfsd\0--process-name\0brick\0--brick-port\x0055328\0")
     assert port == 55328
     rules = gateway_rules(["10.0.0.2", "10.0.0.1", "fd00::1"], {port, 24007})
@@ -189,6 +191,6 @@ def test_only_the_clusters_nodes_reach_management_and_copies() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_new_volume_has_all_copies_from_the_start(count: int) -> None:
+def test_new_volume_is_created_with_all_bricks(count: int) -> None:
     command = next_command(wanted(*"abc"[:count]), FOLDER, None, {"b", "c"})
     assert ("arbiter" in command) is (count == 3)

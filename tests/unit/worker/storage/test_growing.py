@@ -1,4 +1,4 @@
-"""What a copy records about new ones."""
+"""Tests for how existing bricks mark new bricks as needing a heal."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ from skep.errors import Retryable
 from skep.worker.storage.adapters import brick, gluster
 from skep.worker.storage.core.gluster import ACCUSATION, SeenVolume, is_behind, next_command
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can write such attributes")
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0, reason="only root can write trusted extended attributes"
+)
 
 CLIENTS = "<clientsStatus><client><hostname>a:1</hostname></client></clientsStatus>"
 OLD_S = 1_000.0
 
 
-def test_all_that_has_changed_since_is_noted_once_all_nodes_write_to_all_copies(
+def test_changed_files_are_marked_for_heal_once_all_clients_use_all_bricks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files, growing = tmp_path / "brick/files", tmp_path / "growing"
     index = files / ".glusterfs/indices/xattrop"
     index.mkdir(parents=True)
-    # Users may have a folder of that name as well.
+    # Users may also have a directory with this name.
     written = files / "volumes/uploads/.glusterfs/page"
     written.parent.mkdir(parents=True)
     written.write_text("new")
@@ -51,7 +53,7 @@ def test_all_that_has_changed_since_is_noted_once_all_nodes_write_to_all_copies(
 
 
 def make_copy(directory: Path) -> Path:
-    """Create a copy with the directory of all volumes, and return its root."""
+    """Create a brick with the volumes directory and return its root."""
     files = directory / "files"
     for name in ("volumes", ".glusterfs/indices/xattrop", ".glusterfs/00/00"):
         (files / name).mkdir(parents=True)
@@ -60,7 +62,7 @@ def make_copy(directory: Path) -> Path:
     return files
 
 
-# Each step is the nodes by place, in capitals once the change is applied. This node is "a".
+# Each step lists the nodes in brick order, in uppercase once it is applied. This node is "a".
 @pytest.mark.parametrize(
     ("steps", "behind"),
     [
@@ -76,14 +78,14 @@ def make_copy(directory: Path) -> Path:
         ("ABC DAC", ()),
     ],
 )
-def test_only_surviving_copies_accuse_and_only_new_ones(
+def test_only_surviving_bricks_accuse_and_only_new_bricks_are_accused(
     tmp_path: Path, steps: str, behind: tuple[int, ...]
 ) -> None:
     make_copy(tmp_path)
     accused = []
     for step in steps.split():
         node_ids = list(step.lower())
-        # The second time is as after a restart of the agent.
+        # The second call simulates an agent restart.
         for _ in range(2):
             accused += brick.accuse_new_copies(
                 tmp_path,
@@ -95,7 +97,7 @@ def test_only_surviving_copies_accuse_and_only_new_ones(
     assert brick.find_behind(tmp_path, range(3)) == tuple(accused) == behind
 
 
-def test_a_heal_that_moves_on_during_the_check_is_noticed(
+def test_heal_progress_during_check_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     os.setxattr(make_copy(tmp_path), ACCUSATION.format(1), b"\1")
@@ -106,11 +108,11 @@ def test_a_heal_that_moves_on_during_the_check_is_noticed(
 
 def test_granular_healing_is_turned_off() -> None:
     bricks = tuple(Brick(node_id=NodeId(name), address=name) for name in "abc")
-    wanted = StorageDirective(bricks=bricks, serial=1, applied=1, coordinator_id=NodeId("a"))
+    directive = StorageDirective(bricks=bricks, serial=1, applied=1, coordinator_id=NodeId("a"))
     volume = SeenVolume(("a:/f", "b:/f", "c:/f"), is_started=True, options={})
-    words = next_command(wanted, "/f", volume, "bc")[3:]
-    options = dict(zip(words[::2], words[1::2], strict=True))
+    settings = next_command(directive, "/f", volume, "bc")[3:]
+    options = dict(zip(settings[::2], settings[1::2], strict=True))
     disable = ("volume", "heal", "skep", "granular-entry-heal", "disable")
     for value, command in (("on", disable), ("off", ()), ("disable", ())):
         volume = volume._replace(options={**options, "cluster.granular-entry-heal": value})
-        assert next_command(wanted, "/f", volume, "bc") == command
+        assert next_command(directive, "/f", volume, "bc") == command

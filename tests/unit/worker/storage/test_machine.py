@@ -1,4 +1,4 @@
-"""What GlusterFS of a machine is given, and what Skep leaves alone."""
+"""Tests for how Skep configures the host's GlusterFS, and what it leaves untouched."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ WANTED = StorageDirective(bricks=(), serial=1, applied=0)
 
 @pytest.fixture
 def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> gluster.Gluster:
-    """A node that stores nothing, on a machine with two folders for keys and no systemd."""
-    for folder in ("keys-12", "keys-13", "state", "identity"):
-        (tmp_path / folder).mkdir()
+    """Return Gluster for a node without bricks, on a host with two key directories and no
+    systemd.
+    """
+    for directory in ("keys-12", "keys-13", "state", "identity"):
+        (tmp_path / directory).mkdir()
     for name in ("ca", "key", "cert", "renewal"):
         (tmp_path / f"identity/{name}.pem").write_text(name)
     program = tmp_path / "glusterd"
@@ -29,11 +31,11 @@ def storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> gluster.Gluster:
     monkeypatch.setattr(gluster, "MOUNTS", tmp_path / "mounts")
     monkeypatch.setattr(gluster, "SYSTEMD", tmp_path / "none")
     monkeypatch.setattr(gluster, "PID_FILE", tmp_path / "none.pid")
-    own, mount = tmp_path / "storage", tmp_path / "mounts/n1"
-    return gluster.Gluster(NodeId("n1"), own, mount, tmp_path / "identity")
+    state_directory, mount = tmp_path / "storage", tmp_path / "mounts/n1"
+    return gluster.Gluster(NodeId("n1"), state_directory, mount, tmp_path / "identity")
 
 
-def test_each_release_finds_its_keys_until_the_node_leaves(
+def test_keys_are_written_for_each_release_and_removed_on_leave(
     storage: gluster.Gluster, tmp_path: Path
 ) -> None:
     storage.keep(WANTED)
@@ -47,7 +49,7 @@ def test_each_release_finds_its_keys_until_the_node_leaves(
     assert not list((tmp_path / "state").iterdir())
 
 
-def test_a_gluster_with_volumes_of_its_own_is_left_alone(
+def test_gluster_with_unmanaged_volumes_is_not_modified(
     storage: gluster.Gluster, tmp_path: Path
 ) -> None:
     (tmp_path / "state/vols/theirs").mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""What a confined program can reach, tried by a real one."""
+"""Tests for what a sandboxed process can access, using real processes."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from skep.worker.storage.adapters.confined import (
 )
 from skep.worker.storage.adapters.sandbox import Sandbox
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can confine a program")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a sandbox")
 
-# Prints the attempts that succeed. $0 is a canary file, and $1 a process outside.
+# Prints the attempts that succeed. $0 is a canary file, and $1 is a PID outside the sandbox.
 PROBES = """
 attempt() { name=$1; shift; if "$@" >/dev/null 2>&1; then echo "$name"; fi; }
 attempt write cp /bin/true /data/program
@@ -51,7 +51,7 @@ for path in /usr/bin /keys /etc /dev /; do attempt "write-$path" test -w "$path"
     ("uid", "allowed"),
     [(0, ["write", "read", "attribute"]), (CLIENT_UID, ["write", "read", "list-process"])],
 )
-def test_a_confined_program_reaches_only_what_it_is_given(
+def test_sandboxed_process_can_access_only_what_is_granted(
     tmp_path: Path, uid: int, allowed: list[str]
 ) -> None:
     data, keys, canary = tmp_path / "data", tmp_path / "keys", tmp_path / "canary"
@@ -62,38 +62,40 @@ def test_a_confined_program_reaches_only_what_it_is_given(
     (keys / "key").touch()
     sandbox = Sandbox({"/data": str(data)}, {"/keys": str(keys)}, {}, uid, uid != 0)
     command = _wrap(sandbox, ("/bin/sh", "-c", PROBES, str(canary), str(os.getpid())))
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.stdout.split(), done.stderr) == (allowed, "")
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.stdout.split(), result.stderr) == (allowed, "")
     assert (data / "program").exists()
 
 
-def test_other_processes_of_its_user_are_out_of_reach_before_linux_6_12() -> None:
+def test_other_processes_of_same_user_are_inaccessible_before_linux_6_12() -> None:
     without_scopes = (
         f"import {Sandbox.__module__} as sandbox; sandbox._ABI_WITH_SCOPES = 1000; sandbox.main()"
     )
     settings = json.dumps(Sandbox({}, {}, {}, CLIENT_UID, sees_processes=True))
     probe = 'for path in status root/etc/passwd; do test -e "/proc/$0/$path" && echo $path; done'
-    with subprocess.Popen("cat", stdin=subprocess.PIPE, user=CLIENT_UID, group=CLIENT_UID) as other:
+    with subprocess.Popen(
+        "cat", stdin=subprocess.PIPE, user=CLIENT_UID, group=CLIENT_UID
+    ) as outside:
         command = (sys.executable, "-c", without_scopes, settings, "/bin/sh", "-c", probe)
-        done = subprocess.run((*command, str(other.pid)), capture_output=True, check=False)
-    assert (done.stdout, done.stderr) == (b"status\n", b"")
+        result = subprocess.run((*command, str(outside.pid)), capture_output=True, check=False)
+    assert (result.stdout, result.stderr) == (b"status\n", b"")
 
 
-def test_a_descriptor_of_a_directory_outside_opens_nothing(tmp_path: Path) -> None:
+def test_descriptor_of_outside_directory_grants_no_access(tmp_path: Path) -> None:
     (tmp_path / "canary").write_text("canary")
     outside = os.open(tmp_path, os.O_RDONLY)
     probe = 'cd "/proc/self/fd/$0" && echo entered; cat canary; : >marker'
     command = _wrap(Sandbox({}, {}, {}), ("/bin/sh", "-c", probe, str(outside)))
     try:
-        done = subprocess.run(command, capture_output=True, pass_fds=(outside,), check=False)
+        result = subprocess.run(command, capture_output=True, pass_fds=(outside,), check=False)
     finally:
         os.close(outside)
-    assert done.stdout == b"entered\n"
+    assert result.stdout == b"entered\n"
     assert os.listdir(tmp_path) == ["canary"]
 
 
 class Child:
-    """See `Process`."""
+    """A `Process` implementation backed by `subprocess.Popen`."""
 
     def __init__(self, argv: Sequence[str], streams: Sequence[int]) -> None:
         self._process = subprocess.Popen(
@@ -117,7 +119,7 @@ def test_a_daemon_that_cannot_start_is_not_restarted(tmp_path: Path) -> None:
     assert (tmp_path / "daemon.out").read_text() == "/bin/false has exited with code 1\n"
 
 
-def test_a_machine_without_sandboxes_says_why(
+def test_reason_is_reported_when_sandbox_is_unavailable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     restricted = ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-sys_admin")

@@ -1,4 +1,4 @@
-"""Storage drivers: folders of volumes, and file systems that others serve."""
+"""Tests for storage drivers: volume directories and externally served file systems."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ def volume(name: str = "data", driver: str = "shared", **options: str) -> Mount:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     (tmp_path / "shared/volumes").mkdir(parents=True)
     return tmp_path
 
 
 @pytest.fixture
-def storage(folder: Path) -> Storage:
-    return Storage(DriverPlaces(str(folder / "own"), str(folder / "shared")))
+def storage(directory: Path) -> Storage:
+    return Storage(DriverPlaces(str(directory / "own"), str(directory / "shared")))
 
 
-def test_a_shared_volume_is_a_folder_that_is_made_once(storage: Storage, folder: Path) -> None:
+def test_shared_volume_directory_is_created_once(storage: Storage, directory: Path) -> None:
     assert storage.why_not_ready() == ""
-    path = folder / "shared/volumes/data"
+    path = directory / "shared/volumes/data"
     assert storage.source(volume()) == MountSource(str(path), "none", "bind")
     (path / "file").touch()
     path.chmod(0o711)
@@ -50,16 +50,16 @@ def test_a_shared_volume_is_a_folder_that_is_made_once(storage: Storage, folder:
     assert path.stat().st_mode & 0o777 == 0o711
 
 
-def test_nothing_is_made_where_the_storage_is_not_mounted(storage: Storage, folder: Path) -> None:
-    """Files would land on the node's own disk, and vanish when the storage returns."""
-    (folder / "shared/volumes").rmdir()
+def test_nothing_is_created_when_storage_is_not_mounted(storage: Storage, directory: Path) -> None:
+    """Files would be written to the node's local disk and vanish when the storage returns."""
+    (directory / "shared/volumes").rmdir()
     assert "does not exist" in storage.why_not_ready()
     with pytest.raises(Retryable, match="No such file or directory"):
         storage.source(volume())
-    assert not list((folder / "shared").iterdir())
+    assert not list((directory / "shared").iterdir())
 
 
-def test_a_file_system_that_fails_is_a_reason(
+def test_file_system_error_is_reported_as_not_ready(
     storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(path: str) -> None:
@@ -67,31 +67,29 @@ def test_a_file_system_that_fails_is_a_reason(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "stat", fail)
-        why = storage.why_not_ready()
-    assert why.endswith("volumes: Transport endpoint is not connected")
+        reason = storage.why_not_ready()
+    assert reason.endswith("volumes: Transport endpoint is not connected")
 
 
-def test_a_node_without_shared_storage_says_so(tmp_path: Path) -> None:
+def test_missing_shared_storage_is_reported(tmp_path: Path) -> None:
     storage = Storage(DriverPlaces(str(tmp_path)))
     assert "no shared storage" in storage.why_not_ready()
     with pytest.raises(Retryable, match="no shared storage"):
         storage.source(volume())
 
 
-def test_removing_deletes_the_files(storage: Storage, folder: Path) -> None:
+def test_removing_deletes_the_files(storage: Storage, directory: Path) -> None:
     storage.source(volume())
-    (folder / "shared/volumes/data/file").touch()
+    (directory / "shared/volumes/data/file").touch()
     driver = storage.driver("shared")
     assert driver is not None
     for _ in range(2):
         driver.remove(VolumeSpec(name="data"))
-        assert not list((folder / "shared/volumes").iterdir())
+        assert not list((directory / "shared/volumes").iterdir())
 
 
-def test_a_volume_can_be_removed_however_deep_its_folders_are(
-    storage: Storage, folder: Path
-) -> None:
-    """Else one task could end all removals of its node."""
+def test_deeply_nested_volume_can_be_removed(storage: Storage, directory: Path) -> None:
+    """Otherwise, one task could break all volume removals on its node."""
     path = storage.source(volume()).device
     for _ in range(sys.getrecursionlimit()):
         path += "/a"
@@ -99,15 +97,17 @@ def test_a_volume_can_be_removed_however_deep_its_folders_are(
     driver = storage.driver("shared")
     assert driver is not None
     driver.remove(VolumeSpec(name="data"))
-    assert not list((folder / "shared/volumes").iterdir())
+    assert not list((directory / "shared/volumes").iterdir())
 
 
-def test_a_link_in_place_of_all_volumes_is_not_followed(storage: Storage, folder: Path) -> None:
-    canary = folder / "host/data/canary"
+def test_symlink_in_place_of_volumes_directory_is_not_followed(
+    storage: Storage, directory: Path
+) -> None:
+    canary = directory / "host/data/canary"
     canary.parent.mkdir(parents=True)
     canary.touch()
-    (folder / "shared/volumes").rmdir()
-    (folder / "shared/volumes").symlink_to(folder / "host")
+    (directory / "shared/volumes").rmdir()
+    (directory / "shared/volumes").symlink_to(directory / "host")
     driver = storage.driver("shared")
     assert driver is not None
     assert "Not a directory" in storage.why_not_ready()
@@ -115,23 +115,23 @@ def test_a_link_in_place_of_all_volumes_is_not_followed(storage: Storage, folder
         storage.source(volume("new"))
     with pytest.raises(Retryable, match="Not a directory"):
         driver.remove(VolumeSpec(name="data"))
-    assert sorted((folder / "host").rglob("*")) == [canary.parent, canary]
+    assert sorted((directory / "host").rglob("*")) == [canary.parent, canary]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount")
-def test_a_pinned_volume_cannot_be_redirected(storage: Storage, folder: Path) -> None:
-    data, host = folder / "shared/volumes/data", folder / "host"
+def test_a_pinned_volume_cannot_be_redirected(storage: Storage, directory: Path) -> None:
+    data, host = directory / "shared/volumes/data", directory / "host"
     host.mkdir()
     (host / "canary").touch()
     try:
         pinned = Path(storage.pin(volume(), "t1").device)
         (data / "old").touch()
-        data.rename(folder / "shared/volumes/moved")
+        data.rename(directory / "shared/volumes/moved")
         data.symlink_to(host)
         assert os.listdir(pinned) == ["old"]
         with pytest.raises(Retryable, match="it has been replaced by a symlink or file"):
             storage.pin(volume(), "t2")
-        # A volume that is created again has the same path, and so the same name in the engine.
+        # A recreated volume has the same path, and therefore the same name in the engine.
         data.unlink()
         assert storage.pin(volume(), "t2").device == str(pinned)
         (data / "new").touch()
@@ -144,11 +144,11 @@ def test_a_pinned_volume_cannot_be_redirected(storage: Storage, folder: Path) ->
     assert os.listdir(data) == ["new"]
 
 
-def test_volumes_of_the_node_have_a_folder_of_their_own(storage: Storage, folder: Path) -> None:
-    assert storage.source(volume(driver="")).device == str(folder / "own/volumes/data")
+def test_local_volumes_use_separate_directory(storage: Storage, directory: Path) -> None:
+    assert storage.source(volume(driver="")).device == str(directory / "own/volumes/data")
 
 
-def test_options_mean_what_they_mean_to_docker(storage: Storage) -> None:
+def test_driver_options_match_docker(storage: Storage) -> None:
     nfs = volume(driver="", type="nfs", o="addr=127.0.0.1,rw", device=":/export")
     assert storage.source(nfs) == MountSource(":/export", "nfs", "addr=127.0.0.1,rw")
     named = volume(driver="local", type="nfs", o="addr=localhost", device=":/export")
@@ -158,16 +158,16 @@ def test_options_mean_what_they_mean_to_docker(storage: Storage) -> None:
 
 
 @pytest.mark.parametrize("name", ["..", "a/b", ".removed-x", ""])
-def test_a_template_leads_to_no_other_folder(storage: Storage, name: str) -> None:
+def test_volume_name_cannot_escape_volumes_directory(storage: Storage, name: str) -> None:
     with pytest.raises(Rejected, match=r"volume('s)? name"):
         storage.source(volume(name))
 
 
-def test_drivers_of_other_packages(
-    storage: Storage, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_drivers_are_loaded_from_entry_points(
+    storage: Storage, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Tape:
-        """An entry point, and what it loads."""
+        """A fake that acts as both the entry point and the driver it loads."""
 
         def load(self) -> Any:
             return lambda places: self

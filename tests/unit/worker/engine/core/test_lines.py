@@ -1,4 +1,4 @@
-"""Splitting bytes into lines."""
+"""Tests for splitting bytes into lines."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ from skep.worker.engine.core.lines import (
     st.lists(st.sampled_from((b"a", b"bc\n", b"\n", b"", b"d\ne")), max_size=30), st.integers(0, 9)
 )
 def test_lines_do_not_depend_on_how_bytes_arrive(parts: list[bytes], at: int) -> None:
-    whole = b"".join(parts)
+    data = b"".join(parts)
     splitter = Splitter(at)
-    found: list[Line] = []
+    lines: list[Line] = []
     for part in parts:
-        found += splitter.take(splitter.at, part)
-    found += splitter.rest()
-    assert found == Splitter(at).take(at, whole) + (
-        [Line(at + len(whole), whole.rpartition(b"\n")[2])]
-        if not whole.endswith(b"\n") and whole
+        lines += splitter.take(splitter.at, part)
+    lines += splitter.rest()
+    assert lines == Splitter(at).take(at, data) + (
+        [Line(at + len(data), data.rpartition(b"\n")[2])]
+        if not data.endswith(b"\n") and data
         else []
     )
-    ending = b"\n" if whole.endswith(b"\n") else b""
-    assert b"\n".join(line.text for line in found) + ending == whole
+    ending = b"\n" if data.endswith(b"\n") else b""
+    assert b"\n".join(line.text for line in lines) + ending == data
 
 
-def test_a_long_line_comes_in_pieces_and_one_that_just_fits_does_not() -> None:
+def test_only_lines_over_limit_are_split_into_chunks() -> None:
     fits = b"x" * PIECE_BYTES + b"\n"
     assert [len(line.text) for line in Splitter(0).take(0, fits)] == [PIECE_BYTES]
     splitter = Splitter(0)
@@ -49,7 +49,7 @@ def test_an_incomplete_line_ends_where_bytes_are_lost() -> None:
     assert splitter.rest() == [Line(14, b"f")]
 
 
-def test_positions_are_read_as_written() -> None:
+def test_position_round_trip() -> None:
     assert read_position(write_position((0, 17))) == (0, 17)
     for text in ("", "1", ".", "1.", "-1.2", "1.2.3", "a.b", "9" * 30 + "." + "9" * 30):
         assert read_position(text) is None

@@ -63,7 +63,7 @@ def test_known_templates(text: str, expanded: str) -> None:
     "text",
     ["{{.Task.Adress}}", "{{.Service.Labels}}", "{{}}", "{{.Task.ID", '{{printf "x"}}', "{{ID}}"],
 )
-def test_unknown_templates_are_refused_with_what_is_known(text: str) -> None:
+def test_unknown_template_error_lists_supported_templates(text: str) -> None:
     with pytest.raises(Rejected) as caught:
         expand("x " + text, VALUES, "spec.task.run.args[1]")
     assert caught.value.field == "spec.task.run.args[1]"
@@ -71,7 +71,7 @@ def test_unknown_templates_are_refused_with_what_is_known(text: str) -> None:
     assert "{{.Task.ID}}" in str(caught.value) or "does not close" in str(caught.value)
 
 
-def test_a_whole_run_is_expanded() -> None:
+def test_all_run_spec_fields_are_expanded() -> None:
     run = RunSpec(
         command=("serve", "{{.Task.Address}}"),
         args=("{{.Task.Slot}}",),
@@ -97,12 +97,12 @@ def test_a_whole_run_is_expanded() -> None:
         (RunSpec(health=HealthCheck(test=("CMD", "{{x}}"))), "spec.task.run.health.test[1]"),
     ],
 )
-def test_a_spec_is_checked_before_there_is_a_task(run: RunSpec, field: str) -> None:
+def test_spec_is_validated_without_a_task(run: RunSpec, field: str) -> None:
     with pytest.raises(Rejected) as caught:
         check_templates(run)
     assert caught.value.field == field
 
 
-def test_every_known_template_has_a_value_before_there_is_a_task() -> None:
+def test_supported_templates_expand_without_a_task() -> None:
     check_templates(RunSpec(command=("{{.Task.Address}} {{.Stack.Name}}",)))
     assert expand("{{.Task.Address}}", TemplateValues(), "f")

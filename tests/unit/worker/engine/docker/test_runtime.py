@@ -1,4 +1,4 @@
-"""How the runtime changes a bundle, and dockerd's configuration."""
+"""Tests for the runtime's changes to OCI bundles and for dockerd's configuration."""
 
 from __future__ import annotations
 
@@ -45,26 +45,26 @@ def test_only_the_network_namespace_and_dockers_hook_are_changed() -> None:
     }
 
 
-def test_control_groups_are_where_the_agent_says(
+def test_cgroup_path_follows_link_from_agent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(create, "LINKS", str(tmp_path))
     (tmp_path / "abc").symlink_to("/proc/self/ns/net")
     (tmp_path / "config.json").write_text('{"linux": {"cgroupsPath": "system.slice:docker:abc"}}')
-    ran: list[list[str]] = []
-    monkeypatch.setattr(os, "execvp", lambda _, words: ran.append(words))
-    words = ["--root", "/r", "--systemd-cgroup", "create", "--bundle", str(tmp_path), "abc"]
+    executed: list[list[str]] = []
+    monkeypatch.setattr(os, "execvp", lambda _, args: executed.append(args))
+    args = ["--root", "/r", "--systemd-cgroup", "create", "--bundle", str(tmp_path), "abc"]
 
-    def path_of_groups() -> str:
-        create.main(words)
+    def cgroups_path() -> str:
+        create.main(args)
         return str(json.loads((tmp_path / "config.json").read_text())["linux"]["cgroupsPath"])
 
-    # Without a link, the engine chooses the group.
-    assert path_of_groups() == "system.slice:docker:abc"
-    assert ran.pop() == ["runc", *words]
+    # Without a link, the engine chooses the cgroup.
+    assert cgroups_path() == "system.slice:docker:abc"
+    assert executed.pop() == ["runc", *args]
     (tmp_path / "abc.cgroup").symlink_to("/skep/w1/containers")
-    assert path_of_groups() == "/skep/w1/containers/abc"
-    assert ran.pop() == ["runc", "--root", "/r", "create", "--bundle", str(tmp_path), "abc"]
+    assert cgroups_path() == "/skep/w1/containers/abc"
+    assert executed.pop() == ["runc", "--root", "/r", "create", "--bundle", str(tmp_path), "abc"]
 
 
 def test_a_bundle_without_hooks_gets_none() -> None:
@@ -74,7 +74,7 @@ def test_a_bundle_without_hooks_gets_none() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "bundle", "log"),
+    ("command_line", "bundle", "log"),
     [
         ("--root /r --log /l create --bundle /b --pid-file /p abc", "/b", "/l"),
         ("--log=/l create --bundle=/b abc", "/b", "/l"),
@@ -82,12 +82,12 @@ def test_a_bundle_without_hooks_gets_none() -> None:
         ("create abc", None, None),
     ],
 )
-def test_arguments(words: str, bundle: str | None, log: str | None) -> None:
-    options, container_id = create.parse(words.split())
+def test_arguments(command_line: str, bundle: str | None, log: str | None) -> None:
+    options, container_id = create.parse(command_line.split())
     assert (options.get("--bundle"), options.get("--log"), container_id) == (bundle, log, "abc")
 
 
-def test_a_container_without_a_network_is_refused(
+def test_container_without_network_namespace_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(create, "LINKS", str(tmp_path))
@@ -96,7 +96,7 @@ def test_a_container_without_a_network_is_refused(
     (tmp_path / "abc").symlink_to(tmp_path / "gone")
     with pytest.raises(create.Refused, match="cannot open the network namespace"):
         create.namespace_of("abc")
-    # The file of a namespace after a reboot.
+    # After a reboot, the namespace's mount point is a regular file.
     (tmp_path / "gone").touch()
     with pytest.raises(create.Refused, match="is not a network namespace"):
         create.namespace_of("abc")
@@ -105,7 +105,7 @@ def test_a_container_without_a_network_is_refused(
     assert create.namespace_of("abc") == "/proc/self/ns/net"
 
 
-def test_dockers_configuration_keeps_what_else_is_in_it() -> None:
+def test_other_daemon_settings_are_preserved() -> None:
     text = '{"log-driver": "journald", "runtimes": {"nvidia": {"path": "n"}}}'
     changed = with_runtime(text, "/lib/skep-runtime")
     assert changed is not None
@@ -126,43 +126,41 @@ def test_an_invalid_configuration_is_not_changed(text: str) -> None:
         with_runtime(text, "/p")
 
 
-def test_setup_docker_says_what_it_did_and_does_it_once(
+def test_setup_docker_reports_changes_and_is_idempotent(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder, file, pid_file = tmp_path / "lib", tmp_path / "etc/daemon.json", tmp_path / "none"
-    words = ("node", "setup-docker", "--folder", str(folder), "--daemon-file", str(file))
-    assert main((*words, "--pid-file", str(pid_file))) == 0
+    directory, file, pid_file = tmp_path / "lib", tmp_path / "etc/daemon.json", tmp_path / "none"
+    args = ("node", "setup-docker", "--folder", str(directory), "--daemon-file", str(file))
+    assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out == (
-        f"wrote {folder}/skep-runtime\n"
-        f"wrote {folder}/skep-runtime-create.py\n"
-        f'{file}: runtime "skep" is {folder}/skep-runtime now\n'
+        f"wrote {directory}/skep-runtime\n"
+        f"wrote {directory}/skep-runtime-create.py\n"
+        f'{file}: runtime "skep" is {directory}/skep-runtime now\n'
         "dockerd doesn't run here; it finds the runtime when it starts\n"
     )
-    assert (folder / setup.PROGRAM).stat().st_mode & stat.S_IXUSR
+    assert (directory / setup.PROGRAM).stat().st_mode & stat.S_IXUSR
     before = file.stat()
-    assert main((*words, "--pid-file", str(pid_file))) == 0
+    assert main((*args, "--pid-file", str(pid_file))) == 0
     assert capsys.readouterr().out.startswith(
-        f'{folder} has the runtime already\n{file} has runtime "skep" already\n'
+        f'{directory} has the runtime already\n{file} has runtime "skep" already\n'
     )
     assert file.stat().st_ino == before.st_ino
 
     file.write_text("{,")
-    assert main((*words, "--pid-file", str(pid_file))) == 2
+    assert main((*args, "--pid-file", str(pid_file))) == 2
     assert f"{file}: invalid JSON" in capsys.readouterr().err
 
 
-def test_setup_podman_writes_one_file_once(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_setup_podman_is_idempotent(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "containers.conf.d" / "skep.conf"
-    words = ("node", "setup-podman", "--config-file", str(file))
-    assert main(words) == 0
+    args = ("node", "setup-podman", "--config-file", str(file))
+    assert main(args) == 0
     assert capsys.readouterr().out == (
         f"wrote {file}\nto have Podman's service read it: systemctl try-restart podman.service\n"
     )
     settings = {"cgroup_manager": "cgroupfs", "exit_command_delay": 30}
     assert tomllib.loads(file.read_text()) == {"engine": settings}
     before = file.stat()
-    assert main(words) == 0
+    assert main(args) == 0
     assert capsys.readouterr().out == f"{file} is as it should be\n"
     assert file.stat().st_ino == before.st_ino

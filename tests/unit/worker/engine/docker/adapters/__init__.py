@@ -1,1 +1,1 @@
-"""The Docker engine."""
+"""Tests for the Docker engine adapters."""

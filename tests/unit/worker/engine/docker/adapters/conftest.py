@@ -1,4 +1,4 @@
-"""One Docker engine for all tests of this folder, each of which cleans up after itself."""
+"""A Docker engine shared by all tests in this directory. Each test cleans up after itself."""
 
 from __future__ import annotations
 
@@ -13,5 +13,5 @@ from tests.support.dockerd import Dockerd, dockerd, why_not
 def engine() -> Iterator[Dockerd]:
     if reason := why_not():
         pytest.skip(reason)
-    with dockerd() as made:
-        yield made
+    with dockerd() as daemon:
+        yield daemon

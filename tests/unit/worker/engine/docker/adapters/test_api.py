@@ -1,4 +1,4 @@
-"""Requests to an engine that takes its time, or answers as only some do."""
+"""Tests for the API client against slow engines and engine-specific responses."""
 
 from __future__ import annotations
 
@@ -33,15 +33,17 @@ Handler = Callable[[web.BaseRequest], Coroutine[Any, Any, web.StreamResponse]]
 def with_engine(
     folder: Path, handler: Handler, body: Callable[[str], Coroutine[Any, Any, None]]
 ) -> None:
-    """Run `body` with the URL of an engine that answers all but its version by `handler`."""
+    """Run `body` with the URL of a fake engine that sends all requests but /version to
+    `handler`.
+    """
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if request.path == "/version":
             return web.json_response({"ApiVersion": "1.41"})
         return await handler(request)
 
-    async def whole() -> None:
-        runner = web.ServerRunner(web.Server(answer), shutdown_timeout=0.1)
+    async def run() -> None:
+        runner = web.ServerRunner(web.Server(handle), shutdown_timeout=0.1)
         await runner.setup()
         try:
             await web.UnixSite(runner, str(folder / "engine")).start()
@@ -50,10 +52,10 @@ def with_engine(
         finally:
             await runner.cleanup()
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
-def test_an_engine_that_does_not_begin_its_stream_of_events_is_given_up(
+def test_event_stream_times_out_if_engine_does_not_respond(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def hang(_: web.BaseRequest) -> web.StreamResponse:
@@ -73,8 +75,8 @@ def test_an_engine_that_does_not_begin_its_stream_of_events_is_given_up(
     with_engine(tmp_path, hang, body)
 
 
-def test_errors_of_those_who_read_events_are_not_the_engines(tmp_path: Path) -> None:
-    async def begin(request: web.BaseRequest) -> web.StreamResponse:
+def test_event_consumer_errors_are_not_treated_as_engine_errors(tmp_path: Path) -> None:
+    async def start_stream(request: web.BaseRequest) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         return response
@@ -88,15 +90,13 @@ def test_errors_of_those_who_read_events_are_not_the_engines(tmp_path: Path) -> 
         finally:
             await api.close()
 
-    with_engine(tmp_path, begin, body)
+    with_engine(tmp_path, start_stream, body)
 
 
-def test_the_removal_of_an_image_may_take_as_long_as_it_needs(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_image_removal_has_no_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     removed = []
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if request.method == "DELETE":
             removed.append(request.path)
         is_images = request.path.endswith("/images/json")
@@ -118,20 +118,20 @@ def test_the_removal_of_an_image_may_take_as_long_as_it_needs(
             disk.close()
 
     monkeypatch.setattr(api_module, "WORK_DEADLINE_S", 0.0)
-    with_engine(tmp_path, answer, body)
+    with_engine(tmp_path, handle, body)
     assert removed == ["/v1.41/images/web:1"]
 
 
-def test_a_program_is_found_though_the_engine_calls_it_the_target_of_a_link(tmp_path: Path) -> None:
-    """As Podman does for every file; Docker only for links."""
+def test_executable_is_found_when_engine_reports_link_target(tmp_path: Path) -> None:
+    """Podman reports a link target for every file, but Docker does so only for symlinks."""
     modes = {"/bin/sh": 1 << 27 | 0o777, "/bin/busybox": 0o755}
-    asked = []
+    requested = []
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
         if request.path.endswith("/json"):
             return web.json_response({"Path": "sh", "Config": {"Env": ["PATH=/bin"]}})
         path = request.query["path"]
-        asked.append(path)
+        requested.append(path)
         stat = json.dumps({"mode": modes[path], "linkTarget": "/bin/busybox"})
         encoded = base64.b64encode(stat.encode()).decode()
         return web.Response(headers={"X-Docker-Container-Path-Stat": encoded})
@@ -143,14 +143,14 @@ def test_a_program_is_found_though_the_engine_calls_it_the_target_of_a_link(tmp_
         finally:
             await api.close()
 
-    with_engine(tmp_path, answer, body)
-    assert asked == ["/bin/sh", "/bin/busybox"]
+    with_engine(tmp_path, handle, body)
+    assert requested == ["/bin/sh", "/bin/busybox"]
 
 
 def test_a_path_with_an_invalid_name_is_never_sent(tmp_path: Path) -> None:
     requested = []
 
-    async def answer(request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
         requested.append(request.raw_path.partition("/images/")[2])
         return web.json_response({})
 
@@ -167,5 +167,5 @@ def test_a_path_with_an_invalid_name_is_never_sent(tmp_path: Path) -> None:
         finally:
             await api.close()
 
-    with_engine(tmp_path, answer, body)
+    with_engine(tmp_path, handle, body)
     assert requested == ["example.org:5000/team/app:1"]

@@ -1,4 +1,4 @@
-"""Removing unused images and containers on a real Docker engine."""
+"""Tests for removing unused images and containers, using a real Docker engine."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ NODE_LABEL = "io.skep.test-node"
 
 @dataclass
 class ShiftedClock(LoopClock):
-    """A clock that can be set forward by days."""
+    """A clock whose wall time can be moved forward."""
 
     shift_s: float = 0.0
 
@@ -73,9 +73,9 @@ class Bench:
         return str(self.engine.call("POST", "/containers/create", body)["Id"])
 
     async def pull(self, name: str, image: Image) -> str:
-        put = self.registry.put(name, "1", image)
-        await self.images.ensure(put, "", MISSING, None)
-        return put
+        reference = self.registry.put(name, "1", image)
+        await self.images.ensure(reference, "", MISSING, None)
+        return reference
 
 
 @contextlib.asynccontextmanager
@@ -85,20 +85,22 @@ async def bench(engine: Dockerd, folder: Path, policy: CleanupPolicy) -> AsyncIt
     env = dataclasses.replace(new_env(), disk=disk, clock=clock)
     api = Api(env, engine.url)
     tasks: set[str] = set()
-    known: list[set[str] | None] = [tasks]
+    known_tasks: list[set[str] | None] = [tasks]
     needed: set[str] = set()
     preparing: list[float] = []
 
     async def expendable(images: Mapping[str, Collection[str]], **_: bool) -> set[str]:
         return {key for key, references in images.items() if needed.isdisjoint(references)}
 
-    owner = OwnLabel(NODE_LABEL, "n1", lambda: known[0], lambda: preparing)
+    owner = OwnLabel(NODE_LABEL, "n1", lambda: known_tasks[0], lambda: preparing)
     cleaner = Cleaner(api, env, owner, policy)
     cleaner.offers = mock.Mock(expendable=expendable)
     try:
         async with asyncio.timeout(DEADLINE_S), serving(Registry()) as registry:
             images = Images(api, env, cleaner)
-            yield Bench(engine, registry, images, cleaner, clock, tasks, known, needed, preparing)
+            yield Bench(
+                engine, registry, images, cleaner, clock, tasks, known_tasks, needed, preparing
+            )
     finally:
         await cleaner.close()
         await api.close()
@@ -111,11 +113,11 @@ def on_bench(
     body: Callable[[Bench], Coroutine[Any, Any, None]],
     policy: CleanupPolicy | None = None,
 ) -> None:
-    async def whole() -> None:
-        async with bench(engine, folder, policy or CleanupPolicy()) as made:
-            await body(made)
+    async def run() -> None:
+        async with bench(engine, folder, policy or CleanupPolicy()) as harness:
+            await body(harness)
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
 @pytest.fixture(autouse=True)
@@ -127,81 +129,83 @@ def nothing_left(engine: Dockerd) -> Iterator[None]:
             engine.call("DELETE", f"/images/{image['Id']}?force=1")
 
 
-def test_only_unused_images_of_skeps_pulls_are_removed(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        kept, gone, theirs = (make_image({"v": bytes([n])}) for n in range(3))
-        # One was pulled by hand before Skep needs it.
-        put = bench.registry.put("theirs", "1", theirs)
-        await asyncio.to_thread(bench.engine.call, "POST", f"/images/create?fromImage={put}")
-        await bench.images.ensure(put, "", ALWAYS, None)
-        await bench.images.ensure(put, theirs.digest, MISSING, None)
-        name = await bench.pull("kept", kept)
-        await bench.pull("gone", gone)
-        await bench.images.ensure(BUSYBOX, "", MISSING, None)
-        container = bench.container(name, "true")
+def test_only_unused_images_pulled_by_skep_are_removed(engine: Dockerd, tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        used, unused, manual = (make_image({"v": bytes([n])}) for n in range(3))
+        # This image is pulled manually before Skep needs it.
+        reference = harness.registry.put("theirs", "1", manual)
+        await asyncio.to_thread(
+            harness.engine.call, "POST", f"/images/create?fromImage={reference}"
+        )
+        await harness.images.ensure(reference, "", ALWAYS, None)
+        await harness.images.ensure(reference, manual.digest, MISSING, None)
+        name = await harness.pull("kept", used)
+        await harness.pull("gone", unused)
+        await harness.images.ensure(BUSYBOX, "", MISSING, None)
+        container = harness.container(name, "true")
 
-        bench.clock.shift_s = DAY_S - 60
-        await bench.cleaner.clean()
-        assert {kept.id, gone.id, theirs.id} <= bench.ids()
-        bench.clock.shift_s = DAY_S + 60
-        await bench.cleaner.clean()
-        assert gone.id not in bench.ids()
-        assert {kept.id, theirs.id} <= bench.ids()
-        # It was in use a moment ago.
-        bench.engine.call("DELETE", f"/containers/{container}")
-        await bench.cleaner.clean()
-        assert kept.id in bench.ids()
-        bench.clock.shift_s += DAY_S + 60
-        await bench.cleaner.clean()
-        assert kept.id not in bench.ids()
-        assert theirs.id in bench.ids()
-        assert BUSYBOX in bench.tags()
+        harness.clock.shift_s = DAY_S - 60
+        await harness.cleaner.clean()
+        assert {used.id, unused.id, manual.id} <= harness.ids()
+        harness.clock.shift_s = DAY_S + 60
+        await harness.cleaner.clean()
+        assert unused.id not in harness.ids()
+        assert {used.id, manual.id} <= harness.ids()
+        # The image was in use until just now.
+        harness.engine.call("DELETE", f"/containers/{container}")
+        await harness.cleaner.clean()
+        assert used.id in harness.ids()
+        harness.clock.shift_s += DAY_S + 60
+        await harness.cleaner.clean()
+        assert used.id not in harness.ids()
+        assert manual.id in harness.ids()
+        assert BUSYBOX in harness.tags()
 
     on_bench(engine, tmp_path, body)
 
 
 def test_an_image_pulled_by_its_digest_is_removed_as_well(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         old, new = make_image({"v": b"1"}), make_image({"v": b"2"})
-        name = bench.registry.put("web", "1", old)
-        await bench.images.ensure(name, old.digest, MISSING, None)
-        # Another one has lost its tag to a newer image.
-        await bench.images.ensure(name, "", ALWAYS, None)
-        bench.registry.put("web", "1", new)
-        await bench.images.ensure(name, "", ALWAYS, None)
-        assert {old.id, new.id} <= bench.ids()
-        bench.clock.shift_s = DAY_S + 60
-        await bench.cleaner.clean()
-        assert not {old.id, new.id} & bench.ids()
+        name = harness.registry.put("web", "1", old)
+        await harness.images.ensure(name, old.digest, MISSING, None)
+        # The old image loses its tag to a newer one.
+        await harness.images.ensure(name, "", ALWAYS, None)
+        harness.registry.put("web", "1", new)
+        await harness.images.ensure(name, "", ALWAYS, None)
+        assert {old.id, new.id} <= harness.ids()
+        harness.clock.shift_s = DAY_S + 60
+        await harness.cleaner.clean()
+        assert not {old.id, new.id} & harness.ids()
 
     on_bench(engine, tmp_path, body)
 
 
 def test_an_image_with_another_name_keeps_that_name(engine: Dockerd, tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         image = make_image({"v": b"1"})
-        name = await bench.pull("web", image)
-        bench.engine.call("POST", f"/images/{name}/tag?repo=mine&tag=1")
-        bench.clock.shift_s = DAY_S + 60
-        await bench.cleaner.clean()
-        assert image.id in bench.ids()
-        assert "mine:1" in bench.tags()
-        assert name not in bench.tags()
+        name = await harness.pull("web", image)
+        harness.engine.call("POST", f"/images/{name}/tag?repo=mine&tag=1")
+        harness.clock.shift_s = DAY_S + 60
+        await harness.cleaner.clean()
+        assert image.id in harness.ids()
+        assert "mine:1" in harness.tags()
+        assert name not in harness.tags()
 
     on_bench(engine, tmp_path, body)
 
 
-def test_pulled_images_are_known_after_a_restart(engine: Dockerd, tmp_path: Path) -> None:
+def test_pulled_images_are_remembered_across_restarts(engine: Dockerd, tmp_path: Path) -> None:
     image = make_image({"v": b"1"})
 
-    async def pull(bench: Bench) -> None:
-        await bench.pull("web", image)
+    async def pull(harness: Bench) -> None:
+        await harness.pull("web", image)
 
-    async def clean(bench: Bench) -> None:
-        assert image.id in bench.ids()
-        bench.clock.shift_s = DAY_S + 60
-        await bench.cleaner.clean()
-        assert image.id not in bench.ids()
+    async def clean(harness: Bench) -> None:
+        assert image.id in harness.ids()
+        harness.clock.shift_s = DAY_S + 60
+        await harness.cleaner.clean()
+        assert image.id not in harness.ids()
 
     on_bench(engine, tmp_path, pull)
     on_bench(engine, tmp_path, clean)
@@ -210,13 +214,13 @@ def test_pulled_images_are_known_after_a_restart(engine: Dockerd, tmp_path: Path
 def test_without_a_record_no_image_is_removed(engine: Dockerd, tmp_path: Path) -> None:
     image = make_image({"v": b"1"})
 
-    async def pull(bench: Bench) -> None:
-        await bench.pull("web", image)
+    async def pull(harness: Bench) -> None:
+        await harness.pull("web", image)
 
-    async def clean(bench: Bench) -> None:
-        bench.clock.shift_s = 99 * DAY_S
-        await bench.cleaner.clean()
-        assert image.id in bench.ids()
+    async def clean(harness: Bench) -> None:
+        harness.clock.shift_s = 99 * DAY_S
+        await harness.cleaner.clean()
+        assert image.id in harness.ids()
 
     on_bench(engine, tmp_path, pull)
     (tmp_path / RECORD_FILE).write_bytes(b"torn")
@@ -226,42 +230,42 @@ def test_without_a_record_no_image_is_removed(engine: Dockerd, tmp_path: Path) -
 def test_under_pressure_images_are_removed_oldest_first_unless_they_are_needed(
     engine: Dockerd, tmp_path: Path
 ) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         images = [make_image({"v": bytes([n])}) for n in range(4)]
         for number, image in enumerate(images[:3]):
-            await bench.pull(f"web{number}", image)
-        bench.needed.add(images[0].digest)
+            await harness.pull(f"web{number}", image)
+        harness.needed.add(images[0].digest)
         # The task that pulls the last image has no container yet.
-        bench.preparing_since.append(bench.clock.now())
-        await bench.pull("web3", images[3])
-        left = [
-            [image.id in bench.ids() for image in images]
-            async for _ in bench.cleaner.remove_images(include_needed=True)
+        harness.preparing_since.append(harness.clock.now())
+        await harness.pull("web3", images[3])
+        remaining = [
+            [image.id in harness.ids() for image in images]
+            async for _ in harness.cleaner.remove_images(include_needed=True)
         ]
-        assert left == [[True, False, True, True], [True, False, False, True]]
-        assert BUSYBOX in bench.tags(), "it was loaded, and can't be pulled"
-        bench.preparing_since.clear()
-        bench.clock.shift_s = 99 * DAY_S
-        await bench.cleaner.clean()
-        assert [image.id in bench.ids() for image in images] == [True, False, False, False]
+        assert remaining == [[True, False, True, True], [True, False, False, True]]
+        assert BUSYBOX in harness.tags(), "a loaded image cannot be pulled again"
+        harness.preparing_since.clear()
+        harness.clock.shift_s = 99 * DAY_S
+        await harness.cleaner.clean()
+        assert [image.id in harness.ids() for image in images] == [True, False, False, False]
 
     on_bench(engine, tmp_path, body)
 
 
-def test_an_image_that_a_task_takes_before_its_removal_stays(
+def test_image_claimed_by_task_during_cleanup_is_not_removed(
     engine: Dockerd, tmp_path: Path
 ) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         image = make_image({"v": b"1"})
-        name = await bench.pull("web", image)
-        bench.clock.shift_s = DAY_S + 60
-        # All at the same time, repeatedly: an image from `ensure` can always be used.
+        name = await harness.pull("web", image)
+        harness.clock.shift_s = DAY_S + 60
+        # Race the two repeatedly: an image returned by `ensure` must always be usable.
         for _ in range(10):
-            bench.preparing_since[:] = [bench.clock.now()]
-            taking = asyncio.create_task(bench.images.ensure(name, "", MISSING, None))
-            await asyncio.gather(bench.cleaner.clean(), taking)
-            assert image.id in bench.ids()
-            bench.clock.shift_s += DAY_S + 60
+            harness.preparing_since[:] = [harness.clock.now()]
+            pull = asyncio.create_task(harness.images.ensure(name, "", MISSING, None))
+            await asyncio.gather(harness.cleaner.clean(), pull)
+            assert image.id in harness.ids()
+            harness.clock.shift_s += DAY_S + 60
 
     on_bench(engine, tmp_path, body)
 
@@ -269,10 +273,10 @@ def test_an_image_that_a_task_takes_before_its_removal_stays(
 def test_containers_of_unknown_tasks_are_removed(
     engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def body(bench: Bench) -> None:
-        bench.tasks.add("t2")
-        of = {
-            name: bench.container(BUSYBOX, "sleep", "60", **{NODE_LABEL: node, TASK_LABEL: task})
+    async def body(harness: Bench) -> None:
+        harness.tasks.add("t2")
+        containers = {
+            name: harness.container(BUSYBOX, "sleep", "60", **{NODE_LABEL: node, TASK_LABEL: task})
             for name, node, task in (
                 ("gone", "n1", "t1"),
                 ("known", "n1", "t2"),
@@ -280,17 +284,17 @@ def test_containers_of_unknown_tasks_are_removed(
                 ("running", "n1", "t3"),
             )
         }
-        bench.engine.call("POST", f"/containers/{of['running']}/start")
-        await bench.cleaner.clean()
-        assert len(bench.engine.containers()) == 4
-        bench.clock.shift_s = 3600.0
-        # As before the engine's first listing.
-        bench.known[0] = None
-        await bench.cleaner.clean()
-        assert len(bench.engine.containers()) == 4
-        bench.known[0] = bench.tasks
-        await bench.cleaner.clean()
-        left = {each["Id"] for each in bench.engine.containers()}
-        assert left == {of["known"], of["other"], of["running"]}
+        harness.engine.call("POST", f"/containers/{containers['running']}/start")
+        await harness.cleaner.clean()
+        assert len(harness.engine.containers()) == 4
+        harness.clock.shift_s = 3600.0
+        # Simulate the state before the engine has listed its tasks.
+        harness.known[0] = None
+        await harness.cleaner.clean()
+        assert len(harness.engine.containers()) == 4
+        harness.known[0] = harness.tasks
+        await harness.cleaner.clean()
+        remaining = {container["Id"] for container in harness.engine.containers()}
+        assert remaining == {containers["known"], containers["other"], containers["running"]}
 
     on_bench(engine, tmp_path, body)

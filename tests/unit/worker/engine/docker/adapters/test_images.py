@@ -1,4 +1,4 @@
-"""Pulling images with a real Docker engine from the tests' own registry."""
+"""Tests for pulling images from a test registry, using a real Docker engine."""
 
 from __future__ import annotations
 
@@ -54,16 +54,16 @@ async def images_of(engine: Dockerd) -> AsyncIterator[Images]:
 
 
 def with_registry(engine: Dockerd, registry: Registry, body: Body) -> None:
-    async def whole() -> None:
+    async def run() -> None:
         async with asyncio.timeout(DEADLINE_S), serving(registry), images_of(engine) as images:
             await body(images, registry)
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
 @pytest.fixture(autouse=True)
 def no_images_left(engine: Dockerd) -> Iterator[None]:
-    """Ports of registries are reused, and so are their images' names."""
+    """Remove pulled images, because registry ports, and therefore image names, are reused."""
     yield
     for image in engine.get("/images/json"):
         names = [*(image["RepoTags"] or ()), *(image["RepoDigests"] or ())]
@@ -76,11 +76,11 @@ def login(registry: Registry, password: str = LOGIN[1]) -> RegistryLogin:
 
 
 def big(size: int) -> dict[str, bytes]:
-    """A file that can't be compressed."""
+    """Return image contents with one incompressible file."""
     return {"big": os.urandom(size)}
 
 
-# ----------------------------------------------------------------------------------- having them
+# ----------------------------------------------------------------------------- pull policies
 
 
 def test_a_missing_image_is_pulled_and_described(engine: Dockerd) -> None:
@@ -124,7 +124,7 @@ def test_a_missing_image_is_pulled_and_described(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_an_image_that_is_here_is_not_asked_for_again(engine: Dockerd) -> None:
+def test_present_image_is_not_pulled_again(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         await images.ensure(name, "", MISSING, None)
@@ -136,7 +136,7 @@ def test_an_image_that_is_here_is_not_asked_for_again(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_an_image_that_was_made_here_is_found_by_its_tag(engine: Dockerd) -> None:
+def test_locally_built_image_is_found_by_tag(engine: Dockerd) -> None:
     async def body(images: Images, _registry: Registry) -> None:
         facts = await images.ensure(BUSYBOX, "", NEVER, None)
         assert (facts.reference, facts.command) == (BUSYBOX, ("sh",))
@@ -146,7 +146,9 @@ def test_an_image_that_was_made_here_is_found_by_its_tag(engine: Dockerd) -> Non
     with_registry(engine, Registry(), body)
 
 
-@pytest.mark.skipif(not podman.IS_WANTED, reason="Docker has no names of its own for such images")
+@pytest.mark.skipif(
+    not podman.IS_WANTED, reason="only Podman adds a localhost prefix to local images"
+)
 def test_podman_names_local_images_localhost(engine: Dockerd) -> None:
     async def body(images: Images, _registry: Registry) -> None:
         engine.call("POST", f"/images/{BUSYBOX}/tag?repo=localhost/own&tag=1")
@@ -159,7 +161,7 @@ def test_podman_names_local_images_localhost(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_the_policy_always_pulls_the_tags_present_image(engine: Dockerd) -> None:
+def test_pull_policy_always_pulls_current_image_for_tag(engine: Dockerd) -> None:
     old, new = make_image({"v": b"1"}), make_image({"v": b"2"})
 
     async def body(images: Images, registry: Registry) -> None:
@@ -172,7 +174,7 @@ def test_the_policy_always_pulls_the_tags_present_image(engine: Dockerd) -> None
     with_registry(engine, Registry(), body)
 
 
-def test_a_digest_counts_whatever_the_tag_means(engine: Dockerd) -> None:
+def test_digest_takes_precedence_over_tag(engine: Dockerd) -> None:
     old, new = make_image({"v": b"1"}), make_image({"v": b"2"})
 
     async def body(images: Images, registry: Registry) -> None:
@@ -182,10 +184,10 @@ def test_a_digest_counts_whatever_the_tag_means(engine: Dockerd) -> None:
         facts = await images.ensure(name, old.digest, MISSING, None)
         assert (facts.id, facts.digest) == (old.id, old.digest)
         assert facts.reference == f"{name}@{old.digest}"
-        # The engine finds the same image by this name.
-        made = engine.call("POST", "/containers/create", {"Image": facts.reference})
-        assert engine.inspect(made["Id"])["Image"] == old.id
-        engine.call("DELETE", f"/containers/{made['Id']}")
+        # The engine resolves this reference to the same image.
+        container = engine.call("POST", "/containers/create", {"Image": facts.reference})
+        assert engine.inspect(container["Id"])["Image"] == old.id
+        engine.call("DELETE", f"/containers/{container['Id']}")
 
     with_registry(engine, Registry(), body)
 
@@ -207,7 +209,7 @@ def test_a_pinned_local_image_needs_no_registry_even_with_always(
     with_registry(engine, Registry(), body)
 
 
-def test_a_local_image_of_the_same_name_is_no_pinned_one(engine: Dockerd) -> None:
+def test_local_image_with_same_tag_does_not_satisfy_digest(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image({"v": b"1"}))
         await images.ensure(name, "", MISSING, None)
@@ -217,11 +219,11 @@ def test_a_local_image_of_the_same_name_is_no_pinned_one(engine: Dockerd) -> Non
     with_registry(engine, Registry(), body)
 
 
-# --------------------------------------------------------------------------------------- logins
+# ------------------------------------------------------------------------------- credentials
 
 
 @pytest.mark.parametrize("auth", ["basic", "token"])
-def test_a_registry_gets_its_login(engine: Dockerd, auth: str) -> None:
+def test_pull_sends_credentials(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         facts = await images.ensure(name, "", MISSING, login(registry))
@@ -231,7 +233,7 @@ def test_a_registry_gets_its_login(engine: Dockerd, auth: str) -> None:
 
 
 @pytest.mark.parametrize("auth", ["basic", "token"])
-def test_a_missing_login_is_a_temporary_error(engine: Dockerd, auth: str) -> None:
+def test_missing_credentials_are_a_temporary_error(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         hint = rf"requires authentication: skep registry login {registry.server}"
@@ -243,7 +245,7 @@ def test_a_missing_login_is_a_temporary_error(engine: Dockerd, auth: str) -> Non
 
 
 @pytest.mark.parametrize("auth", ["basic", "token"])
-def test_a_wrong_login_is_a_permanent_error(engine: Dockerd, auth: str) -> None:
+def test_wrong_credentials_are_a_permanent_error(engine: Dockerd, auth: str) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         with pytest.raises(
@@ -267,7 +269,7 @@ def test_no_such_image(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_a_registry_that_is_not_there(engine: Dockerd) -> None:
+def test_unreachable_registry_is_a_temporary_error(engine: Dockerd) -> None:
     async def body(images: Images, _registry: Registry) -> None:
         with pytest.raises(Retryable, match=r"cannot reach registry 127\.0\.0\.1:1: .*refused"):
             await images.ensure("127.0.0.1:1/web:1", "", MISSING, None)
@@ -275,7 +277,7 @@ def test_a_registry_that_is_not_there(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_a_registry_in_trouble(engine: Dockerd) -> None:
+def test_registry_503_and_429_are_temporary_errors(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         with pytest.raises(Retryable, match=r"cannot reach registry .*: .*503"):
@@ -287,7 +289,7 @@ def test_a_registry_in_trouble(engine: Dockerd) -> None:
     with_registry(engine, Registry(fail_status=503), body)
 
 
-def test_an_image_for_other_machines_alone(engine: Dockerd) -> None:
+def test_image_for_other_architecture_is_rejected(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         listed = registry.put_list("web", "1", make_image(architecture="s390x"), "s390x")
         with pytest.raises(Rejected, match="not built for this node's architecture"):
@@ -299,29 +301,29 @@ def test_an_image_for_other_machines_alone(engine: Dockerd) -> None:
     with_registry(engine, Registry(), body)
 
 
-def test_an_engine_that_is_away_and_one_that_dies_while_it_pulls() -> None:
+def test_engine_crash_and_outage_during_pull_are_temporary_errors() -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(big(4_000_000)))
-        work = asyncio.create_task(images.ensure(name, "", MISSING, None))
+        pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
         await eventually(lambda: registry.sending > 0)
-        own.kill(signal.SIGKILL)
+        daemon.kill(signal.SIGKILL)
         with pytest.raises(Retryable, match="the Docker engine"):
-            await work
+            await pull
         with pytest.raises(Retryable, match="cannot connect to the Docker engine at unix:"):
             await images.ensure(name, "", MISSING, None)
-        own.start()
+        daemon.start()
         registry.bytes_per_s = None
         await images.ensure(name, "", MISSING, None)
 
-    own = Dockerd()
+    daemon = Dockerd()
     try:
-        own.start()
-        with_registry(own, Registry(bytes_per_s=100_000), body)
+        daemon.start()
+        with_registry(daemon, Registry(bytes_per_s=100_000), body)
     finally:
-        own.remove()
+        daemon.remove()
 
 
-# ---------------------------------------------------------------------------- many, and giving up
+# -------------------------------------------------------------- concurrency and cancellation
 
 
 def test_tasks_that_wait_for_one_image_share_one_pull(engine: Dockerd) -> None:
@@ -330,15 +332,15 @@ def test_tasks_that_wait_for_one_image_share_one_pull(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", image)
         policies = [MISSING, ALWAYS] * 5
-        works = [asyncio.create_task(images.ensure(name, "", each, None)) for each in policies]
-        assert {facts.id for facts in await asyncio.gather(*works)} == {image.id}
+        pulls = [asyncio.create_task(images.ensure(name, "", policy, None)) for policy in policies]
+        assert {facts.id for facts in await asyncio.gather(*pulls)} == {image.id}
         assert registry.count(f"GET /v2/web/blobs/{image.id}") == 1
         assert registry.count("GET /v2/web/manifests/") <= 2
 
     with_registry(engine, Registry(), body)
 
 
-def test_a_cancelled_task_leaves_the_shared_pull_to_the_others(engine: Dockerd) -> None:
+def test_shared_pull_continues_when_one_waiter_is_canceled(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(big(2_000_000)))
         first = asyncio.create_task(images.ensure(name, "", MISSING, None))
@@ -352,13 +354,13 @@ def test_a_cancelled_task_leaves_the_shared_pull_to_the_others(engine: Dockerd) 
     with_registry(engine, Registry(bytes_per_s=4_000_000), body)
 
 
-def test_a_pull_ends_with_its_last_waiting_task(engine: Dockerd) -> None:
+def test_pull_is_canceled_with_its_last_waiter(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image(big(20_000_000)))
-        work = asyncio.create_task(images.ensure(name, "", MISSING, None))
+        pull = asyncio.create_task(images.ensure(name, "", MISSING, None))
         await eventually(lambda: registry.sending > 0)
-        work.cancel()
-        # The engine closes its connection to the registry, so the download has ended.
+        pull.cancel()
+        # The engine closes its connection to the registry, which stops the download.
         await eventually(lambda: registry.sending == 0)
         with pytest.raises(ApiError, match="404"):
             engine.get(f"/images/{name}/json")
@@ -379,24 +381,24 @@ def test_the_progress_of_a_pull_is_reported(
         name = registry.put("web", "1", image)
         first: list[str] = []
         late: list[str] = []
-        work = asyncio.create_task(images.ensure(name, "", MISSING, None, first.append))
-        await eventually(lambda: any("%" in words for words in first))
-        await asyncio.gather(work, images.ensure(name, "", MISSING, None, late.append))
+        pull = asyncio.create_task(images.ensure(name, "", MISSING, None, first.append))
+        await eventually(lambda: any("%" in message for message in first))
+        await asyncio.gather(pull, images.ensure(name, "", MISSING, None, late.append))
         assert first[0] == f"pulling {name}"
-        whole = f"% of {size / 1e6:.1f} MB"
+        suffix = f"% of {size / 1e6:.1f} MB"
         # Podman reports less often, and not for all layers at first.
         if podman.IS_WANTED:
             return
-        shares = [int(words.split()[2]) for words in first if words.endswith(whole)]
-        assert len(shares) > 2
-        assert shares == sorted(shares), first
-        # A later task gets the progress at once.
+        percentages = [int(message.split()[2]) for message in first if message.endswith(suffix)]
+        assert len(percentages) > 2
+        assert percentages == sorted(percentages), first
+        # A task that joins later gets the current progress immediately.
         assert "%" in late[0]
 
     with_registry(engine, Registry(bytes_per_s=4_000_000), body)
 
 
-# ---------------------------------------------------------------------------------- asking alone
+# ------------------------------------------------------------------------- digest resolution
 
 
 @pytest.mark.parametrize("auth", ["", "basic", "token"])
@@ -406,7 +408,7 @@ def test_a_digest_is_resolved_without_a_pull(engine: Dockerd, auth: str) -> None
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", image)
         assert await images.resolve(name, login(registry)) == image.digest
-        # The engine reads the image's configuration for its platform; Podman pulls.
+        # Docker fetches only the image configuration, to read its platform. Podman pulls the image.
         is_pulled = podman.IS_WANTED
         assert is_pulled or registry.count("/blobs/") == registry.count(f"/blobs/{image.id}")
         assert await images.resolve(f"{name}@{image.digest}", None) == image.digest
@@ -414,7 +416,7 @@ def test_a_digest_is_resolved_without_a_pull(engine: Dockerd, auth: str) -> None
     with_registry(engine, Registry(auth=auth, users=dict([LOGIN])), body)
 
 
-def test_the_digest_of_a_multi_platform_image_is_its_indexs(engine: Dockerd) -> None:
+def test_multi_platform_image_resolves_to_index_digest(engine: Dockerd) -> None:
     image = make_image({"v": b"1"})
 
     async def body(images: Images, registry: Registry) -> None:
@@ -427,7 +429,7 @@ def test_the_digest_of_a_multi_platform_image_is_its_indexs(engine: Dockerd) -> 
     with_registry(engine, Registry(), body)
 
 
-def test_the_reasons_why_there_is_no_digest(engine: Dockerd) -> None:
+def test_digest_resolution_errors(engine: Dockerd) -> None:
     async def body(images: Images, registry: Registry) -> None:
         name = registry.put("web", "1", make_image())
         with pytest.raises(Retryable, match="skep registry login"):
@@ -442,7 +444,9 @@ def test_the_reasons_why_there_is_no_digest(engine: Dockerd) -> None:
     with_registry(engine, Registry(auth="basic", users=dict([LOGIN])), body)
 
 
-def test_a_silent_registry_is_given_up(engine: Dockerd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolve_times_out_on_unresponsive_registry(
+    engine: Dockerd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(images_module, "RESOLVE_DEADLINE_S", 0.3)
 
     async def body(images: Images, registry: Registry) -> None:
@@ -453,10 +457,10 @@ def test_a_silent_registry_is_given_up(engine: Dockerd, monkeypatch: pytest.Monk
     with_registry(engine, Registry(is_hung=True), body)
 
 
-# --------------------------------------------------------------------------- other stacks' blobs
+# --------------------------------------------------------------------------- stack isolation
 
 
-def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
+def test_external_registry_cannot_expose_image_of_another_stack(
     engine: Dockerd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transfers, "ATTEMPTS", 1)
@@ -476,7 +480,7 @@ def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
             assert CANARY.id not in {image["Id"] for image in engine.get("/images/json")}
             own = await images.ensure("skep.internal/bank/web", CANARY.digest, MISSING, None)
             assert own.id == CANARY.id
-            # Nor does its ID name it.
+            # The image cannot be referenced by its ID either.
             for name in (CANARY.id, CANARY.id[7:19], f"{registry.server}/web@{CANARY.id}"):
                 with pytest.raises(Rejected, match="is not present on this node"):
                     await images.ensure(name, "", NEVER, None)
@@ -489,7 +493,7 @@ def test_a_user_s_registry_cannot_give_the_engine_another_stack_s_image(
 # ---------------------------------------------------------------------------------------- limits
 
 
-def test_an_image_with_too_large_settings_is_rejected_and_removed(
+def test_image_with_oversized_config_is_rejected_and_removed(
     engine: Dockerd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(images_module, "DETAILS_LIMIT_BYTES", 10_000)
@@ -504,7 +508,7 @@ def test_an_image_with_too_large_settings_is_rejected_and_removed(
     assert not [listed for listed in engine.get("/images/json") if listed["Id"] in image.id]
 
 
-def test_the_engine_does_not_fetch_what_exceeds_the_agent_s_limits(engine: Dockerd) -> None:
+def test_engine_does_not_pull_image_that_exceeds_agent_limits(engine: Dockerd) -> None:
     image = make_image({"marker": b"limits"})
     error = {"code": "MANIFEST_UNKNOWN", "message": "the manifest exceeds Skep's limit of 4 MiB"}
     agent = Registry(fail_status=404, fail_body=json.dumps({"errors": [error]}))

@@ -1,4 +1,4 @@
-"""Reading containers' output from a real Docker engine."""
+"""Tests for reading container logs from a real Docker engine."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ONE_TO_TEN = [str(number) for number in range(1, 11)]
 
 @dataclass
 class Bench:
-    """An engine, and the containers of one test."""
+    """An engine and the containers that one test created."""
 
     engine: Dockerd
     api: Api
@@ -69,69 +69,67 @@ class Bench:
 
     async def lines(self, container: str, query: LogQuery) -> list[str]:
         log = await self.log(container, query)
-        found = [line.text.decode() for line in await rest_of(log)]
+        texts = [line.text.decode() for line in await rest_of(log)]
         log.close()
-        return found
+        return texts
 
 
 async def rest_of(log: ContainerLog) -> list[LogLine]:
-    """All lines until the end."""
-    found: list[LogLine] = []
+    """Return all remaining lines."""
+    lines: list[LogLine] = []
     while True:
         chunk = await log.read()
-        found += chunk.lines
+        lines += chunk.lines
         if chunk.is_end:
-            return found
+            return lines
         if not chunk.lines:
             await log.more()
 
 
 async def next_lines(log: ContainerLog, count: int) -> list[str]:
-    """The next `count` lines."""
-    found: list[str] = []
-    while len(found) < count:
+    """Wait for the next `count` lines and return them."""
+    lines: list[str] = []
+    while len(lines) < count:
         chunk = await log.read()
-        found += [line.text.decode() for line in chunk.lines]
-        assert not chunk.is_end, found
+        lines += [line.text.decode() for line in chunk.lines]
+        assert not chunk.is_end, lines
         if not chunk.lines:
             await log.more()
-    return found
+    return lines
 
 
 @contextlib.asynccontextmanager
 async def bench(engine: Dockerd) -> AsyncIterator[Bench]:
-    made = Bench(engine, Api(new_env(), engine.url))
+    harness = Bench(engine, Api(new_env(), engine.url))
     try:
         async with asyncio.timeout(DEADLINE_S):
-            yield made
+            yield harness
     finally:
-        await made.api.close()
-        for container in made.made:
+        await harness.api.close()
+        for container in harness.made:
             engine.call("DELETE", f"/containers/{container}?force=1&v=1")
 
 
 def on_bench(engine: Dockerd, body: Callable[[Bench], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
-        async with bench(engine) as made:
-            await body(made)
+    async def run() -> None:
+        async with bench(engine) as harness:
+            await body(harness)
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
-# Podman reads the files of no other driver.
+# Podman can only read logs from the json-file driver.
 DRIVERS = ["json-file"] if podman.IS_WANTED else ["json-file", "local"]
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_lines_come_with_their_streams_and_times_and_then_the_end(
-    engine: Dockerd, driver: str
-) -> None:
-    async def body(bench: Bench) -> None:
+def test_lines_have_streams_and_timestamps(engine: Dockerd, driver: str) -> None:
+    async def body(harness: Bench) -> None:
         before = time.time_ns()
         script = "echo one; sleep 0.1; echo two >&2; sleep 0.1; printf three"
-        container = bench.finished("sh", "-c", script, driver=driver)
+        container = harness.finished("sh", "-c", script, driver=driver)
         for query in (ALL, FOLLOW):
-            log = await bench.log(container, query)
+            log = await harness.log(container, query)
             lines = await rest_of(log)
             assert [(line.stream, line.text) for line in lines] == [
                 (LogStream.STDOUT, b"one"),
@@ -147,102 +145,108 @@ def test_lines_come_with_their_streams_and_times_and_then_the_end(
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_the_newest_lines_and_those_from_a_time_on(engine: Dockerd, driver: str) -> None:
-    async def body(bench: Bench) -> None:
+def test_tail_and_since(engine: Dockerd, driver: str) -> None:
+    async def body(harness: Bench) -> None:
         script = "for n in $(seq 5); do echo $n; done; sleep 0.2; seq 6 10"
-        container = bench.finished("sh", "-c", script, driver=driver)
-        assert await bench.lines(container, ALL) == ONE_TO_TEN
-        assert await bench.lines(container, LogQuery(tail=3)) == ["8", "9", "10"]
-        assert await bench.lines(container, LogQuery(tail=0)) == []
-        assert await bench.lines(container, LogQuery(tail=99)) == ONE_TO_TEN
-        log = await bench.log(container, ALL)
+        container = harness.finished("sh", "-c", script, driver=driver)
+        assert await harness.lines(container, ALL) == ONE_TO_TEN
+        assert await harness.lines(container, LogQuery(tail=3)) == ["8", "9", "10"]
+        assert await harness.lines(container, LogQuery(tail=0)) == []
+        assert await harness.lines(container, LogQuery(tail=99)) == ONE_TO_TEN
+        log = await harness.log(container, ALL)
         sixth_ns = (await rest_of(log))[5].time_ns
         since = sixth_ns - 100_000_000
-        assert await bench.lines(container, LogQuery(since_ns=since)) == ["6", "7", "8", "9", "10"]
-        assert await bench.lines(container, LogQuery(since_ns=since, tail=2)) == ["9", "10"]
-        assert await bench.lines(container, LogQuery(since_ns=since, tail=7)) == ONE_TO_TEN[5:]
+        assert await harness.lines(container, LogQuery(since_ns=since)) == [
+            "6",
+            "7",
+            "8",
+            "9",
+            "10",
+        ]
+        assert await harness.lines(container, LogQuery(since_ns=since, tail=2)) == ["9", "10"]
+        assert await harness.lines(container, LogQuery(since_ns=since, tail=7)) == ONE_TO_TEN[5:]
 
     on_bench(engine, body)
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-def test_a_follower_gets_new_lines_and_the_end(engine: Dockerd, driver: str) -> None:
-    async def body(bench: Bench) -> None:
+def test_follow_returns_new_lines_until_container_exits(engine: Dockerd, driver: str) -> None:
+    async def body(harness: Bench) -> None:
         script = "echo first; while read line; do echo got $line; done"
-        container = bench.run("sh", "-c", script, driver=driver)
-        log = await bench.log(container, FOLLOW)
+        container = harness.run("sh", "-c", script, driver=driver)
+        log = await harness.log(container, FOLLOW)
         assert await next_lines(log, 1) == ["first"]
         assert (await log.read()).lines == ()
         waiting = asyncio.create_task(log.more())
         await asyncio.sleep(0.3)
         assert not waiting.done()
-        # Waiting can be cancelled and repeated.
+        # A wait can be canceled and repeated.
         waiting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
-        bench.engine.call("POST", f"/containers/{container}/kill?signal=KILL")
+        harness.engine.call("POST", f"/containers/{container}/kill?signal=KILL")
         assert await rest_of(log) == []
         log.close()
 
     on_bench(engine, body)
 
 
-def test_lines_of_a_chatty_container_come_once_each_while_it_is_followed(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
+def test_follow_returns_each_line_once_under_heavy_output(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
         script = "seq 1 20000; seq 20001 40000 >&2; sleep 0.2; seq 40001 60000"
-        container = bench.run("sh", "-c", script)
-        log = await bench.log(container, FOLLOW)
-        found = [int(line.text) for line in await rest_of(log)]
-        assert sorted(found) == list(range(1, 60001))
+        container = harness.run("sh", "-c", script)
+        log = await harness.log(container, FOLLOW)
+        numbers = [int(line.text) for line in await rest_of(log)]
+        assert sorted(numbers) == list(range(1, 60001))
         log.close()
 
     on_bench(engine, body)
 
 
 def test_a_reader_resumes_at_a_position(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.finished("sh", "-c", "seq 1 700; seq 701 1000 >&2; echo end")
-        whole = await bench.lines(container, ALL)
-        found: list[str] = []
+    async def body(harness: Bench) -> None:
+        container = harness.finished("sh", "-c", "seq 1 700; seq 701 1000 >&2; echo end")
+        all_lines = await harness.lines(container, ALL)
+        lines: list[str] = []
         position = ""
         while True:
-            log = await bench.log(container, LogQuery(position=position))
+            log = await harness.log(container, LogQuery(position=position))
             chunk = await log.read()
             log.close()
             if chunk.is_end:
                 break
-            found += [line.text.decode() for line in chunk.lines]
+            lines += [line.text.decode() for line in chunk.lines]
             position = chunk.position
-        assert found == whole
-        # `tail` and `since` only concern the beginning.
-        again = LogQuery(position=position, tail=5, since_ns=0)
-        assert await bench.lines(container, again) == []
+        assert lines == all_lines
+        # `tail` and `since` are ignored when resuming from a position.
+        resumed = LogQuery(position=position, tail=5, since_ns=0)
+        assert await harness.lines(container, resumed) == []
 
     on_bench(engine, body)
 
 
 @pytest.mark.parametrize("query", [FOLLOW, LogQuery(tail=2, is_follow=True)])
-def test_a_readers_position_is_known_before_its_first_line(
-    engine: Dockerd, query: LogQuery
-) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.finished("seq", "10")
-        log = await bench.log(container, query)
+def test_position_is_available_before_first_read(engine: Dockerd, query: LogQuery) -> None:
+    async def body(harness: Bench) -> None:
+        container = harness.finished("seq", "10")
+        log = await harness.log(container, query)
         position = log.position
         log.close()
         expected = ONE_TO_TEN[-2:] if query.tail else ONE_TO_TEN
-        assert await bench.lines(container, LogQuery(position=position)) == expected
+        assert await harness.lines(container, LogQuery(position=position)) == expected
 
     on_bench(engine, body)
 
 
-def test_a_follower_of_the_newest_lines_gets_only_new_ones_afterwards(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.run("sh", "-c", "seq 10; while test ! -e /go; do sleep 0.1; done; echo x")
-        await eventually(lambda: "10" in bench.engine.get(tail_of(container)))
-        log = await bench.log(container, LogQuery(tail=2, is_follow=True))
+def test_follow_with_tail_continues_with_new_lines(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
+        container = harness.run(
+            "sh", "-c", "seq 10; while test ! -e /go; do sleep 0.1; done; echo x"
+        )
+        await eventually(lambda: "10" in harness.engine.get(tail_of(container)))
+        log = await harness.log(container, LogQuery(tail=2, is_follow=True))
         assert await next_lines(log, 2) == ["9", "10"]
-        pid = bench.engine.inspect(container)["State"]["Pid"]
+        pid = harness.engine.inspect(container)["State"]["Pid"]
         Path(f"/proc/{pid}/root/go").touch()
         assert [line.text for line in await rest_of(log)] == [b"x"]
         log.close()
@@ -251,29 +255,29 @@ def test_a_follower_of_the_newest_lines_gets_only_new_ones_afterwards(engine: Do
 
 
 def test_a_reader_of_an_empty_log_gets_its_first_lines(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.create("sh", "-c", "echo hello")
-        log = await bench.log(container, FOLLOW)
+    async def body(harness: Bench) -> None:
+        container = harness.create("sh", "-c", "echo hello")
+        log = await harness.log(container, FOLLOW)
         position = log.position
         assert (await log.read()).lines == ()
-        bench.engine.call("POST", f"/containers/{container}/start")
+        harness.engine.call("POST", f"/containers/{container}/start")
         assert await next_lines(log, 1) == ["hello"]
         log.close()
-        assert await bench.lines(container, LogQuery(position=position)) == ["hello"]
+        assert await harness.lines(container, LogQuery(position=position)) == ["hello"]
 
     on_bench(engine, body)
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-# Podman writes times into the middle of a terminal's long lines.
+# Podman inserts timestamps in the middle of long lines from a TTY.
 @pytest.mark.parametrize("tty", [False] if podman.IS_WANTED else [False, True])
-def test_long_lines_come_in_pieces(engine: Dockerd, driver: str, *, tty: bool) -> None:
+def test_long_lines_are_split_into_chunks(engine: Dockerd, driver: str, *, tty: bool) -> None:
     size = 2 * PIECE_BYTES + 1000
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         script = f"echo a; head -c {size} /dev/zero | tr '\\0' x; echo; echo b"
-        container = bench.finished("sh", "-c", script, driver=driver, tty=tty)
-        lines = await bench.lines(container, ALL)
+        container = harness.finished("sh", "-c", script, driver=driver, tty=tty)
+        lines = await harness.lines(container, ALL)
         assert lines[0] == "a"
         assert lines[-1] == "b"
         assert "".join(lines[1:-1]) == "x" * size
@@ -282,30 +286,30 @@ def test_long_lines_come_in_pieces(engine: Dockerd, driver: str, *, tty: bool) -
     on_bench(engine, body)
 
 
-def test_a_terminal_has_one_stream_and_plain_lines(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.finished("sh", "-c", "echo one; echo two >&2; echo", tty=True)
-        log = await bench.log(container, ALL)
+def test_tty_output_is_stdout_without_carriage_returns(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
+        container = harness.finished("sh", "-c", "echo one; echo two >&2; echo", tty=True)
+        log = await harness.log(container, ALL)
         lines = [(line.stream, line.text) for line in await rest_of(log)]
         assert lines == [(LogStream.STDOUT, text) for text in (b"one", b"two", b"")]
 
     on_bench(engine, body)
 
 
-def test_rotated_logs_are_read_as_far_as_they_are_kept(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
+def test_rotated_logs_are_read_from_oldest_retained_line(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
         options = {"max-size": "20k", "max-file": "2"}
-        container = bench.run("sh", "-c", "seq 1 5000; read x", options=options)
-        log = await bench.log(container, FOLLOW)
-        await eventually(lambda: "5000" in bench.engine.get(tail_of(container)))
+        container = harness.run("sh", "-c", "seq 1 5000; read x", options=options)
+        log = await harness.log(container, FOLLOW)
+        await eventually(lambda: "5000" in harness.engine.get(tail_of(container)))
         await log.read()
         position = log.position
         log.close()
-        found = await bench.lines(container, ALL)
-        assert found == [str(n) for n in range(int(found[0]), 5001)]
+        lines = await harness.lines(container, ALL)
+        assert lines == [str(n) for n in range(int(lines[0]), 5001)]
         # A reader whose position was rotated away continues with the oldest lines.
         old = LogQuery(position=f"{int(position.split('.')[0]) - 10**10}.1")
-        assert await bench.lines(container, old) == found
+        assert await harness.lines(container, old) == lines
 
     on_bench(engine, body)
 
@@ -314,46 +318,46 @@ def tail_of(container: str) -> str:
     return f"/containers/{container}/logs?stdout=1&tail=1"
 
 
-def test_a_driver_without_local_logs_is_refused(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.finished("echo", "hello", driver="none")
+def test_driver_without_local_logs_is_rejected(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
+        container = harness.finished("echo", "hello", driver="none")
         with pytest.raises(Rejected, match="log driver 'none' does not store logs on the node"):
-            await bench.log(container, ALL)
+            await harness.log(container, ALL)
 
     on_bench(engine, body)
 
 
-def test_the_log_of_a_removed_container(engine: Dockerd) -> None:
-    async def body(bench: Bench) -> None:
-        container = bench.finished("echo", "hello")
-        log = await bench.log(container, FOLLOW)
-        engine.call("DELETE", f"/containers/{bench.made.pop()}")
+def test_log_of_removed_container_ends_and_cannot_be_reopened(engine: Dockerd) -> None:
+    async def body(harness: Bench) -> None:
+        container = harness.finished("echo", "hello")
+        log = await harness.log(container, FOLLOW)
+        engine.call("DELETE", f"/containers/{harness.made.pop()}")
         with pytest.raises(Rejected, match="the container no longer exists"):
-            await bench.log(container, ALL)
+            await harness.log(container, ALL)
         assert [line.text for line in await rest_of(log)] in ([b"hello"], [])
         log.close()
 
     on_bench(engine, body)
 
 
-def test_a_follower_survives_the_engines_death() -> None:
-    own = Dockerd()
+def test_follow_survives_engine_crash() -> None:
+    daemon = Dockerd()
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         script = "n=0; while true; do n=$((n+1)); echo $n; sleep 0.02; done"
-        container = bench.run("sh", "-c", script)
-        log = await bench.log(container, FOLLOW)
-        found = await next_lines(log, 10)
-        own.kill(signal.SIGKILL)
+        container = harness.run("sh", "-c", script)
+        log = await harness.log(container, FOLLOW)
+        lines = await next_lines(log, 10)
+        daemon.kill(signal.SIGKILL)
         waiting = asyncio.create_task(next_lines(log, 200))
-        await asyncio.to_thread(own.start)
-        found += await waiting
-        assert found == [str(number) for number in range(1, len(found) + 1)]
+        await asyncio.to_thread(daemon.start)
+        lines += await waiting
+        assert lines == [str(number) for number in range(1, len(lines) + 1)]
         log.close()
 
     try:
-        own.start()
-        own.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
-        on_bench(own, body)
+        daemon.start()
+        daemon.make_image(BUSYBOX, busybox_files(), 'CMD ["sh"]', "ENV PATH=/bin")
+        on_bench(daemon, body)
     finally:
-        own.remove()
+        daemon.remove()

@@ -1,4 +1,4 @@
-"""Health tests in containers."""
+"""Tests for health checks in containers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from skep.worker.engine.docker.adapters import probe
 
 
 class StartingLate:
-    """An engine that has just been asked to start a process."""
+    """A fake engine API that reports an exec process as running only on the third poll."""
 
     def __init__(self, pid: int) -> None:
         self.states: list[dict[str, object]] = [

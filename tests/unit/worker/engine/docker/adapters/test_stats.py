@@ -1,4 +1,4 @@
-"""The measured usage of containers with known behaviour."""
+"""Tests for measuring the resource usage of containers with known workloads."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ def pid_of(engine: Dockerd, container: str) -> int:
     return int(engine.inspect(container)["State"]["Pid"])
 
 
-def test_a_killed_process_of_a_container_that_goes_on_is_counted(engine: Dockerd) -> None:
-    line = "tail /dev/zero; echo went on; sleep 600"
-    container = run(engine, "sh", "-c", line, memory=16 * MEGABYTE)
+def test_oom_kill_in_running_container_is_counted(engine: Dockerd) -> None:
+    script = "tail /dev/zero; echo went on; sleep 600"
+    container = run(engine, "sh", "-c", script, memory=16 * MEGABYTE)
     logs = f"/containers/{container}/logs?stdout=1"
     eventually(lambda: "went on" in engine.get(logs), DEADLINE_S)
     pids = {TaskId("t1"): pid_of(engine, container)}
     assert KillCounter().count(pids) == {"t1": 1}
 
 
-def test_the_usage_of_a_container_with_known_behaviour(engine: Dockerd) -> None:
+def test_usage_matches_known_workload(engine: Dockerd) -> None:
     container = run(engine, "sh", "-c", SCRIPT, memory=100 * MEGABYTE)
     eventually(lambda: "done" in engine.get(f"/containers/{container}/logs?stdout=1"), DEADLINE_S)
     reader = UsageReader()
@@ -65,21 +65,21 @@ def test_the_usage_of_a_container_with_known_behaviour(engine: Dockerd) -> None:
     assert 0.02e9 < (usage.cpu_ns or 0) < 60e9
     assert 20 * MEGABYTE <= (usage.working_set_bytes or 0) <= (usage.memory_bytes or 0)
     assert (usage.received_bytes, usage.sent_bytes) == (0, 0)
-    # The engine's own figures.
+    # Compare with the engine's stats.
     reported = engine.get(f"/containers/{container}/stats?stream=false&one-shot=true")
     assert abs(reported["cpu_stats"]["cpu_usage"]["total_usage"] - (usage.cpu_ns or 0)) < 0.1e9
     assert abs(reported["memory_stats"]["usage"] - (usage.memory_bytes or 0)) < 2 * MEGABYTE
     assert reported["pids_stats"]["current"] == usage.pids
 
 
-def test_the_nodes_own_network_is_not_a_tasks(engine: Dockerd) -> None:
+def test_host_network_traffic_is_not_attributed_to_task(engine: Dockerd) -> None:
     usage = UsageReader().read(pid_of(engine, run(engine, "sleep", "600", network="host")))
     assert usage is not None
     assert usage.received_bytes is None
     assert usage.memory_bytes
 
 
-def test_a_process_outside_of_containers(engine: Dockerd) -> None:
+def test_usage_is_none_for_process_outside_containers(engine: Dockerd) -> None:
     container = run(engine, "sleep", "600")
     pid = pid_of(engine, container)
     reader = UsageReader()
@@ -87,7 +87,7 @@ def test_a_process_outside_of_containers(engine: Dockerd) -> None:
     engine.call("POST", f"/containers/{container}/kill?signal=KILL")
     engine.call("POST", f"/containers/{container}/wait")
     assert UsageReader().read(pid) is None
-    # One that has known it finds its control groups until the engine has removed them.
+    # A reader that has cached the cgroups can use them until the engine removes them.
     eventually(lambda: reader.read(pid) is None, DEADLINE_S)
     assert reader.read(os.getpid()) is None
 
@@ -105,11 +105,11 @@ def test_network_traffic_is_counted_without_loopback(engine: Dockerd) -> None:
         subprocess.run([*inside, *command.split()], check=True)
     before = UsageReader().read(pid)
     assert before is not None
-    sending = (
+    script = (
         "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM);"
         "[s.sendto(bytes(1000), (to, 9)) for to in ('10.99.0.2', '127.0.0.1') for _ in range(50)]"
     )
-    subprocess.run([*inside, sys.executable, "-c", sending], check=True)
+    subprocess.run([*inside, sys.executable, "-c", script], check=True)
     after = UsageReader().read(pid)
     assert after is not None
     assert 50_000 <= (after.sent_bytes or 0) - (before.sent_bytes or 0) < 60_000

@@ -1,4 +1,4 @@
-"""The end of a container, with an engine that reports things late."""
+"""Tests for container exits when the engine's events arrive late."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ KILLED = {"Status": "exited", "ExitCode": 137, "OOMKilled": False}
 
 
 class LateEngine:
-    """The API of an engine that reports `late` after it was asked how a container ended."""
+    """A fake engine API that emits the event `late` shortly after a container is inspected."""
 
     def __init__(self, late: str) -> None:
         self._late = late
@@ -49,7 +49,7 @@ class NoNetwork:
 
 
 class Restarted:
-    """The API of an engine whose container is in this state; it records signals."""
+    """A fake engine API that reports a fixed container status and records signals."""
 
     def __init__(self, status: str) -> None:
         self._status = status
@@ -63,7 +63,7 @@ class Restarted:
 
 
 def tasks_of(api: Any, root: Path) -> tuple[Tasks, Work]:
-    """The tasks of an engine with this API, and their background work."""
+    """Return a task table that uses the given API, and its background work queue."""
     env, network = new_env(), NoNetwork()
     places = Places(root, "n1", root / "run", root / "links")
     setting = Setting(Owner("n1", "cluster"), places, network, Dependencies())  # type: ignore[arg-type]
@@ -72,7 +72,7 @@ def tasks_of(api: Any, root: Path) -> tuple[Tasks, Work]:
 
 
 def started(exit_: Exit | None = None) -> KnownTask:
-    """A task that was started, and may have ended."""
+    """Return a task that has started, and has exited if `exit_` is given."""
     record = ContainerRecord(
         format=RECORD_FORMAT,
         task_id=TaskId("t1"),
@@ -86,11 +86,9 @@ def started(exit_: Exit | None = None) -> KnownTask:
 
 
 @pytest.mark.parametrize(
-    ("event", "doubt"), [("oom", ""), ("top", "killed by signal 9 (SIGKILL), possibly ")]
+    ("event", "prefix"), [("oom", ""), ("top", "killed by signal 9 (SIGKILL), possibly ")]
 )
-def test_a_lack_of_memory_that_is_reported_after_the_end_or_never(
-    event: str, doubt: str, tmp_path: Path
-) -> None:
+def test_oom_event_after_exit_confirms_oom_kill(event: str, prefix: str, tmp_path: Path) -> None:
     async def end() -> KnownTask:
         api = LateEngine(event)
         tasks, work = tasks_of(api, tmp_path)
@@ -103,14 +101,14 @@ def test_a_lack_of_memory_that_is_reported_after_the_end_or_never(
 
     exit_ = asyncio.run(end()).record.exit
     assert exit_ is not None
-    assert exit_.reason == f"{doubt}out of memory: its limit is 64 bytes (OOM)"
+    assert exit_.reason == f"{prefix}out of memory: its limit is 64 bytes (OOM)"
 
 
 @pytest.mark.parametrize(("status", "signals"), [("exited", []), ("running", ["9"])])
-def test_a_start_after_the_end_counts_only_if_the_container_runs(
+def test_start_event_after_exit_kills_only_running_container(
     status: str, signals: list[str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Podman may report a task's own start after its end."""
+    """Podman may emit a task's start event after its exit event."""
 
     async def report() -> list[str]:
         api = Restarted(status)
@@ -125,7 +123,7 @@ def test_a_start_after_the_end_counts_only_if_the_container_runs(
 
 
 class Found:
-    """The API of an engine with one running container, whose own record can't be read."""
+    """A fake engine API with one running container that has an unreadable record."""
 
     async def inspect(self, container: str) -> dict[str, Any]:
         state = {"Status": "running", "StartedAt": "2026-12-22T10:00:00Z", "Pid": 7}
@@ -133,10 +131,10 @@ class Found:
 
 
 @pytest.mark.parametrize("is_reported", [True, False])
-def test_a_container_that_is_found_after_its_replacement_began_is_to_be_stopped(
+def test_container_found_after_tasks_were_reported_is_marked_late(
     tmp_path: Path, *, is_reported: bool
 ) -> None:
-    async def adopted() -> Tasks:
+    async def adopt() -> Tasks:
         tasks, work = tasks_of(Found(), tmp_path)
         tasks.is_reported = is_reported
         labels = {TASK_LABEL: "t1", RECORD_LABEL: "damaged"}
@@ -144,8 +142,8 @@ def test_a_container_that_is_found_after_its_replacement_began_is_to_be_stopped(
         await work.close(1.0)
         return tasks
 
-    tasks = asyncio.run(adopted())
-    found = tasks.find(TaskId("t1"))
-    assert found is not None
-    assert found.is_running
+    tasks = asyncio.run(adopt())
+    task = tasks.find(TaskId("t1"))
+    assert task is not None
+    assert task.is_running
     assert tasks.late == (["t1"] if is_reported else [])

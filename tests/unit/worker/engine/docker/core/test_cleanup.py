@@ -1,4 +1,4 @@
-"""Which images and containers are removed."""
+"""Tests for selecting the images and containers to remove."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def names(removals: tuple[Removal, ...]) -> list[str]:
 # -------------------------------------------------------------------------------------- images
 
 
-def test_images_unused_for_long_are_removed_oldest_first() -> None:
+def test_expired_images_are_removed_oldest_first() -> None:
     plan_ = decide(
         pulled("young", unused_h=23.9), pulled("old", unused_h=24), pulled("older", unused_h=99)
     )
@@ -73,7 +73,7 @@ def test_images_unused_for_long_are_removed_oldest_first() -> None:
     assert names(plan_.spare) == ["young"]
 
 
-def test_while_the_disk_is_full_the_least_recently_used_are_removed() -> None:
+def test_least_recently_used_images_are_removed_under_disk_pressure() -> None:
     images = [pulled(f"i{hours}", unused_h=hours) for hours in (3, 1, 2)]
     plan_ = decide(*images)
     assert plan_.removals == ()
@@ -82,50 +82,52 @@ def test_while_the_disk_is_full_the_least_recently_used_are_removed() -> None:
 
 
 def test_references_are_the_digests_and_full_tags_of_an_image() -> None:
-    other = f"sha256:{'e' * 64}"
-    there = local("a", "web:1", f"web:{other.replace(':', '-')}", digests=(f"web@{DIGEST}",))
-    (removal,) = decide(pulled("a", "web:1", "web:moved"), there=(there,)).spare
-    assert {"docker.io/library/web:1", DIGEST, other} <= set(removal.references)
+    other_digest = f"sha256:{'e' * 64}"
+    local_image = local(
+        "a", "web:1", f"web:{other_digest.replace(':', '-')}", digests=(f"web@{DIGEST}",)
+    )
+    (removal,) = decide(pulled("a", "web:1", "web:moved"), there=(local_image,)).spare
+    assert {"docker.io/library/web:1", DIGEST, other_digest} <= set(removal.references)
     assert "docker.io/library/web:moved" not in removal.references
 
 
 @pytest.mark.parametrize("state", ["running", "exited", "created", "paused"])
-def test_an_image_of_any_container_stays_and_counts_as_used(state: str) -> None:
+def test_image_of_any_container_is_retained_and_marked_used(state: str) -> None:
     plan_ = decide(pulled("a", unused_h=99), containers=(container("a", state),))
     assert plan_ == Plan(ImageRecord(images=(pulled("a"),)), (), ())
 
 
-def test_images_that_others_brought_stay() -> None:
-    there = (local("mine"), local("theirs"))
-    plan_ = decide(pulled("mine", unused_h=99), there=there)
+def test_images_not_pulled_by_skep_are_retained() -> None:
+    local_images = (local("mine"), local("theirs"))
+    plan_ = decide(pulled("mine", unused_h=99), there=local_images)
     assert names(plan_.removals) == ["mine"]
 
 
-def test_images_removed_by_others_are_forgotten() -> None:
+def test_externally_removed_images_are_forgotten() -> None:
     assert decide(pulled("a"), pulled("b"), there=(local("b"),)).record.images == (pulled("b"),)
 
 
-def test_an_image_is_removed_by_the_names_of_skeps_pulls() -> None:
+def test_only_names_pulled_by_skep_are_removed() -> None:
     image = pulled("a", "web:1", "web:2", unused_h=99)
-    there = local(
+    local_image = local(
         "a",
         "web:1",
         "mine:1",
         "web:stable",
         digests=(f"web@{DIGEST}", f"mine@{DIGEST}", "<none>@<none>"),
     )
-    plan_ = decide(image, there=(there,))
+    plan_ = decide(image, there=(local_image,))
     assert plan_.removals[0].names == ("web:1", f"web@{DIGEST}")
 
 
 def test_an_image_without_a_name_is_removed_by_its_id() -> None:
-    # It has lost its tag to a newer image.
-    there = LocalImage(id="a", repo_tags=["<none>:<none>"], repo_digests=None)
-    plan_ = decide(pulled("a", "web:1", unused_h=99), there=(there,))
+    # The image has lost its tag to a newer image.
+    local_image = LocalImage(id="a", repo_tags=["<none>:<none>"], repo_digests=None)
+    plan_ = decide(pulled("a", "web:1", unused_h=99), there=(local_image,))
     assert plan_.removals[0].names == ()
 
 
-def test_an_image_with_only_other_peoples_names_stays() -> None:
+def test_image_with_only_foreign_names_is_retained() -> None:
     plan_ = decide(pulled("a", "web:1", unused_h=99), there=(local("a", "mine:1"),))
     assert (plan_.removals, plan_.spare) == ((), ())
 
@@ -138,7 +140,7 @@ def test_without_an_age_limit_images_are_removed_only_under_disk_pressure() -> N
 # -------------------------------------------------------------------------------------- record
 
 
-def test_a_record_comes_back_from_disk() -> None:
+def test_record_round_trip() -> None:
     record = ImageRecord(images=(pulled("a"), pulled("b")))
     assert read_record(msgspec.json.encode(record)) == record
 
@@ -149,13 +151,13 @@ def test_an_unreadable_record_is_an_error(data: bytes) -> None:
         read_record(data)
 
 
-def test_an_image_that_is_pulled_by_another_name_has_both() -> None:
+def test_image_pulled_under_two_names_records_both() -> None:
     record = with_pulled(ImageRecord(), pulled("a", "web:1"))
     record = with_pulled(record, pulled("a", "web:2", unused_h=1))
     assert record.images == (pulled("a", "web:1", "web:2"),)
 
 
-def test_a_record_has_a_bound() -> None:
+def test_record_size_is_limited() -> None:
     images = tuple(pulled(f"i{n:05}", unused_h=RECORD_LIMIT - n) for n in range(RECORD_LIMIT))
     record = with_pulled(ImageRecord(images=images), pulled("newest"))
     assert len(record.images) == RECORD_LIMIT
@@ -163,7 +165,7 @@ def test_a_record_has_a_bound() -> None:
     assert record.images[-1].id == "newest"
 
 
-def test_uses_and_removals_are_noted() -> None:
+def test_record_tracks_uses_and_removals() -> None:
     record = ImageRecord(images=(pulled("a", unused_h=5), pulled("b", unused_h=5)))
     used = with_used(record, {"a", "x"}, NOW_NS)
     assert used.images == (pulled("a"), pulled("b", unused_h=5))
@@ -179,7 +181,7 @@ def made(id_: str, state: str = "exited", created: int = OLD, **labels: str) -> 
     return LocalContainer(id=id_, state=state, created=created, labels=labels)
 
 
-def test_ended_containers_without_a_task_are_removed() -> None:
+def test_stopped_containers_without_task_are_removed() -> None:
     containers = [
         made("gone", node="n1", task="t1"),
         made("unborn", "created", node="n1", task="t1"),

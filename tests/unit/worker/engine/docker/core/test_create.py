@@ -1,4 +1,4 @@
-"""Complete bodies of requests to create containers."""
+"""Tests for the bodies of container create requests."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def creation(run: RunSpec, joined: AttachResponse = NOT_JOINED, **task: Any) -> 
 
 
 def body_of(of: Creation) -> dict[str, Any]:
-    """The body without the label that has the record."""
+    """Return the request body without the record label."""
     body = create_body(of, record_of(of))
     del body["Labels"]["io.skep.record"]
     return body
@@ -94,7 +94,7 @@ def test_a_service_without_container_settings() -> None:
     assert body_of(creation(RunSpec())) == PLAIN
 
 
-def test_the_engines_own_log_drivers_have_limits_too() -> None:
+def test_builtin_log_drivers_get_default_limits() -> None:
     container = ContainerSpec(log_driver="json-file", log_options=(("max-size", "1m"),))
     assert body_of(creation(RunSpec(container=container)))["HostConfig"]["LogConfig"] == {
         "Type": "json-file",
@@ -190,13 +190,13 @@ def test_all_container_settings_of_a_service() -> None:
         log=LogPolicy(max_bytes=5, max_files=6),
         container=container,
     )
-    of = creation(
+    request = creation(
         run,
         limits=Resources(cpu_nano=1, memory_bytes=2, pids=3),
         reservations=Resources(cpu_nano=1, memory_bytes=1),
     )
     labels = {**PLAIN["Labels"], "a": "b"}  # type: ignore[dict-item]
-    assert body_of(of) == {
+    assert body_of(request) == {
         "Image": "nginx:1",
         "Entrypoint": ["/entry"],
         "Cmd": ["a", "b"],
@@ -289,7 +289,7 @@ def test_all_container_settings_of_a_service() -> None:
     }
 
 
-def test_settings_that_an_older_engine_would_ignore_are_refused() -> None:
+def test_settings_that_older_engine_would_ignore_are_rejected() -> None:
     mount = Mount(kind=MountKind.VOLUME, source="v", target="/v", subpath="s")
     run = RunSpec(mounts=(mount,))
     old = traits_of({"ApiVersion": "1.41"}).unsupported
@@ -301,7 +301,7 @@ def test_settings_that_an_older_engine_would_ignore_are_refused() -> None:
         refuse_unsupported(run, old)
 
 
-def test_what_is_mounted() -> None:
+def test_mounts() -> None:
     mounts = (
         Mount(kind=MountKind.VOLUME, source="v", target="/v"),
         Mount(kind=MountKind.VOLUME, target="/anonymous"),
@@ -328,11 +328,13 @@ def test_what_is_mounted() -> None:
         Mount(kind=MountKind.TMPFS, target="/t", size_bytes=9, mode=0o1777),
         Mount(kind=MountKind.TMPFS, target="/u"),
     )
-    of = creation(RunSpec(mounts=mounts))
+    request = creation(RunSpec(mounts=mounts))
     file = FileMount(source="/run/f", target="/run/secrets/f")
-    host = body_of(Creation(of.assignment, of.run, of.image, of.joined, of.owner, (file,)))[
-        "HostConfig"
-    ]
+    host = body_of(
+        Creation(
+            request.assignment, request.run, request.image, request.joined, request.owner, (file,)
+        )
+    )["HostConfig"]
     assert host["Binds"] == ["/c:/d:ro,shared"]
     assert host["Mounts"] == [
         {"Type": "volume", "Source": "v", "Target": "/v"},
@@ -356,49 +358,55 @@ def test_what_is_mounted() -> None:
     ]
 
 
-def test_the_record_goes_along() -> None:
+def test_record_is_stored_in_label() -> None:
     health = HealthCheck(test=("CMD", "true"))
-    of = creation(RunSpec(health=health), JOINED, limits=Resources(memory_bytes=5))
-    record = record_of(of)
+    request = creation(RunSpec(health=health), JOINED, limits=Resources(memory_bytes=5))
+    record = record_of(request)
     assert (record.name, record.health, record.memory_bytes, record.namespace) == (
         NAME,
         health,
         5,
         JOINED.namespace,
     )
-    assert decode_record(create_body(of, record)["Labels"]["io.skep.record"]) == record
+    assert decode_record(create_body(request, record)["Labels"]["io.skep.record"]) == record
     assert decode_record("{}") is None
     assert decode_record('{"format": 99, "task_id": "t", "name": "n"}') is None
 
 
 @pytest.mark.parametrize(
-    ("spec", "image", "found"),
+    ("spec", "image", "expected"),
     [
         ("SIGTERM", "", "SIGTERM"),
         ("SIGTERM", "SIGQUIT", "SIGQUIT"),
         ("SIGINT", "SIGQUIT", "SIGINT"),
     ],
 )
-def test_the_stop_signal_is_the_images_unless_the_service_has_one(
-    spec: str, image: str, found: str
-) -> None:
-    of = creation(RunSpec(stop_signal=spec))
-    of = Creation(of.assignment, of.run, replace(IMAGE, stop_signal=image), of.joined, of.owner)
-    assert record_of(of).stop_signal == found
-    assert record_of(of).image_stop_signal == (image or "SIGTERM")
+def test_stop_signal_defaults_to_image_stop_signal(spec: str, image: str, expected: str) -> None:
+    request = creation(RunSpec(stop_signal=spec))
+    request = Creation(
+        request.assignment,
+        request.run,
+        replace(IMAGE, stop_signal=image),
+        request.joined,
+        request.owner,
+    )
+    assert record_of(request).stop_signal == expected
+    assert record_of(request).image_stop_signal == (image or "SIGTERM")
 
 
-def test_invalid_containers_are_refused() -> None:
-    of = creation(RunSpec(container=ContainerSpec(runtime="runsc")), JOINED)
+def test_invalid_containers_are_rejected() -> None:
+    request = creation(RunSpec(container=ContainerSpec(runtime="runsc")), JOINED)
     with pytest.raises(Rejected, match="runtime 'runsc' cannot be used on Skep networks"):
-        body_of(of)
-    of = creation(RunSpec())
-    empty = Creation(of.assignment, of.run, replace(IMAGE, command=()), of.joined, of.owner)
+        body_of(request)
+    request = creation(RunSpec())
+    empty = Creation(
+        request.assignment, request.run, replace(IMAGE, command=()), request.joined, request.owner
+    )
     with pytest.raises(Rejected, match="nginx:1 has no default command"):
         body_of(empty)
 
 
-def test_files_belong_to_numbers() -> None:
+def test_file_owner_must_be_numeric() -> None:
     assert owner_of(FileReference(name="n", uid="5", gid="6")) == (5, 6)
     with pytest.raises(Rejected, match="n: invalid UID or GID 'www': must be a number"):
         owner_of(FileReference(name="n", uid="www"))

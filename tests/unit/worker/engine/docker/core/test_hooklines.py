@@ -1,4 +1,4 @@
-"""The limits and the file format of hook output."""
+"""Tests for the size limits and file format of hook output."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from skep.worker.engine.docker.core import hooklines
 from skep.worker.engine.docker.core.hooklines import BoundedOutput, decode_lines, extend
 
 
-@pytest.mark.parametrize("piece", [b"y\n" * 16_000, b"y" * 32_000], ids=["lines", "no newline"])
-def test_long_output_keeps_its_beginning_and_its_end(piece: bytes) -> None:
+@pytest.mark.parametrize("chunk", [b"y\n" * 16_000, b"y" * 32_000], ids=["lines", "no newline"])
+def test_long_output_keeps_head_and_tail(chunk: bytes) -> None:
     output = BoundedOutput()
     texts = output.take(b"first\n")
     for _ in range(100):
-        texts += output.take(piece)
+        texts += output.take(chunk)
     texts += output.take(b"\nlast") + output.finish()
     assert (texts[0], texts[-1], texts.count(hooklines.OMISSION)) == (b"first", b"last", 1)
     assert sum(len(text) + 1 for text in texts) < 2 * hooklines.HEAD_BYTES
 
 
-def test_times_increase_when_the_clock_does_not_and_damage_is_skipped() -> None:
+def test_timestamps_are_monotonic_and_corrupt_lines_are_skipped() -> None:
     content = extend(b"5 a\n\0\0\n9 incomple", [(3, b"b c"), (3, b"")])
     lines = decode_lines(content, 5)
     assert [(line.time_ns, line.text) for line in lines] == [(6, b"b c"), (7, b"")]

@@ -1,4 +1,4 @@
-"""The containers of steps before a task's program, by its own container."""
+"""Tests for deriving pre_start hook containers from the task's container."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ RUN = RunSpec(
 
 
 def body_of(step: Hook, image: ImageFacts = IMAGE) -> dict[str, Any]:
-    of = creation(RUN)
-    record = replace(record_of(of), container_id="c1")
-    return step_body(of, step, image, record, step_name(NAME, 0))
+    request = creation(RUN)
+    record = replace(record_of(request), container_id="c1")
+    return step_body(request, step, image, record, step_name(NAME, 0))
 
 
-def test_a_step_has_what_the_service_has() -> None:
+def test_hook_container_inherits_service_settings() -> None:
     body = body_of(Hook(command=("warm", "up"), env=(("B", "2"),)))
     assert (body["User"], body["WorkingDir"], body["Cmd"]) == ("bob", "/srv", ["warm", "up"])
     assert body["Env"] == ["A=1", "B=2"]
-    # As with `docker run`, the image's entrypoint counts.
+    # As with `docker run`, the image's entrypoint applies.
     assert "Entrypoint" not in body
     host = body["HostConfig"]
     assert [mount["Target"] for mount in host["Mounts"]] == ["/data"]
@@ -46,15 +46,15 @@ def test_a_step_has_what_the_service_has() -> None:
     assert not host.get("Privileged")
 
 
-def test_another_image_brings_its_own_user_and_folder() -> None:
+def test_hook_with_different_image_uses_its_user_and_working_dir() -> None:
     body = body_of(Hook(image="tools:1", is_privileged=True), TOOLS)
     assert (body["Image"], "User" in body, "WorkingDir" in body) == ("tools:1", False, False)
     assert body["HostConfig"]["Privileged"]
-    # Docker Compose writes the service's own image at each step.
+    # Docker Compose fills in the service's image for every hook.
     assert body_of(Hook(image="nginx:1"))["User"] == "bob"
 
 
-def test_the_container_of_a_step_is_no_task() -> None:
+def test_hook_container_is_not_a_task() -> None:
     labels = {"com.docker.swarm.task.id": "t1"}
     listed = {"Id": "c2", "Names": [f"/{step_name(NAME, 0)}"], "Labels": labels}
     assert is_helper(listed)

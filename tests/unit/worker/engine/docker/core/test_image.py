@@ -1,4 +1,4 @@
-"""Parsing images, and the architectures that they run on."""
+"""Tests for parsing image metadata and checking architectures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def read(wanted: str = "web:1", **inspected: Any) -> ImageFacts:
     return facts_of(json.dumps({"Id": ONE, **inspected}).encode(), parse_image(wanted))
 
 
-def test_an_image_that_says_next_to_nothing() -> None:
+def test_image_with_minimal_metadata() -> None:
     bare = ImageFacts(id=ONE, reference="web:1")
     assert read() == bare
     assert read(Config=None, RepoDigests=None, RepoTags=["web:1"]) == bare
@@ -29,33 +29,33 @@ def test_an_image_that_says_next_to_nothing() -> None:
     assert read(Config=empty) == bare
 
 
-def test_an_image_that_is_none() -> None:
+def test_response_without_image_id_is_a_decode_error() -> None:
     with pytest.raises(msgspec.DecodeError):
         facts_of(b'{"message": "no"}', WEB)
 
 
-def test_podman_has_an_images_health_check_in_another_place() -> None:
+def test_podman_top_level_health_check_is_parsed() -> None:
     check = {"Test": ["CMD", "true"], "Retries": 9}
-    answer = {"Id": "12ab", "Config": {"Cmd": ["web"]}, "Healthcheck": check}
-    found = facts_of(json.dumps(answer).encode(), WEB)
-    assert (found.id, found.health) == ("sha256:12ab", HealthCheck(test=("CMD", "true"), retries=9))
+    response = {"Id": "12ab", "Config": {"Cmd": ["web"]}, "Healthcheck": check}
+    facts = facts_of(json.dumps(response).encode(), WEB)
+    assert (facts.id, facts.health) == ("sha256:12ab", HealthCheck(test=("CMD", "true"), retries=9))
 
 
-def test_the_digest_is_that_of_the_repository_that_was_asked_for() -> None:
+def test_digest_is_taken_from_requested_repository() -> None:
     digests = [f"other@{TWO}", "<none>@<none>", f"web@{ONE}", f"web@{TWO}"]
     assert read(RepoDigests=digests).digest == ONE
     assert read(f"web@{TWO}", RepoDigests=digests).digest == TWO
-    # Podman's form.
+    # Podman's format.
     assert read(RepoDigests=[f"docker.io/library/web@{TWO}"]).digest == TWO
     assert read(RepoDigests=[f"other@{TWO}"]).digest == ""
-    # The digest of a multi-platform image is its index's.
-    digests = [f"docker.io/library/web@{each}" for each in (ONE, TWO)]
+    # A multi-platform image has the digest of its index.
+    digests = [f"docker.io/library/web@{digest}" for digest in (ONE, TWO)]
     assert read(RepoDigests=digests, Digest=ONE).digest == TWO
     assert read(RepoDigests=digests[:1], Digest=ONE).digest == ONE
 
 
 @pytest.mark.parametrize(
-    ("said", "health"),
+    ("healthcheck", "health"),
     [
         (None, None),
         ({}, None),
@@ -83,8 +83,8 @@ def test_the_digest_is_that_of_the_repository_that_was_asked_for() -> None:
         ),
     ],
 )
-def test_the_health_test_of_an_image(said: object, health: HealthCheck | None) -> None:
-    assert read(Config={"Healthcheck": said}).health == health
+def test_image_health_check_is_parsed(healthcheck: object, health: HealthCheck | None) -> None:
+    assert read(Config={"Healthcheck": healthcheck}).health == health
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_the_health_test_of_an_image(said: object, health: HealthCheck | None) -
         ("amd64", "", (), True),
     ],
 )
-def test_where_an_image_runs(
+def test_architecture_compatibility(
     image: str, node: str, handlers: tuple[str, ...], *, runs: bool
 ) -> None:
     assert runs_on(image, node, handlers) is runs

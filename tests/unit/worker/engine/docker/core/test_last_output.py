@@ -1,4 +1,4 @@
-"""Explanations of a container's end by its last lines."""
+"""Tests for explaining a container's exit from its last log lines."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ ARCHITECTURE = (
         ),
     ],
 )
-def test_the_newest_line_about_a_limit_is_quoted_with_it(line: str, meaning: str) -> None:
+def test_latest_matching_line_is_quoted_with_explanation(line: str, meaning: str) -> None:
     assert explain_output(["exec format error", line, "bye"], RECORD) == f"{line} ({meaning})"
 
 
-def test_other_lines_explain_nothing() -> None:
+def test_unrelated_lines_give_no_explanation() -> None:
     assert explain_output([], RECORD) == ""
     assert explain_output(["ValueError: no DATABASE_URL", "forked 3 workers"], RECORD) == ""
 
 
-def test_processes_are_no_reason_without_a_limit() -> None:
+def test_fork_failure_is_not_explained_without_pids_limit() -> None:
     line = "sh: can't fork: Resource temporarily unavailable"
     assert explain_output([line], replace(RECORD, pids=None)) == ""

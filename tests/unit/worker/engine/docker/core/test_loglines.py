@@ -1,4 +1,4 @@
-"""Splitting a log stream into frames and lines, from any position."""
+"""Tests for splitting a log stream into frames and lines, from any position."""
 
 from __future__ import annotations
 
@@ -43,32 +43,32 @@ def frame(message: Message) -> bytes:
     st.lists(st.tuples(st.sampled_from([OUT, ERR]), st.binary(max_size=40)), max_size=8),
     st.lists(st.integers(1, 30), max_size=30),
 )
-def test_frames_come_back_however_they_are_cut(messages: list[Message], cuts: list[int]) -> None:
+def test_frames_are_parsed_regardless_of_chunking(messages: list[Message], cuts: list[int]) -> None:
     data = b"".join(map(frame, messages))
     frames = Frames()
-    found: list[Message] = []
+    parsed: list[Message] = []
     for cut in cuts:
-        found += frames.take(data[:cut])
+        parsed += frames.take(data[:cut])
         data = data[cut:]
-    assert found + frames.take(data) == messages
+    assert parsed + frames.take(data) == messages
 
 
 @pytest.mark.parametrize("data", [b"GET / HTTP/1.1\r\n", b"\x01\0\0\0\xff\xff\xff\xff"])
-def test_another_stream_is_refused(data: bytes) -> None:
+def test_invalid_stream_is_rejected(data: bytes) -> None:
     with pytest.raises(Fatal):
         Frames().take(data)
 
 
-def test_the_engines_own_frames_are_left_out() -> None:
+def test_engine_error_frames_are_skipped() -> None:
     assert Frames().take(b"\x03\0\0\0\0\0\0\x01x" + frame((ERR, b"y\n"))) == [(ERR, b"y\n")]
 
 
 @given(st.lists(st.integers(1, 20_000), max_size=20))
-def test_a_terminals_messages_are_found_by_their_ends_and_their_times(cuts: list[int]) -> None:
+def test_tty_messages_are_delimited_by_newlines_and_timestamps(cuts: list[int]) -> None:
     messages = [
         stamp(1) + b"short\r\n",
         stamp(2) + b"\r\n",
-        # A driver's parts of a line with 33,000 characters.
+        # A line of 33,000 characters, as split by the log driver.
         stamp(3) + PART.encode(),
         stamp(3) + PART.encode(),
         stamp(4) + b"rest\r\n",
@@ -80,13 +80,15 @@ def test_a_terminals_messages_are_found_by_their_ends_and_their_times(cuts: list
     ]
     data = b"".join(messages)
     frames = TerminalFrames()
-    found: list[Message] = []
+    parsed: list[Message] = []
     for cut in cuts:
-        found += frames.take(data[:cut])
+        parsed += frames.take(data[:cut])
         data = data[cut:]
-    found += frames.take(data) + frames.rest()
-    plain = [each.rstrip(b"\r\n") for each in messages]
-    assert found == [(OUT, each if each.endswith(b"xxx") else each + b"\n") for each in plain]
+    parsed += frames.take(data) + frames.rest()
+    plain = [message.rstrip(b"\r\n") for message in messages]
+    assert parsed == [
+        (OUT, message if message.endswith(b"xxx") else message + b"\n") for message in plain
+    ]
 
 
 # ---------------------------------------------------------------------------------------- lines
@@ -102,18 +104,18 @@ def lines_after(mark: Mark, *messages: Message, is_final: bool = True) -> list[s
 
 
 def texts(lines: LogLines) -> list[str]:
-    found = []
+    result = []
     while lines.ready:
-        found.append(lines.pop().text.decode())
-    return found
+        result.append(lines.pop().text.decode())
+    return result
 
 
 def test_lines_have_their_times_and_streams() -> None:
     lines = LogLines(Mark())
     lines.take(said(5, "one\n"))
     lines.take(said(7, "two\n", ERR))
-    found = [lines.pop(), lines.pop()]
-    assert [(line.time_ns - EPOCH_NS, line.stream, line.text) for line in found] == [
+    parsed = [lines.pop(), lines.pop()]
+    assert [(line.time_ns - EPOCH_NS, line.stream, line.text) for line in parsed] == [
         (5, OUT, b"one"),
         (7, ERR, b"two"),
     ]
@@ -128,7 +130,7 @@ def test_the_parts_of_a_split_line_are_joined() -> None:
     assert lines_after(Mark(), *messages) == [f"{PART}c", "d"]
 
 
-def test_where_ends_are_marked_a_short_piece_goes_on_in_the_next() -> None:
+def test_short_chunks_are_joined_when_line_ends_are_marked() -> None:
     lines = LogLines(Mark(), ends_are_marked=True)
     for text in ("12", "345\n", "6", "\n", "7"):
         lines.take(said(1, text))
@@ -137,12 +139,12 @@ def test_where_ends_are_marked_a_short_piece_goes_on_in_the_next() -> None:
     assert texts(lines) == ["7"]
 
 
-def test_the_end_completes_a_line_only_if_nothing_can_follow() -> None:
+def test_partial_line_is_flushed_only_at_final_end() -> None:
     assert lines_after(Mark(), said(1, PART)) == [PART]
     assert lines_after(Mark(), said(1, PART), is_final=False) == []
 
 
-def test_a_line_without_end_comes_in_pieces() -> None:
+def test_unterminated_line_is_split_into_chunks() -> None:
     lines = LogLines(Mark())
     for number in range(9):
         lines.take(said(number, PART))
@@ -158,7 +160,7 @@ def test_a_line_without_end_comes_in_pieces() -> None:
     ]
 
 
-# Messages are dated before they are queued, so 40 precedes 30, and two have the same time.
+# Messages are timestamped before they are queued, so 40 precedes 30 and two share a timestamp.
 KEPT = [
     said(10, "a\n"),
     said(20, "b\n"),
@@ -177,17 +179,19 @@ def test_a_reader_resumes_exactly_at_a_position(read: int) -> None:
     for message in KEPT:
         first.take(message)
     before = [first.pop().text for _ in range(read)]
-    # The engine sends messages from this time on.
+    # The engine sends messages starting at this time.
     since = first.mark.since_ns
-    sent = [each for each in KEPT if (parse_time_ns(each[1].split()[0].decode()) or 0) >= since]
+    sent = [
+        stored for stored in KEPT if (parse_time_ns(stored[1].split()[0].decode()) or 0) >= since
+    ]
     after = lines_after(first.mark, *sent)
     assert [text.decode() for text in before] + after == list("abcdefgh")
 
 
-def test_if_the_last_message_was_rotated_away_all_younger_ones_are_new() -> None:
+def test_all_newer_messages_are_returned_if_marked_message_was_rotated() -> None:
     mark = Mark(EPOCH_NS + 20, 2)
     assert lines_after(mark, said(15, "old\n"), said(30, "e\n"), said(50, "f\n")) == ["e", "f"]
-    # The same in a stream that doesn't end, once no message can be late.
+    # In a followed stream, the lines are released once no earlier message can arrive.
     lines = LogLines(mark)
     lines.read_anew()
     lines.take(said(30, "e\n"))
@@ -196,12 +200,12 @@ def test_if_the_last_message_was_rotated_away_all_younger_ones_are_new() -> None
     assert texts(lines) == ["e", "f"]
 
 
-def test_a_mark_before_all_messages_of_its_time() -> None:
+def test_mark_without_count_includes_all_messages_at_its_timestamp() -> None:
     assert lines_after(Mark(EPOCH_NS + 20), *KEPT[:4]) == ["b", "c", "d"]
 
 
-def test_a_stream_may_begin_in_the_midst_of_messages_of_one_time() -> None:
-    """The newest lines may begin amid messages of the same time."""
+def test_stream_may_start_among_messages_with_same_timestamp() -> None:
+    """A `tail` query may start in the middle of messages that share a timestamp."""
     messages = [said(5, f"{n}\n") for n in range(1, 6)] + [said(6, "later\n")]
     lines = LogLines(Mark())
     lines.read_anew()
@@ -215,7 +219,7 @@ def test_a_stream_may_begin_in_the_midst_of_messages_of_one_time() -> None:
     assert lines_after(lines.mark, *messages) == []
 
 
-def test_a_stream_that_begins_anew_repeats_and_loses_nothing() -> None:
+def test_reopened_stream_neither_repeats_nor_loses_lines() -> None:
     messages = [said(1, PART), said(2, "one\n", ERR), said(3, "half\n"), said(4, "two\n", ERR)]
     lines = LogLines(Mark())
     for message in messages[:2]:
@@ -225,7 +229,7 @@ def test_a_stream_that_begins_anew_repeats_and_loses_nothing() -> None:
     lines.read_anew()
     for message in messages:
         lines.take(message)
-    # The first part was before the mark, and waits for the second one.
+    # The first part came before the mark and is buffered until the second arrives.
     assert texts(lines) == [f"{PART}half", "two"]
 
 

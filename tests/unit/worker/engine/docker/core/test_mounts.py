@@ -1,4 +1,4 @@
-"""The mounts in requests to create containers."""
+"""Tests for mounts in container create requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from skep.errors import Rejected
 from skep.worker.engine.docker.core.mounts import mounts_of
 
 
-def test_memory_with_and_without_options() -> None:
+def test_tmpfs_with_and_without_options() -> None:
     plain = Mount(kind=MountKind.TMPFS, target="/a", size_bytes=5, mode=0o1777)
     special = Mount(
         kind=MountKind.TMPFS,
@@ -30,14 +30,14 @@ def test_memory_with_and_without_options() -> None:
 
 @pytest.mark.parametrize("is_no_copy", [True, False])
 @pytest.mark.parametrize("source", ["/srv", "/srv/{{/.."])
-def test_templates_make_no_folder_of_a_volume(source: str, is_no_copy: bool) -> None:
-    """For Podman, an empty volume has the older syntax, in which a path would be a folder."""
+def test_volume_source_cannot_be_a_host_path(source: str, is_no_copy: bool) -> None:
+    """On Podman, a nocopy volume uses the older bind syntax, where a path is a host directory."""
     mount = Mount(kind=MountKind.VOLUME, source=source, target="/x", is_no_copy=is_no_copy)
     with pytest.raises(Rejected, match="invalid volume name"):
         mounts_of((mount,), ())
 
 
-def test_the_files_of_an_image() -> None:
+def test_image_mount() -> None:
     mount = Mount(kind=MountKind.IMAGE, source="tools:1", target="/x", image_subpath="bin")
     assert mounts_of((mount,), ())["Mounts"] == [
         {

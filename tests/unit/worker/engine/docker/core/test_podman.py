@@ -1,4 +1,4 @@
-"""Translated requests for Podman, and messages for settings that it doesn't support."""
+"""Tests for translating requests for Podman and rejecting settings that it does not support."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ RECORD = ContainerRecord(
 
 
 def host(**settings: Any) -> dict[str, Any]:
-    """The translated HostConfig."""
+    """Return the HostConfig with these settings, translated for Podman."""
     body = {"Image": "web:1", "HostConfig": {"Binds": [], "Mounts": [], **settings}}
     before = repr(body)
-    made = translated(body, RECORD)
+    result = translated(body, RECORD)
     assert repr(body) == before
-    assert made["Image"] == "web:1"
-    found: dict[str, Any] = made["HostConfig"]
-    return found
+    assert result["Image"] == "web:1"
+    host_config: dict[str, Any] = result["HostConfig"]
+    return host_config
 
 
-def test_an_engine_is_known_by_its_version() -> None:
+def test_engine_is_identified_by_version_response() -> None:
     podman, docker = traits_of(VERSION), traits_of(DOCKER)
     assert (podman.architecture, podman.built_under) == ("amd64", "localhost")
     assert not podman.asks_registries
@@ -56,7 +56,7 @@ def test_an_engine_is_known_by_its_version() -> None:
     assert traits_of({}).translated(body, RECORD) == body
 
 
-def test_a_container_enters_its_network_without_a_runtime() -> None:
+def test_container_joins_network_namespace_without_custom_runtime() -> None:
     assert host(Runtime="skep", NetworkMode="none", PidsLimit=7) == {
         "Binds": [],
         "Mounts": [],
@@ -67,23 +67,23 @@ def test_a_container_enters_its_network_without_a_runtime() -> None:
     assert host(NetworkMode="host")["NetworkMode"] == "host"
 
 
-def test_no_limit_is_none() -> None:
+def test_unlimited_pids_and_swap_are_translated() -> None:
     assert host()["PidsLimit"] == 0
     assert host(MemorySwap=-1)["MemorySwap"] > 1 << 50
     assert host(MemorySwap=5)["MemorySwap"] == 5
 
 
-def test_a_tmpfs_is_open_to_all_users() -> None:
+def test_tmpfs_is_world_writable_by_default() -> None:
     mounts = [
         {"Type": "tmpfs", "Target": "/a", "TmpfsOptions": {"SizeBytes": 5}},
         {"Type": "tmpfs", "Target": "/b", "TmpfsOptions": {"Mode": 0o700}},
         {"Type": "tmpfs", "Target": "/c"},
     ]
-    found = [each.get("TmpfsOptions") for each in host(Mounts=mounts)["Mounts"]]
-    assert found == [{"SizeBytes": 5, "Mode": 0o1777}, {"Mode": 0o700}, None]
+    options = [mount.get("TmpfsOptions") for mount in host(Mounts=mounts)["Mounts"]]
+    assert options == [{"SizeBytes": 5, "Mode": 0o1777}, {"Mode": 0o700}, None]
 
 
-def test_volumes_are_made_with_their_options() -> None:
+def test_volumes_are_created_with_their_options() -> None:
     nfs = {"type": "nfs", "device": ":/data", "o": "addr=10.0.0.1"}
     options = {"Labels": {"a": "b"}, "DriverConfig": {"Name": "local", "Options": nfs}}
     mounts = [
@@ -103,9 +103,9 @@ def test_volumes_are_made_with_their_options() -> None:
         {"Name": "far", "Labels": {"a": "b"}, "Driver": "local", "DriverOpts": nfs},
         {"Name": "both", "Labels": {"a": "b"}},
     ]
-    found = host(Mounts=mounts, Binds=["/x:/x:rw"])
-    assert found["Binds"] == ["/x:/x:rw", "empty:/d:nocopy", "both:/e:ro,nocopy"]
-    assert found["Mounts"] == mounts[:3]
+    host_config = host(Mounts=mounts, Binds=["/x:/x:rw"])
+    assert host_config["Binds"] == ["/x:/x:rw", "empty:/d:nocopy", "both:/e:ro,nocopy"]
+    assert host_config["Mounts"] == mounts[:3]
 
 
 ANONYMOUS = Mount(kind=MountKind.VOLUME, target="/v", driver_options=(("type", "nfs"),))
@@ -113,7 +113,7 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
 
 
 @pytest.mark.parametrize(
-    ("run", "said"),
+    ("run", "expected"),
     [
         (RunSpec(container=ContainerSpec(runtime="runsc")), "`runtime`: set it for all"),
         (RunSpec(container=ContainerSpec(domainname="a.b")), "`domainname`"),
@@ -127,9 +127,11 @@ SUBPATH = Mount(kind=MountKind.VOLUME, target="/v", source="v", subpath="s")
         (RunSpec(mounts=(SUBPATH,)), "`subpath` on a volume"),
     ],
 )
-def test_settings_that_podman_would_ignore_are_refused(run: RunSpec, said: str) -> None:
+def test_settings_that_podman_would_ignore_are_rejected(run: RunSpec, expected: str) -> None:
     refuse_unsupported(run, traits_of(DOCKER).unsupported)
-    with pytest.raises(Rejected, match=f"^this node uses Podman, which does not support {said}"):
+    with pytest.raises(
+        Rejected, match=f"^this node uses Podman, which does not support {expected}"
+    ):
         refuse_unsupported(run, traits_of(VERSION).unsupported)
 
 
@@ -145,7 +147,7 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
 
 
 @pytest.mark.parametrize(
-    ("message", "said"),
+    ("message", "expected"),
     [
         (
             RUNC
@@ -184,27 +186,27 @@ RUNC = "runc: runc create failed: unable to start container process: error durin
         ),
     ],
 )
-def test_errors_of_podman(message: str, said: str) -> None:
-    found = refusal(ApiError(500, message), "failed to create container")
-    assert (type(found), str(found)) == (Rejected, said)
+def test_podman_errors_are_translated(message: str, expected: str) -> None:
+    error = refusal(ApiError(500, message), "failed to create container")
+    assert (type(error), str(error)) == (Rejected, expected)
 
 
-def test_a_taken_name_is_recognized_by_the_message() -> None:
-    said = (
+def test_name_conflict_is_recognized_by_message() -> None:
+    conflict = (
         'the container name "web.1.t1" is already in use by 0ade2398d85d. You have to remove that'
     )
-    error = ApiError(500, f"container create: creating container storage: {said}")
+    error = ApiError(500, f"container create: creating container storage: {conflict}")
     assert holder_of_name(error) == "0ade2398d85d"
     docker = (
         'Conflict. The container name "/web.1.t1" is already in use by container "0ade2398d85d"'
     )
     assert holder_of_name(ApiError(409, docker)) == "0ade2398d85d"
     assert holder_of_name(ApiError(500, "listen tcp :80: bind: address in use")) is None
-    found = refusal(ApiError(500, "database is locked"), "failed to create container")
-    assert type(found) is Retryable
+    locked = refusal(ApiError(500, "database is locked"), "failed to create container")
+    assert type(locked) is Retryable
 
 
-def test_notes_of_podman() -> None:
+def test_podman_node_attributes() -> None:
     info = {
         "CgroupVersion": "2",
         "CgroupDriver": "cgroupfs",

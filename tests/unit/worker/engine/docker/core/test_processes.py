@@ -1,4 +1,4 @@
-"""Options of ps for `docker top`."""
+"""Tests for validating the ps options of `docker top`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from skep.worker.engine.docker.core.processes import USUAL, why_refused
         "axo pid",
     ],
 )
-def test_lists_by_the_process_id_are_allowed(options: str) -> None:
+def test_options_with_leading_pid_column_are_allowed(options: str) -> None:
     assert why_refused(options) == ""
 
 
@@ -39,5 +39,5 @@ def test_lists_by_the_process_id_are_allowed(options: str) -> None:
         "-ef 1",
     ],
 )
-def test_others_could_show_processes_or_secrets_of_others(options: str) -> None:
+def test_options_that_could_leak_processes_or_secrets_are_rejected(options: str) -> None:
     assert "ps_args" in why_refused(options)

@@ -1,4 +1,4 @@
-"""Decisions about pulls, their progress, and their errors."""
+"""Tests for pull decisions, progress messages, and errors."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ LOGIN = RegistryLogin(server="r.example.com", username="keeper", password="honey
 
 
 @pytest.mark.parametrize(
-    ("policy", "here", "here_pinned", "missing"),
+    ("policy", "present", "present_pinned", "missing"),
     [
         (PullPolicy.MISSING, USE, USE, PULL),
         (PullPolicy.ALWAYS, PULL, USE, PULL),
         (PullPolicy.NEVER, USE, USE, REFUSE),
     ],
 )
-def test_what_is_done_for_an_image(
-    policy: PullPolicy, here: Choice, here_pinned: Choice, missing: Choice
+def test_pull_policy_decision(
+    policy: PullPolicy, present: Choice, present_pinned: Choice, missing: Choice
 ) -> None:
-    assert choose(policy, is_here=True, is_pinned=False) is here
-    assert choose(policy, is_here=True, is_pinned=True) is here_pinned
+    assert choose(policy, is_here=True, is_pinned=False) is present
+    assert choose(policy, is_here=True, is_pinned=True) is present_pinned
     for is_pinned in (True, False):
         assert choose(policy, is_here=False, is_pinned=is_pinned) is missing
 
@@ -47,15 +47,15 @@ def line(status: str, layer: str = "", current: int = 0, total: int = 0) -> byte
 
 def words_after(*lines: bytes) -> list[str]:
     progress = Progress("web:1")
-    found = [progress.text]
-    for each in lines:
-        progress.take(read_line(each))
-        if progress.text != found[-1]:
-            found.append(progress.text)
-    return found
+    messages = [progress.text]
+    for raw_line in lines:
+        progress.take(read_line(raw_line))
+        if progress.text != messages[-1]:
+            messages.append(progress.text)
+    return messages
 
 
-def test_a_pull_in_words() -> None:
+def test_pull_progress_messages() -> None:
     assert words_after(
         line("Pulling from web", "1"),
         line("Already exists", "a"),
@@ -93,7 +93,7 @@ def test_a_small_layer_may_arrive_before_its_size_is_known() -> None:
     ) == ["pulling web:1", "pulling web:1: unpacking"]
 
 
-def test_a_failure_stands_in_its_line() -> None:
+def test_error_is_parsed_from_progress_line() -> None:
     failed = read_line(b'{"errorDetail":{"message":"no"},"error":"no"}\r\n')
     assert failed.error == "no"
 
@@ -103,7 +103,7 @@ GET = 'Get "https://r.example.com/v2/": '
 
 
 @pytest.mark.parametrize(
-    ("said", "kind", "part"),
+    ("message", "kind", "part"),
     [
         (NOT_THERE, Rejected, "registry r.example.com has no such image"),
         ("name unknown: repository name not known to registry", Rejected, "has no such image"),
@@ -128,8 +128,8 @@ GET = 'Get "https://r.example.com/v2/": '
         ("something else", Retryable, 'image "r.example.com/web:1": something else'),
     ],
 )
-def test_what_failures_mean(said: str, kind: type[Exception], part: str) -> None:
-    error = failure(said, parse_image("r.example.com/web:1"), None)
+def test_pull_errors_are_classified(message: str, kind: type[Exception], part: str) -> None:
+    error = failure(message, parse_image("r.example.com/web:1"), None)
     assert isinstance(error, kind)
     assert part in str(error)
 
@@ -144,22 +144,22 @@ DENIALS = (
 )
 
 
-@pytest.mark.parametrize("said", DENIALS)
-def test_denied_access_says_which_registry_and_what_to_do(said: str) -> None:
+@pytest.mark.parametrize("message", DENIALS)
+def test_access_denied_error_names_registry_and_remedy(message: str) -> None:
     image = parse_image("r.example.com/web:1")
-    without = failure(said, image, None)
-    assert isinstance(without, Retryable)
-    assert str(without) == (
+    anonymous = failure(message, image, None)
+    assert isinstance(anonymous, Retryable)
+    assert str(anonymous) == (
         'image "r.example.com/web:1": image requires authentication: skep registry login '
         "r.example.com"
     )
-    refused = failure(said, image, LOGIN)
-    assert isinstance(refused, Rejected)
-    assert "registry r.example.com rejected the credentials of 'keeper'" in str(refused)
-    assert "honey" not in str(refused)
+    rejected = failure(message, image, LOGIN)
+    assert isinstance(rejected, Rejected)
+    assert "registry r.example.com rejected the credentials of 'keeper'" in str(rejected)
+    assert "honey" not in str(rejected)
 
 
-def test_on_docker_hub_a_name_that_is_wrong_looks_like_one_that_is_private() -> None:
+def test_docker_hub_error_covers_missing_and_private_images() -> None:
     error = failure(DENIALS[2], parse_image("nosuchimage"), None)
     assert str(error) == (
         'image "nosuchimage:latest": image does not exist or requires authentication: skep '
@@ -167,11 +167,11 @@ def test_on_docker_hub_a_name_that_is_wrong_looks_like_one_that_is_private() -> 
     )
 
 
-def test_the_name_of_an_image_is_no_reason() -> None:
-    said = 'Get "https://r.example.com/v2/x509/unauthorized/manifests/denied:": EOF'
-    error = failure(said, parse_image("r.example.com/x509/unauthorized:denied"), None)
+def test_image_name_does_not_affect_error_classification() -> None:
+    message = 'Get "https://r.example.com/v2/x509/unauthorized/manifests/denied:": EOF'
+    error = failure(message, parse_image("r.example.com/x509/unauthorized:denied"), None)
     assert "cannot reach registry" in str(error)
 
 
-def test_messages_of_engines_are_shortened() -> None:
+def test_long_engine_messages_are_truncated() -> None:
     assert len(str(failure("x" * 5000, parse_image("web"), None))) < WHY_LIMIT + 50

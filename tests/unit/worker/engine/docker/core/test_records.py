@@ -1,4 +1,4 @@
-"""A container's labels say whose it is, even if its record can't be read."""
+"""Tests that labels identify a container's task even if its record is unreadable."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ def listed(**labels: str) -> dict[str, object]:
     return {"Id": "c1", "Names": ["/web.1.t1"], "Labels": labels}
 
 
-def test_a_record_that_can_not_be_read_is_made_from_other_labels() -> None:
-    whole = record_of_listed(listed(**{RECORD_LABEL: encode_record(RECORD)}))
-    assert whole is not None
-    assert (whole.task_id, whole.container_id, whole.pids) == ("t1", "c1", 7)
+def test_unreadable_record_is_rebuilt_from_other_labels() -> None:
+    intact = record_of_listed(listed(**{RECORD_LABEL: encode_record(RECORD)}))
+    assert intact is not None
+    assert (intact.task_id, intact.container_id, intact.pids) == ("t1", "c1", 7)
     for text in ("", "{", encode_record(RECORD).replace('"format":1', '"format":99')):
-        found = record_of_listed(listed(**{RECORD_LABEL: text, TASK_LABEL: "t1"}))
-        assert found is not None
-        assert (found.task_id, found.name, found.container_id) == ("t1", "web.1.t1", "c1")
+        rebuilt = record_of_listed(listed(**{RECORD_LABEL: text, TASK_LABEL: "t1"}))
+        assert rebuilt is not None
+        assert (rebuilt.task_id, rebuilt.name, rebuilt.container_id) == ("t1", "web.1.t1", "c1")
 
 
-def test_a_container_without_labels_is_nobodys() -> None:
+def test_container_without_labels_has_no_record() -> None:
     assert record_of_listed({"Id": "c1", "Labels": None}) is None

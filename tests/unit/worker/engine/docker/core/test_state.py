@@ -1,4 +1,4 @@
-"""Parsing the engine's times, states, errors, health checks and notes."""
+"""Tests for parsing the engine's times, states, errors, health checks, and attributes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NOW = 99
 
 
 @pytest.mark.parametrize(
-    ("state", "why", "reason"),
+    ("state", "cause", "reason"),
     [
         ({"ExitCode": 0}, "", ""),
         ({"ExitCode": 3}, "", "exit code 3"),
@@ -49,21 +49,21 @@ NOW = 99
         ({"ExitCode": 3, "Error": "container ed00: container is running"}, "", "exit code 3"),
     ],
 )
-def test_ends(state: dict[str, Any], why: str, reason: str) -> None:
+def test_exit_reasons(state: dict[str, Any], cause: str, reason: str) -> None:
     code = state["ExitCode"]
-    assert exit_of(state, RECORD, NOW, why) == Exit(exit_code=code, ended_ns=NOW, reason=reason)
+    assert exit_of(state, RECORD, NOW, cause) == Exit(exit_code=code, ended_ns=NOW, reason=reason)
     with_time = {**state, "FinishedAt": "1970-01-01T00:00:01Z"}
-    assert exit_of(with_time, RECORD, NOW, why).ended_ns == SECOND_NS
+    assert exit_of(with_time, RECORD, NOW, cause).ended_ns == SECOND_NS
 
 
-def test_what_was_started() -> None:
+def test_started_state_is_parsed() -> None:
     health = HealthCheck(test=("CMD", "true"))
     state = {"StartedAt": "1970-01-01T00:00:01Z", "Pid": 7}
     assert started_of(state, health) == Started(pid=7, started_ns=SECOND_NS, health=health)
     assert started_of({"StartedAt": NEVER, "Pid": 0}, None) is None
 
 
-def test_ends_caused_by_others() -> None:
+def test_externally_caused_exits() -> None:
     assert taken_away(NOW).exit_code == 137
     assert by_others("15").startswith("the Docker engine sent SIGTERM")
     assert by_others("TERM").startswith("the Docker engine sent TERM")
@@ -77,7 +77,7 @@ INIT = "error during container init: "
 
 
 @pytest.mark.parametrize(
-    ("status", "message", "said", "kind"),
+    ("status", "message", "expected", "kind"),
     [
         (404, "No such image: nosuch:1", "No such image: nosuch:1", Rejected),
         (
@@ -173,10 +173,10 @@ INIT = "error during container init: "
         (400, '{"message":"bad\\nthing"}', "doing: bad thing", Rejected),
     ],
 )
-def test_errors(status: int, message: str, said: str, kind: type[Exception]) -> None:
+def test_errors(status: int, message: str, expected: str, kind: type[Exception]) -> None:
     error = refusal(ApiError(status, message), "doing")
     assert type(error) is kind
-    assert str(error).startswith(said)
+    assert str(error).startswith(expected)
 
 
 @pytest.mark.parametrize(
@@ -208,7 +208,7 @@ NO_INIT = (
 
 
 @pytest.mark.parametrize(
-    ("message", "said"),
+    ("message", "expected"),
     [
         (
             START + INIT + 'error mounting "sysfs" to rootfs at "/sys": mount sysfs:/sys (via '
@@ -247,9 +247,9 @@ NO_INIT = (
         ),
     ],
 )
-def test_known_errors_have_their_own_messages(message: str, said: str) -> None:
+def test_known_errors_have_specific_messages(message: str, expected: str) -> None:
     error = refusal(ApiError(500, message), "starting it")
-    assert (type(error), str(error)) == (Rejected, said)
+    assert (type(error), str(error)) == (Rejected, expected)
 
 
 @pytest.mark.parametrize(
@@ -259,7 +259,7 @@ def test_known_errors_have_their_own_messages(message: str, said: str) -> None:
         NEW_START + "container with given ID already exists",
     ],
 )
-def test_remains_of_an_earlier_start_are_a_temporary_error(message: str) -> None:
+def test_leftover_from_earlier_start_is_a_temporary_error(message: str) -> None:
     assert isinstance(refusal(ApiError(500, message), "starting it"), Retryable)
 
 
@@ -268,7 +268,7 @@ IMAGES = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
 
 
 @pytest.mark.parametrize(
-    ("spec", "image", "found"),
+    ("spec", "image", "expected"),
     [
         (None, None, None),
         (None, IMAGES, IMAGES),
@@ -286,26 +286,26 @@ IMAGES = HealthCheck(test=("CMD", "image"), interval_ns=5, retries=9)
     ],
 )
 def test_health(
-    spec: HealthCheck | None, image: HealthCheck | None, found: HealthCheck | None
+    spec: HealthCheck | None, image: HealthCheck | None, expected: HealthCheck | None
 ) -> None:
-    assert merged_health(spec, image) == found
+    assert merged_health(spec, image) == expected
 
 
 def test_engines_with_the_same_id_are_told_apart_by_their_data_roots() -> None:
-    def reporting(notes: Pairs) -> Node:
+    def node_with(notes: Pairs) -> Node:
         description = replace(node().description, notes=pairs((*notes, (BOOT_NOTE, "b"))))
         return node(description=description)
 
     first, second = (
-        reporting(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))
+        node_with(notes_of({"ID": "AB:CD", "Name": "w1", "DockerRootDir": root}, {}))
         for root in ("/var/lib/docker", "/srv/docker")
     )
     assert not have_one_engine(first, second)
-    # An agent of 0.2.0 reports only the ID. It must not delete a removed volume a second time.
-    assert have_one_engine(first, reporting(((ENGINE_NOTE, "AB:CD"),)))
+    # A 0.2.0 agent reports only the ID, and must not delete a removed volume a second time.
+    assert have_one_engine(first, node_with(((ENGINE_NOTE, "AB:CD"),)))
 
 
-def test_notes() -> None:
+def test_node_attributes() -> None:
     info = {
         "ID": "AB:CD",
         "Name": "w1",
@@ -331,18 +331,23 @@ def test_notes() -> None:
     )
     labels = ["disk=ssd", "com.example.rack", "a=b=c"]
     runtimes = {"skep": {"path": "/p"}}
-    better = {**info, "Runtimes": runtimes, "LiveRestoreEnabled": True, "Labels": labels}
-    found = dict(notes_of(better, version))
-    assert found["docker.runtime"] == "skep: /p"
-    assert found["docker.restart"] == "containers keep running while dockerd is down (live-restore)"
-    labelled = {name: value for name, value in found.items() if name.startswith("engine.labels.")}
-    assert labelled == {
+    configured = {**info, "Runtimes": runtimes, "LiveRestoreEnabled": True, "Labels": labels}
+    attributes = dict(notes_of(configured, version))
+    assert attributes["docker.runtime"] == "skep: /p"
+    assert (
+        attributes["docker.restart"]
+        == "containers keep running while dockerd is down (live-restore)"
+    )
+    engine_labels = {
+        name: value for name, value in attributes.items() if name.startswith("engine.labels.")
+    }
+    assert engine_labels == {
         "engine.labels.a": "b=c",
         "engine.labels.com.example.rack": "",
         "engine.labels.disk": "ssd",
     }
-    # An absent engine keeps its labels, so that its containers may stay.
-    assert dict(away("it hangs", pairs(found))) == {
-        **labelled,
+    # An unavailable engine keeps its labels, so that its containers are not evicted.
+    assert dict(away("it hangs", pairs(attributes))) == {
+        **engine_labels,
         "docker": "cannot start containers on this node: it hangs",
     }

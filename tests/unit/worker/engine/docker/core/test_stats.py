@@ -1,4 +1,4 @@
-"""TaskUsage from the kernel's files."""
+"""Tests for reading task usage from cgroup and proc files."""
 
 from __future__ import annotations
 
@@ -38,29 +38,31 @@ V1 = Mounts(
 V2 = Mounts({}, ("/", "/sys/fs/cgroup"))
 
 
-def test_where_groups_are_seen() -> None:
+def test_cgroup_mounts_are_parsed() -> None:
     assert read_mounts(MOUNTINFO) == V1
-    over = "99 31 0:32 /inner /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"
+    overmount = "99 31 0:32 /inner /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n"
     elsewhere = "98 31 0:32 / /mnt/memory rw - cgroup cgroup rw,memory\n"
-    found = read_mounts(MOUNTINFO + over + elsewhere)
-    assert found.one["memory"] == ("/inner", "/sys/fs/cgroup/memory")
+    mounts = read_mounts(MOUNTINFO + overmount + elsewhere)
+    assert mounts.one["memory"] == ("/inner", "/sys/fs/cgroup/memory")
     assert read_mounts("") == Mounts({}, None)
     assert read_mounts("what - ever\n\n - \n") == Mounts({}, None)
 
 
-def test_where_the_kernel_counts_what_it_kills() -> None:
-    one = f"4:memory:/outer/docker/{ID}\n0::/docker/{ID}\n"
-    assert kills_file(one, V1, "t1") == f"/sys/fs/cgroup/memory/docker/{ID}/memory.oom_control"
+def test_oom_kill_counter_is_located_and_parsed() -> None:
+    cgroup_v1 = f"4:memory:/outer/docker/{ID}\n0::/docker/{ID}\n"
+    assert (
+        kills_file(cgroup_v1, V1, "t1") == f"/sys/fs/cgroup/memory/docker/{ID}/memory.oom_control"
+    )
     scope = f"0::/machine.slice/libpod-{ID}.scope/container\n"
     assert kills_file(scope, V2, "t1").endswith(f"libpod-{ID}.scope/container/memory.events")
     assert kills_file("0::/skep/w1/t1\n", V2, "t1") == "/sys/fs/cgroup/skep/w1/t1/memory.events"
-    # Others' processes count there.
+    # This cgroup also counts processes that do not belong to the task.
     assert kills_file("0::/system.slice/skep-agent.service\n", V2, "t1") == ""
     assert kills_in("oom_kill_disable 0\nunder_oom 0\noom_kill 3\n") == 3
     assert kills_in("low 0\nhigh 0\nmax 9\noom 2\noom_kill 1\noom_group_kill 0\n") == 1
 
 
-def test_the_files_of_version_1() -> None:
+def test_cgroup_v1_files() -> None:
     cgroup = (
         f"9:name=systemd:/docker/{ID}\n"
         f"4:memory:/outer/docker/{ID}\n"
@@ -77,7 +79,7 @@ def test_the_files_of_version_1() -> None:
 
 
 @pytest.mark.parametrize(
-    ("path", "folder"),
+    ("path", "directory"),
     [
         (f"/docker/{ID}", f"/sys/fs/cgroup/docker/{ID}"),
         (
@@ -91,14 +93,14 @@ def test_the_files_of_version_1() -> None:
         ),
     ],
 )
-def test_the_files_of_version_2(path: str, folder: str) -> None:
-    assert files_of(f"0::{path}\n", V2) == {name: f"{folder}/{name}" for _, name in V2_FILES}
+def test_cgroup_v2_files(path: str, directory: str) -> None:
+    assert files_of(f"0::{path}\n", V2) == {name: f"{directory}/{name}" for _, name in V2_FILES}
 
 
 @pytest.mark.parametrize(
     "cgroup", ["", "0::/\n", "0::/user.slice/session-1.scope\n", f"0::/x{ID}y\n", "nonsense"]
 )
-def test_a_process_in_no_container_has_none(cgroup: str) -> None:
+def test_process_outside_containers_has_no_cgroup_files(cgroup: str) -> None:
     assert files_of(cgroup, V2) == {}
     assert files_of(cgroup, V1) == {}
 
@@ -112,7 +114,7 @@ Inter-|   Receive                            |  Transmit
 """
 
 
-def test_usage_by_version_1() -> None:
+def test_cgroup_v1_usage() -> None:
     texts = {
         "cpuacct.usage": "1234567890\n",
         "memory.usage_in_bytes": "5000000\n",
@@ -136,7 +138,7 @@ def test_usage_by_version_1() -> None:
     )
 
 
-def test_usage_by_version_2() -> None:
+def test_cgroup_v2_usage() -> None:
     texts = {
         "cpu.stat": "usage_usec 1500\nuser_usec 1000\nsystem_usec 500\n",
         "memory.current": "5000000\n",
@@ -156,7 +158,7 @@ def test_usage_by_version_2() -> None:
     )
 
 
-def test_without_a_limit_the_machines_counts_and_missing_files_are_none() -> None:
+def test_memory_limit_defaults_to_machine_memory_and_missing_files_are_none() -> None:
     assert usage_of({}, MACHINE_BYTES, None) == TaskUsage()
     texts = {"memory.current": "7\n", "memory.max": "max\n", "cpu.stat": "?", "io.stat": "8:0 x"}
     assert usage_of(texts, MACHINE_BYTES, "") == TaskUsage(

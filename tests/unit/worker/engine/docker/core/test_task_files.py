@@ -1,4 +1,4 @@
-"""Configs and secrets that are templates."""
+"""Tests for templated configs and secrets."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ def config(text: str) -> TaskFile:
 
 def test_a_template_is_expanded_for_its_task() -> None:
     text = 'slot {{.Task.Slot}} of {{env "NAME"}}{{env "NONE"}}: {{config "plain"}}'
-    found = expanded([PLAIN, WORD, config(text)], VALUES, (("NAME", "web"),))
-    assert found[:2] == [PLAIN, WORD]
-    assert found[2].data == b"slot 3 of web: {{.Task.Slot}} \xff"
-    assert not found[2].is_secret
+    files = expanded([PLAIN, WORD, config(text)], VALUES, (("NAME", "web"),))
+    assert files[:2] == [PLAIN, WORD]
+    assert files[2].data == b"slot 3 of web: {{.Task.Slot}} \xff"
+    assert not files[2].is_secret
 
 
 def test_a_config_with_a_secret_in_it_is_kept_off_the_disk() -> None:
-    (found,) = expanded([config('{{secret "word"}}'), WORD], VALUES, ())[:1]
-    assert (found.data, found.is_secret) == (b"hunter2", True)
+    (rendered,) = expanded([config('{{secret "word"}}'), WORD], VALUES, ())[:1]
+    assert (rendered.data, rendered.is_secret) == (b"hunter2", True)
 
 
 @pytest.mark.parametrize("text", ['{{secret "plain"}}', '{{config "word"}}', '{{config "none"}}'])
-def test_a_file_that_the_service_lacks(text: str) -> None:
+def test_reference_to_missing_file_is_rejected(text: str) -> None:
     with pytest.raises(Rejected, match="site: the service has no"):
         expanded([PLAIN, WORD, config(text)], VALUES, ())
 

@@ -1,4 +1,4 @@
-"""Parsing the engine's times."""
+"""Tests for parsing the engine's timestamps."""
 
 from __future__ import annotations
 
@@ -49,5 +49,5 @@ def test_invalid_times(text: str) -> None:
 
 
 @given(st.from_regex(r"\A\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)\Z"))
-def test_any_text_is_a_time_or_none(text: str) -> None:
+def test_parsing_never_raises(text: str) -> None:
     parse_time_ns(text)

@@ -1,6 +1,8 @@
-"""Resets ignored signals, which nohup and background jobs have. Otherwise
-the engine would reset them in its tasks, with other commands than usual. Also makes folders that
-tasks' users can reach."""
+"""Fixtures for the process engine tests.
+
+Signals that nohup or a background job ignores are reset. Otherwise the engine would reset them in
+its tasks, using different command lines than usual.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +19,18 @@ _OFTEN_IGNORED = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTTOU)
 
 @pytest.fixture(autouse=True)
 def no_ignored_signals() -> Iterator[None]:
-    ignored = [one for one in _OFTEN_IGNORED if signal.getsignal(one) is signal.SIG_IGN]
-    for one in ignored:
-        signal.signal(one, signal.SIG_DFL)
+    ignored = [signum for signum in _OFTEN_IGNORED if signal.getsignal(signum) is signal.SIG_IGN]
+    for signum in ignored:
+        signal.signal(signum, signal.SIG_DFL)
     yield
-    for one in ignored:
-        signal.signal(one, signal.SIG_IGN)
+    for signum in ignored:
+        signal.signal(signum, signal.SIG_IGN)
 
 
 @pytest.fixture
-def open_folder() -> Iterator[Path]:
-    """A folder that all users may write to; pytest's own are closed to others."""
-    folder = Path(tempfile.mkdtemp(prefix="skep-open-", dir="/tmp"))
-    folder.chmod(0o1777)
-    yield folder
-    shutil.rmtree(folder)
+def world_writable_dir() -> Iterator[Path]:
+    """Create a world-writable directory, because other users cannot access pytest's."""
+    directory = Path(tempfile.mkdtemp(prefix="skep-open-", dir="/tmp"))
+    directory.chmod(0o1777)
+    yield directory
+    shutil.rmtree(directory)

@@ -1,4 +1,4 @@
-"""An engine finds all of its tasks, whatever state one of their files is in."""
+"""Tests that the engine adopts all of its tasks even if one of their files is corrupt."""
 
 from __future__ import annotations
 
@@ -60,24 +60,22 @@ def _newer(path: Path) -> None:
 EVERY = (_empty, _truncated, _garbage, _folder, _missing, _newer)
 
 
-async def _adopted(bench: Bench) -> dict[str, ExistingTask]:
-    await bench.restart()
-    return {each.task_id: each for each in await bench.engine.existing()}
+async def _adopted(harness: Bench) -> dict[str, ExistingTask]:
+    await harness.restart()
+    return {task.task_id: task for task in await harness.engine.existing()}
 
 
 @pytest.mark.parametrize("is_ended", [True, False])
-def test_a_pid_that_a_thread_has_by_now_does_not_end_the_agent(
-    tmp_path: Path, *, is_ended: bool
-) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", "exit 3" if is_ended else "exec sleep 1000")
-        await bench.run("t2", "sleep", "1000")
+def test_shim_pid_reused_by_thread_does_not_crash_agent(tmp_path: Path, *, is_ended: bool) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", "exit 3" if is_ended else "exec sleep 1000")
+        await harness.run("t2", "sleep", "1000")
         if is_ended:
-            await bench.engine.wait(TaskId("t1"))
-        main = bench.main("t1")
-        await bench.engine.close()
+            await harness.engine.wait(TaskId("t1"))
+        main = harness.main("t1")
+        await harness.engine.close()
         if not is_ended:
-            # The shim is killed, and a thread gets its id.
+            # The shim is killed and a thread reuses its ID.
             os.kill(main.shim_pid, signal.SIGKILL)
         done = threading.Event()
         thread = threading.Thread(target=done.wait)
@@ -86,122 +84,122 @@ def test_a_pid_that_a_thread_has_by_now_does_not_end_the_agent(
             path = tmp_path / "t1" / "main"
             text = path.read_text()
             path.write_text(text.replace(f" {main.shim_pid} ", f" {thread.native_id} ", 1))
-            assert bench.main("t1").shim_pid == thread.native_id
-            found = await _adopted(bench)
+            assert harness.main("t1").shim_pid == thread.native_id
+            tasks = await _adopted(harness)
         finally:
             done.set()
             thread.join()
-        assert found["t1"].state is ExistingState.ENDED
-        assert found["t2"].state is ExistingState.RUNNING
+        assert tasks["t1"].state is ExistingState.ENDED
+        assert tasks["t2"].state is ExistingState.RUNNING
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.parametrize("damage", EVERY)
-def test_a_running_task_goes_on_without_its_main_file(tmp_path: Path, damage: Damage) -> None:
-    async def body(bench: Bench) -> None:
-        started = await bench.engine.start(await bench.run("t1", "sleep", "1000"))
+def test_running_task_survives_corrupt_main_file(tmp_path: Path, damage: Damage) -> None:
+    async def body(harness: Bench) -> None:
+        started = await harness.engine.start(await harness.run("t1", "sleep", "1000"))
         damage(tmp_path / "t1" / "main")
-        # Its shim then counts as gone, but is found.
+        # Without its lock the shim appears to be gone, but it is still found.
         (tmp_path / "t1" / "lock").unlink()
         (tmp_path / "t1" / "lock").mkdir()
-        found = await _adopted(bench)
-        now = found["t1"].started
-        assert now is not None
-        assert (now.pid, found["t1"].problem) == (started.pid, "")
-        assert abs(now.started_ns - started.started_ns) < 5e9
-        await bench.engine.stop(TaskId("t1"))
-        assert (await bench.engine.wait(TaskId("t1"))).exit_code == 143
+        tasks = await _adopted(harness)
+        adopted = tasks["t1"].started
+        assert adopted is not None
+        assert (adopted.pid, tasks["t1"].problem) == (started.pid, "")
+        assert abs(adopted.started_ns - started.started_ns) < 5e9
+        await harness.engine.stop(TaskId("t1"))
+        assert (await harness.engine.wait(TaskId("t1"))).exit_code == 143
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.parametrize("damage", EVERY)
 def test_a_running_task_without_its_record_can_be_stopped(tmp_path: Path, damage: Damage) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         env = (("BENCH", str(tmp_path)),)
-        await bench.run("t1", "sleep", "1000", env=env)
-        await bench.run("t2", "sleep", "1000")
+        await harness.run("t1", "sleep", "1000", env=env)
+        await harness.run("t2", "sleep", "1000")
         damage(tmp_path / "t1" / "task.msgpack")
-        # Also after a second start, for which the record is missing.
-        await _adopted(bench)
-        found = await _adopted(bench)
-        assert found["t2"].problem == ""
-        assert found["t1"].state is ExistingState.RUNNING
-        assert found["t1"].name == "web.3"
-        assert "cannot read the task's record on this node" in found["t1"].problem
+        # Restart twice. The second time, the record is missing.
+        await _adopted(harness)
+        tasks = await _adopted(harness)
+        assert tasks["t2"].problem == ""
+        assert tasks["t1"].state is ExistingState.RUNNING
+        assert tasks["t1"].name == "web.3"
+        assert "cannot read the task's record on this node" in tasks["t1"].problem
         assert quarantine.count([tmp_path]) == (damage is not _missing)
-        assert len(bench.alive()) > 0
-        await bench.engine.stop(TaskId("t1"))
-        assert (await bench.engine.wait(TaskId("t1"))).exit_code == 143
-        assert bench.alive() == []
+        assert len(harness.alive()) > 0
+        await harness.engine.stop(TaskId("t1"))
+        assert (await harness.engine.wait(TaskId("t1"))).exit_code == 143
+        assert harness.alive() == []
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.parametrize("damage", EVERY)
-def test_an_ended_task_without_one_of_its_files(tmp_path: Path, damage: Damage) -> None:
-    async def body(bench: Bench) -> None:
+def test_exited_task_is_adopted_despite_corrupt_file(tmp_path: Path, damage: Damage) -> None:
+    async def body(harness: Bench) -> None:
         for name in ("main", "exit", "task.msgpack"):
             task_id = name.partition(".")[0]
-            await bench.run(task_id, "sh", "-c", "exit 3")
-            await bench.engine.wait(TaskId(task_id))
+            await harness.run(task_id, "sh", "-c", "exit 3")
+            await harness.engine.wait(TaskId(task_id))
             damage(tmp_path / task_id / name)
-        found = await _adopted(bench)
-        assert {each.state for each in found.values()} == {ExistingState.ENDED}
-        codes = {name: each.exit.exit_code for name, each in found.items() if each.exit}
+        tasks = await _adopted(harness)
+        assert {task.state for task in tasks.values()} == {ExistingState.ENDED}
+        codes = {name: task.exit.exit_code for name, task in tasks.items() if task.exit}
         assert codes == {"main": 3, "exit": 137, "task": 3}
 
     on_bench(tmp_path, body)
 
 
-def test_a_killed_shim_and_an_unreadable_main_file_hide_no_process(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)),))
-        await bench.engine.close()
-        os.kill(bench.main("t1").shim_pid, signal.SIGKILL)
+def test_no_process_leaks_with_killed_shim_and_corrupt_main_file(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)),))
+        await harness.engine.close()
+        os.kill(harness.main("t1").shim_pid, signal.SIGKILL)
         _garbage(tmp_path / "t1" / "main")
-        await eventually(lambda: len(bench.alive()) == 1)
-        found = await _adopted(bench)
-        assert found["t1"].state is ExistingState.ENDED
-        assert bench.alive() == []
+        await eventually(lambda: len(harness.alive()) == 1)
+        tasks = await _adopted(harness)
+        assert tasks["t1"].state is ExistingState.ENDED
+        assert harness.alive() == []
 
     on_bench(tmp_path, body)
 
 
 def test_a_task_that_was_never_started_is_prepared_again(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "true"), NODE)
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "true"), NODE)
         _garbage(tmp_path / "t1" / "task.msgpack")
         (tmp_path / "lost+found").mkdir()
-        assert await _adopted(bench) == {}
+        assert await _adopted(harness) == {}
         assert (tmp_path / "lost+found").exists()
         assert quarantine.count([tmp_path]) == 1
-        await bench.run("t1", "true")
-        assert (await bench.engine.wait(TaskId("t1"))).exit_code == 0
+        await harness.run("t1", "true")
+        assert (await harness.engine.wait(TaskId("t1"))).exit_code == 0
 
     on_bench(tmp_path, body)
 
 
-def test_a_task_whose_shim_hangs_is_given_up(
+def test_task_with_hung_shim_is_killed_and_quarantined(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     module = "skep.worker.engine.process.adapters.adoption"
     monkeypatch.setattr(f"{module}.ANNOUNCE_DEADLINE_S", 0.05)
 
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)),))
-        await bench.run("t2", "sleep", "1000")
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)),))
+        await harness.run("t2", "sleep", "1000")
         (tmp_path / "t1" / "main").unlink()
-        found = await _adopted(bench)
-        assert found.keys() == {"t2"}
-        await eventually(lambda: bench.alive() == [])
+        tasks = await _adopted(harness)
+        assert tasks.keys() == {"t2"}
+        await eventually(lambda: harness.alive() == [])
         assert quarantine.count([tmp_path]) == 1
 
     on_bench(tmp_path, body)
 
 
-def test_a_process_with_the_pid_of_a_shim_keeps_its_exit_code(tmp_path: Path) -> None:
+def test_process_that_reuses_shim_pid_is_not_reaped(tmp_path: Path) -> None:
     pid = os.posix_spawn("/bin/sh", ["sh", "-c", "exit 9"], {})
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
     stat = proc.read_stat(pid)
@@ -212,12 +210,12 @@ def test_a_process_with_the_pid_of_a_shim_keeps_its_exit_code(tmp_path: Path) ->
 
 
 def test_a_task_of_an_earlier_release_can_be_probed(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)), ("A", "1")))
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sleep", "1000", env=(("BENCH", str(tmp_path)), ("A", "1")))
         for name in ("environment", "fstab"):
             (tmp_path / "t1" / name).unlink()
-        await bench.restart()
+        await harness.restart()
         test = HealthCheck(test=("CMD-SHELL", 'test "$A" = 1'))
-        assert await bench.engine.probe(TaskId("t1"), test) is None
+        assert await harness.engine.probe(TaskId("t1"), test) is None
 
     on_bench(tmp_path, body)

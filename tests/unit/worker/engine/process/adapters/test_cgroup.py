@@ -1,4 +1,4 @@
-"""Control groups: version 2 in a tree of plain files, and the machine's real ones."""
+"""Tests for cgroups, using a fake cgroup v2 tree and the machine's real cgroups."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.worker.engine.process.adapters.workbench import GROUP, Bench, ev
 
 T1 = TaskId("t1")
 ALL = Resources(memory_bytes=64 << 20, cpu_nano=500_000_000, pids=20)
-needs_cgroups = pytest.mark.skipif(detect("test") is None, reason="no control groups here")
+needs_cgroups = pytest.mark.skipif(detect("test") is None, reason="cgroups are not available")
 HOG = "/usr/bin/python3 -c 'a = bytearray(200 << 20); print(len(a), flush=True)'"
 
 
@@ -26,10 +26,10 @@ def tree(tmp_path: Path, *lines: str) -> Path:
     return mountinfo
 
 
-def test_version_one_is_used_in_a_mixed_tree(tmp_path: Path) -> None:
+def test_cgroup_v1_is_used_in_hybrid_hierarchy(tmp_path: Path) -> None:
     for name in ("memory", "cpu,cpuacct", "pids", "unified"):
         (tmp_path / name).mkdir()
-    found = detect(
+    groups = detect(
         "n1",
         tree(
             tmp_path,
@@ -39,15 +39,15 @@ def test_version_one_is_used_in_a_mixed_tree(tmp_path: Path) -> None:
             f"{tmp_path}/unified rw - cgroup2 cgroup2 rw",
         ),
     )
-    assert found is not None
-    assert found.note == (
+    assert groups is not None
+    assert groups.note == (
         f"cgroup v1: {tmp_path}/memory/skep/n1, {tmp_path}/cpu,cpuacct/skep/n1, "
         f"{tmp_path}/pids/skep/n1"
     )
 
 
 def make_version_two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
-    """Plain files like those that the kernel creates in each folder of a version 2 tree."""
+    """Create regular files that mimic a cgroup v2 tree, and return its root and mountinfo."""
     top = tmp_path / "cgroup"
     files = ("cgroup.procs", "cgroup.subtree_control", "memory.max", "memory.swap.max", "cpu.max")
 
@@ -66,28 +66,30 @@ def make_version_two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[P
     return top, tree(tmp_path, f"{top} rw - cgroup2 cgroup2 rw")
 
 
-def test_version_two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cgroup_v2_limits_oom_and_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     top, mountinfo = make_version_two(tmp_path, monkeypatch)
-    found = detect("n1", mountinfo)
-    assert found is not None
-    assert found.note == f"cgroup v2: {top}/skep/n1"
-    assert found.paths(T1) == (f"{top}/skep/n1/t1",)
-    found.create(T1, ALL)
+    groups = detect("n1", mountinfo)
+    assert groups is not None
+    assert groups.note == f"cgroup v2: {top}/skep/n1"
+    assert groups.paths(T1) == (f"{top}/skep/n1/t1",)
+    groups.create(T1, ALL)
     task = top / "skep/n1/t1"
-    for folder in (top, top / "skep", top / "skep/n1"):
-        assert (folder / "cgroup.subtree_control").read_text() == "+memory +cpu +pids"
+    for directory in (top, top / "skep", top / "skep/n1"):
+        assert (directory / "cgroup.subtree_control").read_text() == "+memory +cpu +pids"
     assert (task / "memory.max").read_text() == str(64 << 20)
     assert (task / "memory.swap.max").read_text() == str(64 << 20)
     assert (task / "cpu.max").read_text() == "50000 100000"
     assert (task / "pids.max").read_text() == "20"
-    assert not found.was_out_of_memory(T1)
+    assert not groups.was_out_of_memory(T1)
     (task / "memory.events").write_text("low 0\noom 2\noom_kill 1\n")
-    assert found.was_out_of_memory(T1)
+    assert groups.was_out_of_memory(T1)
     cgroup.kill_all([str(task)])
     assert (task / "cgroup.kill").read_text() == "1"
 
 
-def test_version_two_without_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cgroup_v2_is_not_used_without_permission(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     top, mountinfo = make_version_two(tmp_path, monkeypatch)
     (top / "cgroup.subtree_control").unlink()
     assert detect("n1", mountinfo) is None
@@ -96,16 +98,16 @@ def test_version_two_without_permission(tmp_path: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.process
 @needs_cgroups
-def test_too_much_memory(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        assert dict(bench.engine.notes)["process.limits"].startswith("cgroup v")
-        await bench.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
-        exit_ = await bench.engine.wait(T1)
+def test_task_over_memory_limit_is_oom_killed(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        assert dict(harness.engine.notes)["process.limits"].startswith("cgroup v")
+        await harness.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
+        exit_ = await harness.engine.wait(T1)
         assert exit_.exit_code == 137
         assert exit_.reason == "killed for using more memory than its limit of 67108864 bytes (OOM)"
-        # The reason is still known once the group is gone.
-        await bench.restart()
-        [existing] = await bench.engine.existing()
+        # The reason is still available after the cgroup is removed.
+        await harness.restart()
+        [existing] = await harness.engine.existing()
         assert (existing.state, existing.exit) == (ExistingState.ENDED, exit_)
 
     on_bench(tmp_path, body)
@@ -113,13 +115,13 @@ def test_too_much_memory(tmp_path: Path) -> None:
 
 @pytest.mark.process
 @needs_cgroups
-def test_a_killed_process_of_a_task_that_goes_on_is_counted(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", f"{HOG}; echo went on; exec sleep 1000", limits=ALL)
-        await bench.run("t2", "sleep", "1000", limits=ALL)
-        await bench.run("t3", "sleep", "1000")
-        await eventually(lambda: "went on" in bench.output("t1"))
-        pids = {TaskId(each): bench.main(each).pid for each in ("t1", "t2", "t3")}
+def test_oom_kill_in_running_task_is_counted(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", f"{HOG}; echo went on; exec sleep 1000", limits=ALL)
+        await harness.run("t2", "sleep", "1000", limits=ALL)
+        await harness.run("t3", "sleep", "1000")
+        await eventually(lambda: "went on" in harness.output("t1"))
+        pids = {TaskId(task_id): harness.main(task_id).pid for task_id in ("t1", "t2", "t3")}
         assert KillCounter().count(pids) == {T1: 1}
 
     on_bench(tmp_path, body)
@@ -128,24 +130,24 @@ def test_a_killed_process_of_a_task_that_goes_on_is_counted(tmp_path: Path) -> N
 @pytest.mark.process
 @needs_cgroups
 def test_limits_hold_for_escaped_processes(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        # A daemon in a session of its own, which only a control group can find.
+    async def body(harness: Bench) -> None:
+        # The daemon starts a new session, so only the cgroup can find it.
         line = "setsid setsid sleep 1000 & echo up; wait; sleep 1000"
         marked = (("BENCH", str(tmp_path)),)
-        await bench.run("t1", "sh", "-c", line, limits=ALL, env=marked)
+        await harness.run("t1", "sh", "-c", line, limits=ALL, env=marked)
         groups = detect(GROUP)
         assert groups is not None
         paths = [Path(path) for path in groups.paths(T1)]
         assert all(path.is_dir() for path in paths)
-        await eventually(lambda: len(bench.alive()) >= 3)
+        await eventually(lambda: len(harness.alive()) >= 3)
         cpu = groups.bases["cpu"] / T1
         if groups.version == 1:
             assert (cpu / "cpu.cfs_quota_us").read_text() == "50000\n"
         assert (groups.bases["pids"] / T1 / "pids.max").read_text() == "20\n"
-        await bench.engine.stop(T1)
-        await bench.engine.wait(T1)
-        assert bench.alive() == []
-        await bench.engine.remove(T1)
+        await harness.engine.stop(T1)
+        await harness.engine.wait(T1)
+        assert harness.alive() == []
+        await harness.engine.remove(T1)
         assert not any(path.exists() or path.parent.exists() for path in paths)
 
     on_bench(tmp_path, body)
@@ -153,28 +155,28 @@ def test_limits_hold_for_escaped_processes(tmp_path: Path) -> None:
 
 @pytest.mark.process
 @needs_cgroups
-def test_groups_that_a_crash_left_are_removed(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_cgroups_left_by_crash_are_removed(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         groups = detect(GROUP)
         assert groups is not None
         groups.create(TaskId("gone"), ALL)
-        await bench.engine.existing()
+        await harness.engine.existing()
         assert not any(Path(path).exists() for path in groups.paths(TaskId("gone")))
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.process
-def test_memory_is_limited_without_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def nothing(name: str) -> Cgroups | None:
+def test_memory_is_limited_without_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def detect_nothing(name: str) -> Cgroups | None:
         return None
 
-    monkeypatch.setattr(cgroup, "detect", nothing)
+    monkeypatch.setattr(cgroup, "detect", detect_nothing)
 
-    async def body(bench: Bench) -> None:
-        assert "cpu and pids are not enforced" in dict(bench.engine.notes)["process.limits"]
-        await bench.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
-        assert (await bench.engine.wait(T1)).exit_code == 1
-        assert "MemoryError" in bench.output("t1", "stderr")
+    async def body(harness: Bench) -> None:
+        assert "cpu and pids are not enforced" in dict(harness.engine.notes)["process.limits"]
+        await harness.run("t1", "sh", "-c", f"exec {HOG}", limits=ALL)
+        assert (await harness.engine.wait(T1)).exit_code == 1
+        assert "MemoryError" in harness.output("t1", "stderr")
 
     on_bench(tmp_path, body)

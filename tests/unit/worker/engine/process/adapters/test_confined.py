@@ -1,4 +1,4 @@
-"""What keeps a deployer's process from becoming root."""
+"""Tests for the confinement that prevents a deployer's processes from gaining root."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.worker.engine.process.adapters.workbench import NODE, Bench, ass
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="mounting requires root"),
 ]
 
 TASK = TaskId("t1")
@@ -63,86 +63,88 @@ def confined(task: Assignment) -> Assignment:
     ("is_confined", "has_containers", "sockets"),
     [(True, True, FILTERED), (True, False, ALL), (False, True, ALL)],
 )
-def test_no_program_of_a_deployer_has_unix_sockets_next_to_containers(
+def test_deployer_processes_cannot_use_unix_sockets_on_node_with_containers(
     tmp_path: Path, is_confined: bool, has_containers: bool, sockets: str
 ) -> None:
-    async def body(bench: Bench) -> None:
-        ending = replace(assignment("t2", *PROBE), is_confined=is_confined)
+    async def body(harness: Bench) -> None:
+        short_lived = replace(assignment("t2", *PROBE), is_confined=is_confined)
         running = replace(assignment(TASK, "sleep", "1000"), is_confined=is_confined)
-        for task in (ending, running):
-            await bench.engine.prepare(task, NODE)
-            await bench.engine.start(task.task.id)
-        await bench.engine.wait(ending.task.id)
-        assert bench.output("t2").strip() == sockets
+        for task in (short_lived, running):
+            await harness.engine.prepare(task, NODE)
+            await harness.engine.start(task.task.id)
+        await harness.engine.wait(short_lived.task.id)
+        assert harness.output("t2").strip() == sockets
 
-        await bench.restart()
-        assert await bench.engine.probe(TASK, HealthCheck(test=("CMD", *PROBE))) == sockets
+        await harness.restart()
+        assert await harness.engine.probe(TASK, HealthCheck(test=("CMD", *PROBE))) == sockets
         hook = HookRun(name="pre_stop.0", hook=Hook(command=PROBE), is_confined=True)
         if is_confined:
-            await bench.engine.check_confined_program(TASK)
-            assert (await bench.engine.run_hook(TASK, hook)).endswith(f": {sockets}")
+            await harness.engine.check_confined_program(TASK)
+            assert (await harness.engine.run_hook(TASK, hook)).endswith(f": {sockets}")
             return
         with pytest.raises(Rejected, match="only admins may run commands in it"):
-            await bench.engine.check_confined_program(TASK)
+            await harness.engine.check_confined_program(TASK)
         with pytest.raises(Rejected, match="only admins may run commands in it"):
-            await bench.engine.run_hook(TASK, hook)
-        await bench.engine.check_confined_program(TaskId("container"))
+            await harness.engine.run_hook(TASK, hook)
+        await harness.engine.check_confined_program(TaskId("container"))
 
     on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", has_containers=has_containers))
 
 
-def test_a_deployers_volume_is_where_only_root_writes_and_root_reads_nothing(
-    tmp_path: Path, open_folder: Path, srv: Path
+def test_deployer_volume_target_must_be_root_only_and_under_data_directory(
+    tmp_path: Path, world_writable_dir: Path, srv: Path
 ) -> None:
     (srv / "sticky/roots").mkdir(parents=True)
     (srv / "sticky").chmod(0o1777)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         task = assignment(TASK, "true")
-        for target, why in (
+        for target, reason in (
             (Path("/var/cache"), "outside /srv, /mnt and /data"),
             (Path("/srv/../var/cache"), "outside /srv, /mnt and /data"),
-            (open_folder / "new", "outside /srv, /mnt and /data"),
+            (world_writable_dir / "new", "outside /srv, /mnt and /data"),
             (srv / "sticky/roots", "writable by other users"),
             (srv / "sticky/roots/below", "writable by other users"),
         ):
-            mounting = with_volume(task, target, driver="local")
-            with pytest.raises(Rejected, match=why):
-                await bench.engine.prepare(confined(mounting), NODE)
-            await bench.engine.prepare(mounting, NODE)
-        await bench.engine.prepare(confined(with_volume(task, srv / "a/b", driver="local")), NODE)
-        await bench.engine.start(TASK)
-        assert (await bench.engine.wait(TASK)).exit_code == 0
+            with_mount = with_volume(task, target, driver="local")
+            with pytest.raises(Rejected, match=reason):
+                await harness.engine.prepare(confined(with_mount), NODE)
+            await harness.engine.prepare(with_mount, NODE)
+        await harness.engine.prepare(confined(with_volume(task, srv / "a/b", driver="local")), NODE)
+        await harness.engine.start(TASK)
+        assert (await harness.engine.wait(TASK)).exit_code == 0
 
     storage = Storage(DriverPlaces(str(tmp_path)))
     on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", storage, has_containers=True))
 
 
-def test_a_deployers_volume_is_not_below_a_network_file_system(tmp_path: Path) -> None:
-    table = tmp_path / "mountinfo"
-    table.write_text("40 1 0:50 / /mnt/my\\040nas rw shared:1 - nfs4 nas:/export rw\n")
+def test_deployer_volume_target_must_not_be_on_network_file_system(tmp_path: Path) -> None:
+    mountinfo = tmp_path / "mountinfo"
+    mountinfo.write_text("40 1 0:50 / /mnt/my\\040nas rw shared:1 - nfs4 nas:/export rw\n")
     with pytest.raises(Rejected, match="/mnt/my nas is a network file system"):
-        host.check_confined_target("/mnt/my nas/a/b", None, table)
-    host.check_confined_target("/mnt/other", None, table)
+        host.check_confined_target("/mnt/my nas/a/b", None, mountinfo)
+    host.check_confined_target("/mnt/other", None, mountinfo)
 
 
 @pytest.mark.parametrize("replacement", ["link", "directory"])
 def test_a_replaced_mount_point_is_not_used(
-    tmp_path: Path, open_folder: Path, srv: Path, replacement: str
+    tmp_path: Path, world_writable_dir: Path, srv: Path, replacement: str
 ) -> None:
-    async def body(bench: Bench) -> None:
-        target, check = open_folder / "target", HealthCheck(test=("CMD", "true"))
+    async def body(harness: Bench) -> None:
+        target, check = world_writable_dir / "target", HealthCheck(test=("CMD", "true"))
         task = with_volume(assignment(TASK, "sleep", "1000"), target, driver="local")
-        await bench.engine.prepare(task, NODE)
-        await bench.engine.start(TASK)
-        await bench.run(TASK, "sleep", "1000")  # Only waits, since the task has started.
-        assert await bench.engine.probe(TASK, check) is None
+        await harness.engine.prepare(task, NODE)
+        await harness.engine.start(TASK)
+        await harness.run(
+            TASK, "sleep", "1000"
+        )  # The task has already started, so this only waits.
+        assert await harness.engine.probe(TASK, check) is None
         target.rmdir()
         if replacement == "link":
             target.symlink_to(srv)
         else:
             target.mkdir()
             os.chown(target, 65534, 65534)
-        assert "was removed or replaced" in str(await bench.engine.probe(TASK, check))
+        assert "was removed or replaced" in str(await harness.engine.probe(TASK, check))
 
     on_bench(tmp_path / "tasks", body, TaskDefaults("nobody", Storage(DriverPlaces(str(tmp_path)))))

@@ -1,4 +1,4 @@
-"""Real processes under a real engine."""
+"""Tests for the process engine, using real processes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.unit.worker.engine.process.adapters.workbench import (
 pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
-# Ignores SIGTERM, and starts children that do too: one in its group, one in a group of its own.
+# Ignores SIGTERM and starts two children that also ignore it, one in a separate process group.
 STUBBORN = """\
 trap '' TERM
 sleep 1000 &
@@ -56,21 +56,26 @@ wait
     ],
 )
 def test_exit_codes(tmp_path: Path, line: str, code: int, reason: str) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", line)
-        exit_ = await bench.engine.wait(T1)
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", line)
+        exit_ = await harness.engine.wait(T1)
         assert (exit_.exit_code, exit_.reason) == (code, reason)
-        assert exit_ == await bench.engine.wait(T1)
+        assert exit_ == await harness.engine.wait(T1)
 
     on_bench(tmp_path, body)
 
 
 def test_environment_output_and_templates(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        odd = (("PWD", "/there"), ("_skep_code", "9"), ("a.b", "x  'y'\n"), ("w", "{{.Task.Slot}}"))
-        await bench.run("t1", "env", "-0", env=odd)
-        await bench.engine.wait(T1)
-        assert dict(e.partition("=")[::2] for e in bench.output("t1").split("\0") if e) == {
+    async def body(harness: Bench) -> None:
+        unusual_env = (
+            ("PWD", "/there"),
+            ("_skep_code", "9"),
+            ("a.b", "x  'y'\n"),
+            ("w", "{{.Task.Slot}}"),
+        )
+        await harness.run("t1", "env", "-0", env=unusual_env)
+        await harness.engine.wait(T1)
+        assert dict(e.partition("=")[::2] for e in harness.output("t1").split("\0") if e) == {
             "HOME": os.path.expanduser("~root") if os.geteuid() == 0 else os.environ["HOME"],
             "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
             "SKEP_NODE_NAME": "n1",
@@ -79,50 +84,50 @@ def test_environment_output_and_templates(tmp_path: Path) -> None:
             "SKEP_TASK_ID": "t1",
             "SKEP_TASK_SLOT": "3",
             "w": "3",
-            **dict(odd[:3]),
+            **dict(unusual_env[:3]),
         }
-        await bench.run("t2", "sh", "-c", "pwd; echo no >&2", working_dir=str(tmp_path))
-        await bench.engine.wait(TaskId("t2"))
-        assert bench.output("t2") == f"{tmp_path}\n"
-        assert bench.output("t2", "stderr") == "no\n"
+        await harness.run("t2", "sh", "-c", "pwd; echo no >&2", working_dir=str(tmp_path))
+        await harness.engine.wait(TaskId("t2"))
+        assert harness.output("t2") == f"{tmp_path}\n"
+        assert harness.output("t2", "stderr") == "no\n"
 
     on_bench(tmp_path, body)
 
 
-def test_a_command_stops_by_its_signal(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_task_is_stopped_with_its_stop_signal(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         for name in ("SIGTERM", "SIGINT", "SIGQUIT", "SIGUSR1"):
             task_id = TaskId(name)
             line = f"trap 'exit 7' {name[3:]}; echo up; while :; do sleep 0.01; done"
-            await bench.run(name, "sh", "-c", line, stop_signal=name)
-            await eventually(lambda: "up" in bench.output(name))  # noqa: B023
-            await bench.engine.stop(task_id)
-            assert (await bench.engine.wait(task_id)).exit_code == 7
+            await harness.run(name, "sh", "-c", line, stop_signal=name)
+            await eventually(lambda: "up" in harness.output(name))  # noqa: B023
+            await harness.engine.stop(task_id)
+            assert (await harness.engine.wait(task_id)).exit_code == 7
 
     on_bench(tmp_path, body)
 
 
-def test_grace_then_kill_of_all(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_all_processes_are_killed_after_grace_period(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         marked = (("BENCH", str(tmp_path)),)
-        await bench.run("t1", "sh", "-c", STUBBORN, grace_s=0.2, env=marked)
-        await eventually(lambda: "up" in bench.output("t1"))
-        await eventually(lambda: len(bench.alive()) == 4)
-        # Both calls share one stop, and return at its end.
-        await asyncio.gather(bench.engine.stop(T1), bench.engine.stop(T1))
-        assert bench.alive() == []
-        assert (await bench.engine.wait(T1)).exit_code == 137
+        await harness.run("t1", "sh", "-c", STUBBORN, grace_s=0.2, env=marked)
+        await eventually(lambda: "up" in harness.output("t1"))
+        await eventually(lambda: len(harness.alive()) == 4)
+        # Both calls share one stop and return when it completes.
+        await asyncio.gather(harness.engine.stop(T1), harness.engine.stop(T1))
+        assert harness.alive() == []
+        assert (await harness.engine.wait(T1)).exit_code == 137
 
     on_bench(tmp_path, body)
 
 
-def test_a_task_is_stopped_by_the_policy_that_the_stop_names(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_stop_uses_policy_passed_by_caller(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         line = "trap 'sleep 0.3; exit 7' INT; echo up; while :; do sleep 0.01; done"
-        await bench.run("t1", "sh", "-c", line, grace_s=0.01)
-        await eventually(lambda: "up" in bench.output("t1"))
-        await bench.engine.stop(T1, StopPolicy(signal="SIGINT", grace_ns=60 * SECOND_NS))
-        assert (await bench.engine.wait(T1)).exit_code == 7
+        await harness.run("t1", "sh", "-c", line, grace_s=0.01)
+        await eventually(lambda: "up" in harness.output("t1"))
+        await harness.engine.stop(T1, StopPolicy(signal="SIGINT", grace_ns=60 * SECOND_NS))
+        assert (await harness.engine.wait(T1)).exit_code == 7
 
     on_bench(tmp_path, body)
 
@@ -134,66 +139,66 @@ def test_a_task_is_stopped_by_the_policy_that_the_stop_names(tmp_path: Path) -> 
         (StopPolicy(signal="SIGINT", grace_ns=60 * SECOND_NS), 7),
     ],
 )
-def test_a_stop_under_way_goes_by_the_newest_policy(
+def test_stop_in_progress_uses_latest_policy(
     tmp_path: Path, policy: StopPolicy, exit_code: int
 ) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         line = "trap 'echo no' TERM; trap 'exit 7' INT; echo up; while :; do sleep 0.01; done"
-        await bench.run("t1", "sh", "-c", line, grace_s=60.0)
-        await eventually(lambda: "up" in bench.output("t1"))
-        first = asyncio.ensure_future(bench.engine.stop(T1))
-        await eventually(lambda: "no" in bench.output("t1"))
-        await bench.engine.stop(T1, policy)
+        await harness.run("t1", "sh", "-c", line, grace_s=60.0)
+        await eventually(lambda: "up" in harness.output("t1"))
+        first = asyncio.ensure_future(harness.engine.stop(T1))
+        await eventually(lambda: "no" in harness.output("t1"))
+        await harness.engine.stop(T1, policy)
         await first
-        assert (await bench.engine.wait(T1)).exit_code == exit_code
+        assert (await harness.engine.wait(T1)).exit_code == exit_code
 
     on_bench(tmp_path, body)
 
 
 def test_processes_that_a_command_leaves_behind_are_killed(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         marked = (("BENCH", str(tmp_path)),)
         line = STUBBORN.replace(
             "wait\nwait\n", "while ! [ -s /proc/self/fd/1 ]; do :; done\nexit 5"
         )
-        await bench.run("t1", "sh", "-c", line, env=marked)
-        assert (await bench.engine.wait(T1)).exit_code == 5
-        assert bench.alive() == []
+        await harness.run("t1", "sh", "-c", line, env=marked)
+        assert (await harness.engine.wait(T1)).exit_code == 5
+        assert harness.alive() == []
 
     on_bench(tmp_path, body)
 
 
 def test_a_running_task_is_adopted(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        started = await _running(bench)
-        await bench.restart()
-        [existing] = await bench.engine.existing()
+    async def body(harness: Bench) -> None:
+        started = await _running(harness)
+        await harness.restart()
+        [existing] = await harness.engine.existing()
         assert (existing.state, existing.started, existing.exit) == (
             ExistingState.RUNNING,
             started,
             None,
         )
-        assert await bench.engine.start(T1) == started
-        waiting = asyncio.ensure_future(bench.engine.wait(T1))
-        await bench.engine.stop(T1)
+        assert await harness.engine.start(T1) == started
+        waiting = asyncio.ensure_future(harness.engine.wait(T1))
+        await harness.engine.stop(T1)
         assert (await waiting).exit_code == 143
 
     on_bench(tmp_path, body)
 
 
-def test_a_task_that_ended_without_an_engine_is_adopted(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_task_that_exited_while_engine_was_down_is_adopted(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         gate = tmp_path / "gate"
         line = f"sleep 1000 & while ! [ -e {gate} ]; do sleep 0.01; done; exit 7"
-        await bench.run("t1", "sh", "-c", line, env=(("BENCH", str(tmp_path)),))
-        await bench.engine.close()
+        await harness.run("t1", "sh", "-c", line, env=(("BENCH", str(tmp_path)),))
+        await harness.engine.close()
         gate.touch()
         await eventually(lambda: not shim.is_locked(tmp_path / "t1"))
-        # Its children were killed without an agent as well.
-        await eventually(lambda: bench.alive() == [])
+        # The task's children are killed even when no agent is running.
+        await eventually(lambda: harness.alive() == [])
         gate.unlink()
-        await bench.restart()
-        [existing] = await bench.engine.existing()
+        await harness.restart()
+        [existing] = await harness.engine.existing()
         assert existing.state is ExistingState.ENDED
         assert existing.exit is not None
         assert (existing.exit.exit_code, existing.exit.reason) == (7, "exit code 7")
@@ -202,24 +207,24 @@ def test_a_task_that_ended_without_an_engine_is_adopted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_watched", [True, False])
-def test_a_killed_shim_takes_its_task_along(tmp_path: Path, *, is_watched: bool) -> None:
-    async def body(bench: Bench) -> None:
-        await _running(bench, env=(("BENCH", str(tmp_path)),))
-        shim_pid = bench.main("t1").shim_pid
+def test_killing_shim_kills_task(tmp_path: Path, *, is_watched: bool) -> None:
+    async def body(harness: Bench) -> None:
+        await _running(harness, env=(("BENCH", str(tmp_path)),))
+        shim_pid = harness.main("t1").shim_pid
         if not is_watched:
-            await bench.engine.close()
+            await harness.engine.close()
         os.kill(shim_pid, signal.SIGKILL)
         if not is_watched:
-            # It may not have its environment yet.
-            await eventually(lambda: len(bench.alive()) >= 1)
-            await bench.restart()
-        exit_ = await bench.engine.wait(T1)
+            # The process may not have its environment yet.
+            await eventually(lambda: len(harness.alive()) >= 1)
+            await harness.restart()
+        exit_ = await harness.engine.wait(T1)
         assert exit_.exit_code == 137
         assert f"its shim (pid {shim_pid}) was killed" in exit_.reason
-        assert bench.alive() == []
-        # The exit is saved, and stays the same.
-        await bench.restart()
-        assert await bench.engine.wait(T1) == exit_
+        assert harness.alive() == []
+        # The exit status is persisted across restarts.
+        await harness.restart()
+        assert await harness.engine.wait(T1) == exit_
 
     on_bench(tmp_path, body)
 
@@ -229,62 +234,62 @@ def test_a_suspended_shim_does_not_block_a_stop(
 ) -> None:
     monkeypatch.setattr("skep.worker.engine.adapters.stopping.KILL_DEADLINE_S", 0.2)
 
-    async def body(bench: Bench) -> None:
-        await _running(bench, grace_s=0.1)
-        suspend(bench.main("t1").shim_pid)
-        await bench.engine.stop(T1)
-        assert (await bench.engine.wait(T1)).exit_code == 137
+    async def body(harness: Bench) -> None:
+        await _running(harness, grace_s=0.1)
+        suspend(harness.main("t1").shim_pid)
+        await harness.engine.stop(T1)
+        assert (await harness.engine.wait(T1)).exit_code == 137
 
     on_bench(tmp_path, body)
 
 
-def test_a_shim_survives_what_a_terminal_sends(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await _running(bench)
+def test_shim_survives_terminal_signals(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await _running(harness)
         for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-            os.kill(bench.main("t1").shim_pid, number)
-        await bench.engine.stop(T1)
-        assert (await bench.engine.wait(T1)).reason == "killed by signal 15 (SIGTERM)"
+            os.kill(harness.main("t1").shim_pid, number)
+        await harness.engine.stop(T1)
+        assert (await harness.engine.wait(T1)).reason == "killed by signal 15 (SIGTERM)"
 
     on_bench(tmp_path, body)
 
 
-def test_a_restarted_node_says_so(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await _running(bench)
-        main = bench.main("t1")
-        await bench.engine.close()
+def test_exit_reason_reports_node_restart(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await _running(harness)
+        main = harness.main("t1")
+        await harness.engine.close()
         path = tmp_path / "t1" / "main"
         path.write_text(path.read_text().replace(main.boot_id, "another-boot"))
-        await bench.restart()
-        exit_ = await bench.engine.wait(T1)
+        await harness.restart()
+        exit_ = await harness.engine.wait(T1)
         assert (exit_.exit_code, exit_.reason) == (
             137,
             "the node was restarted while the task was running",
         )
-        # The process with this pid now is another one, which got no signal.
+        # After a reboot the PID belongs to another process, which must not have been signaled.
         assert proc.signal_main(main, signal.SIGKILL)
 
     on_bench(tmp_path, body)
 
 
-def test_a_task_is_started_once_in_its_life(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_task_is_started_at_most_once(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         line = "echo up; while ! [ -e gate ]; do sleep 0.01; done"
-        await bench.engine.prepare(
+        await harness.engine.prepare(
             assignment("t1", "sh", "-c", line, working_dir=str(tmp_path)), NODE
         )
-        other = Bench(tmp_path, bench.engine)
-        bench.engine, first = _second_engine(bench), bench.engine
-        starts = [engine.start(T1) for engine in (first, bench.engine) for _ in range(5)]
+        other = Bench(tmp_path, harness.engine)
+        harness.engine, first = _second_engine(harness), harness.engine
+        starts = [engine.start(T1) for engine in (first, harness.engine) for _ in range(5)]
         assert len(set(await asyncio.gather(*starts))) == 1
         (tmp_path / "gate").touch()
-        exits = {(await engine.wait(T1)).exit_code for engine in (first, bench.engine)}
+        exits = {(await engine.wait(T1)).exit_code for engine in (first, harness.engine)}
         (tmp_path / "gate").unlink()
         assert exits == {0}
-        await bench.engine.start(T1)
-        await bench.engine.prepare(assignment("t1", "sh", "-c", "echo again"), NODE)
-        await bench.engine.start(T1)
+        await harness.engine.start(T1)
+        await harness.engine.prepare(assignment("t1", "sh", "-c", "echo again"), NODE)
+        await harness.engine.start(T1)
         assert other.output("t1") == "up\n"
         await first.close()
 
@@ -292,27 +297,27 @@ def test_a_task_is_started_once_in_its_life(tmp_path: Path) -> None:
 
 
 def test_an_agent_may_die_while_a_shim_starts(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        # A slow shell, so that everything happens before the script runs.
+    async def body(harness: Bench) -> None:
+        # Use a slow shell, so that the takeover happens before the script runs.
         slow = tmp_path / "slow-sh"
         slow.write_text(
             f'#!/bin/sh\nwhile ! [ -e {tmp_path}/gate ]; do sleep 0.01; done\nexec /bin/sh "$@"\n'
         )
         slow.chmod(0o700)
-        await bench.engine.prepare(assignment("t1", "sh", "-c", "echo up; exit 4"), NODE)
+        await harness.engine.prepare(assignment("t1", "sh", "-c", "echo up; exit 4"), NODE)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("skep.worker.engine.process.adapters.shim.SHELL_PATH", str(slow))
-            starting = asyncio.ensure_future(bench.engine.start(T1))
+            starting = asyncio.ensure_future(harness.engine.start(T1))
             await eventually(lambda: (tmp_path / "t1" / "lock").exists())
             await asyncio.sleep(0)
-            bench.engine, first = _second_engine(bench), bench.engine
-            existing = asyncio.ensure_future(bench.engine.existing())
-            again = asyncio.ensure_future(bench.engine.start(T1))
+            harness.engine, first = _second_engine(harness), harness.engine
+            existing = asyncio.ensure_future(harness.engine.existing())
+            again = asyncio.ensure_future(harness.engine.start(T1))
             (tmp_path / "gate").touch()
             await existing
             assert await again == await starting
-        assert (await bench.engine.wait(T1)).exit_code == 4
-        assert bench.output("t1") == "up\n"
+        assert (await harness.engine.wait(T1)).exit_code == 4
+        assert harness.output("t1") == "up\n"
         await first.wait(T1)
         await first.close()
         for name in ("gate", "slow-sh"):
@@ -321,9 +326,11 @@ def test_an_agent_may_die_while_a_shim_starts(tmp_path: Path) -> None:
     on_bench(tmp_path, body)
 
 
-def test_the_agent_killed_at_any_moment_of_a_start(tmp_path: Path) -> None:
-    """An agent is killed at any moment from before the start until long after it. Then
-    the next one starts the task if and only if it never ran."""
+def test_agent_killed_during_start_runs_task_exactly_once(tmp_path: Path) -> None:
+    """Kill the agent at various points before, during, and after the start.
+
+    The next agent must start the task if and only if it has never run.
+    """
     agent = (
         "import asyncio, sys\n"
         "from pathlib import Path\n"
@@ -338,12 +345,12 @@ def test_the_agent_killed_at_any_moment_of_a_start(tmp_path: Path) -> None:
         "asyncio.run(main())\n"
     )
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         for delay_ms in (0, 1, 2, 3, 4, 6, 8, 12):
-            await bench.engine.prepare(
+            await harness.engine.prepare(
                 assignment("t1", "sh", "-c", "echo up; exec sleep 1000"), NODE
             )
-            await bench.engine.close()
+            await harness.engine.close()
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-c", agent, str(tmp_path)), stdout=asyncio.subprocess.PIPE
             )
@@ -352,21 +359,21 @@ def test_the_agent_killed_at_any_moment_of_a_start(tmp_path: Path) -> None:
             await asyncio.sleep(delay_ms / 1000)
             process.kill()
             await process.wait()
-            await bench.restart()
-            [existing] = await bench.engine.existing()
+            await harness.restart()
+            [existing] = await harness.engine.existing()
             assert existing.state in (ExistingState.PREPARED, ExistingState.RUNNING)
-            started = await bench.engine.start(T1)
+            started = await harness.engine.start(T1)
             assert existing.started in (None, started)
-            await eventually(lambda: bench.output("t1") != "")
-            assert bench.output("t1") == "up\n"
-            await bench.engine.stop(T1)
-            await bench.engine.remove(T1)
+            await eventually(lambda: harness.output("t1") != "")
+            assert harness.output("t1") == "up\n"
+            await harness.engine.stop(T1)
+            await harness.engine.remove(T1)
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"command": ("no-such-program",)}, '"no-such-program" not found on this node in PATH'),
         ({"command": ("/etc/passwd",)}, '"/etc/passwd" not found on this node'),
@@ -377,29 +384,29 @@ def test_the_agent_killed_at_any_moment_of_a_start(tmp_path: Path) -> None:
         ({"command": (), "image": "nginx"}, "choose a container `engine`"),
     ],
 )
-def test_tasks_that_can_not_run_here(
-    tmp_path: Path, changes: dict[str, object], words: str
+def test_invalid_tasks_are_rejected_by_prepare(
+    tmp_path: Path, changes: dict[str, object], message: str
 ) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         plan = assignment("t1", "true")
         spec = replace(
             plan.spec, task=replace(plan.spec.task, run=replace(plan.spec.task.run, **changes))
         )
-        with pytest.raises(Rejected, match=words) as caught:
-            await bench.engine.prepare(replace(plan, spec=spec), NODE)
+        with pytest.raises(Rejected, match=message) as caught:
+            await harness.engine.prepare(replace(plan, spec=spec), NODE)
         assert caught.value.field.startswith("spec.task.run.")
         assert list(tmp_path.iterdir()) == []
 
     on_bench(tmp_path, body)
 
 
-def test_a_program_that_can_not_be_executed(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_missing_interpreter_exits_with_127(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         program = tmp_path / "broken"
         program.write_text("#!/no/such/interpreter\n")
         program.chmod(0o700)
-        await bench.run("t1", str(program))
-        exit_ = await bench.engine.wait(T1)
+        await harness.run("t1", str(program))
+        exit_ = await harness.engine.wait(T1)
         program.unlink()
         assert exit_.exit_code == 127
         assert f"exec: {program}: not found" in exit_.reason
@@ -407,10 +414,10 @@ def test_a_program_that_can_not_be_executed(tmp_path: Path) -> None:
     on_bench(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as others")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
 def test_a_task_runs_as_its_user(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        for user, words in [
+    async def body(harness: Bench) -> None:
+        for user, expected in [
             ("nobody", "65534 65534 65534 /nonexistent"),
             ("nobody:daemon", "65534 1 1 /nonexistent"),
             ("12345", "12345 0 0 /"),
@@ -419,23 +426,23 @@ def test_a_task_runs_as_its_user(tmp_path: Path) -> None:
         ]:
             task_id = TaskId(user.replace(":", "x"))
             line = 'echo $(id -u) $(id -g) $(id -G) "$HOME"; kill -9 $PPID'
-            await bench.run(task_id, "sh", "-c", line if user != "0" else line[:-13], user=user)
-            exit_ = await bench.engine.wait(task_id)
-            assert bench.output(task_id) == words + "\n"
-            # It can't kill its shim, which runs as root.
+            await harness.run(task_id, "sh", "-c", line if user != "0" else line[:-13], user=user)
+            exit_ = await harness.engine.wait(task_id)
+            assert harness.output(task_id) == expected + "\n"
+            # The task cannot kill its shim, which runs as root.
             assert "shim" not in exit_.reason
 
     on_bench(tmp_path, body)
 
 
 def test_signals_that_the_agent_ignores_are_not_ignored_by_its_tasks(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        engine = ProcessEngine(bench.root, new_env(), GROUP)
+    async def body(harness: Bench) -> None:
+        engine = ProcessEngine(harness.root, new_env(), GROUP)
         await engine.prepare(assignment("t1", "grep", "SigIgn", "/proc/self/status"), NODE)
         await engine.start(T1)
         await engine.wait(T1)
         await engine.close()
-        ignored = int(bench.output("t1").split()[1], 16)
+        ignored = int(harness.output("t1").split()[1], 16)
         # The C library uses 32 and 33, and may leave them ignored.
         assert ignored & ~(0b11 << 31) == 0
 
@@ -446,60 +453,60 @@ def test_signals_that_the_agent_ignores_are_not_ignored_by_its_tasks(tmp_path: P
         signal.signal(signal.SIGHUP, before)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as others")
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
 def test_a_task_of_another_user_can_reopen_its_output(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", "echo one >>/dev/stdout", user="nobody")
-        assert (await bench.engine.wait(T1)).exit_code == 0
-        assert bench.output("t1") == "one\n"
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", "echo one >>/dev/stdout", user="nobody")
+        assert (await harness.engine.wait(T1)).exit_code == 0
+        assert harness.output("t1") == "one\n"
 
     on_bench(tmp_path, body)
 
 
-def test_a_disk_that_was_full_when_a_shim_began(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "sh", "-c", "exit 6"), NODE)
-        # An incomplete identity: no command was run.
+def test_task_starts_after_shim_failed_on_full_disk(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "sh", "-c", "exit 6"), NODE)
+        # An incomplete main file means that the command never ran.
         (tmp_path / "t1" / "main").write_text("1 77")
         (tmp_path / "t1" / "exit").write_text("1 125 -\n")
-        await bench.restart()
-        [existing] = await bench.engine.existing()
+        await harness.restart()
+        [existing] = await harness.engine.existing()
         assert existing.state is ExistingState.PREPARED
-        await bench.engine.start(T1)
-        assert (await bench.engine.wait(T1)).exit_code == 6
+        await harness.engine.start(T1)
+        assert (await harness.engine.wait(T1)).exit_code == 6
 
     on_bench(tmp_path, body)
 
 
-def test_the_same_on_uvloop(tmp_path: Path) -> None:
-    async def whole() -> None:
-        async with bench(tmp_path) as made:
-            started = await _running(made)
-            assert await made.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
-            await made.restart()
-            assert await made.engine.start(T1) == started
-            await made.engine.stop(T1)
-            assert (await made.engine.wait(T1)).exit_code == 143
+def test_engine_works_on_uvloop(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with bench(tmp_path) as harness:
+            started = await _running(harness)
+            assert await harness.engine.probe(T1, HealthCheck(test=("CMD", "true"))) is None
+            await harness.restart()
+            assert await harness.engine.start(T1) == started
+            await harness.engine.stop(T1)
+            assert (await harness.engine.wait(T1)).exit_code == 143
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(whole())
+        runner.run(run())
 
 
 def test_tasks_that_were_never_started(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "true"), NODE)
-        waiting = asyncio.ensure_future(bench.engine.wait(T1))
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "true"), NODE)
+        waiting = asyncio.ensure_future(harness.engine.wait(T1))
         await asyncio.sleep(0)
-        await bench.engine.stop(T1)
-        await bench.restart()
-        [existing] = await bench.engine.existing()
+        await harness.engine.stop(T1)
+        await harness.restart()
+        [existing] = await harness.engine.existing()
         assert existing.state is ExistingState.PREPARED
-        await bench.engine.remove(T1)
-        await bench.engine.remove(T1)
-        await bench.engine.stop(T1)
-        assert await bench.engine.existing() == []
+        await harness.engine.remove(T1)
+        await harness.engine.remove(T1)
+        await harness.engine.stop(T1)
+        assert await harness.engine.existing() == []
         with pytest.raises(Rejected, match="not been prepared"):
-            await bench.engine.start(T1)
+            await harness.engine.start(T1)
         waiting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
@@ -507,59 +514,59 @@ def test_tasks_that_were_never_started(tmp_path: Path) -> None:
     on_bench(tmp_path, body)
 
 
-def test_removing(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await _running(bench)
+def test_remove_requires_stopped_task_and_cleans_up_leftovers(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await _running(harness)
         with pytest.raises(Rejected, match="stop it first"):
-            await bench.engine.remove(T1)
-        await bench.engine.stop(T1)
-        # The remains of a crash: an incomplete removal, and a folder without a record.
+            await harness.engine.remove(T1)
+        await harness.engine.stop(T1)
+        # Leftovers from a crash: an incomplete removal and a directory without a record.
         (tmp_path / ".removed-t2").mkdir()
         (tmp_path / "t3").mkdir()
-        await bench.engine.remove(T1)
-        assert await bench.engine.existing() == []
+        await harness.engine.remove(T1)
+        assert await harness.engine.existing() == []
         assert list(tmp_path.iterdir()) == []
 
     on_bench(tmp_path, body)
 
 
-def test_a_wait_and_a_start_can_be_cancelled(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "sleep", "1000"), NODE)
-        starting = asyncio.ensure_future(bench.engine.start(T1))
+def test_wait_and_start_can_be_canceled(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "sleep", "1000"), NODE)
+        starting = asyncio.ensure_future(harness.engine.start(T1))
         await asyncio.sleep(0)
         starting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await starting
-        await bench.engine.start(T1)
-        waiting = asyncio.ensure_future(bench.engine.wait(T1))
+        await harness.engine.start(T1)
+        waiting = asyncio.ensure_future(harness.engine.wait(T1))
         await asyncio.sleep(0)
         waiting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await waiting
-        os.kill(bench.main("t1").pid, signal.SIGKILL)
+        os.kill(harness.main("t1").pid, signal.SIGKILL)
         async with asyncio.timeout(DEADLINE_S):
-            assert (await bench.engine.wait(T1)).exit_code == 137
+            assert (await harness.engine.wait(T1)).exit_code == 137
 
     on_bench(tmp_path, body)
 
 
-def test_fifty_at_once(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_fifty_concurrent_tasks(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         names = [f"t{number}" for number in range(50)]
-        await asyncio.gather(*(bench.run(n, "sh", "-c", "exit $SKEP_TASK_SLOT") for n in names))
-        exits = await asyncio.gather(*(bench.engine.wait(TaskId(n)) for n in names))
+        await asyncio.gather(*(harness.run(n, "sh", "-c", "exit $SKEP_TASK_SLOT") for n in names))
+        exits = await asyncio.gather(*(harness.engine.wait(TaskId(n)) for n in names))
         assert {exit_.exit_code for exit_ in exits} == {3}
-        await asyncio.gather(*(bench.engine.remove(TaskId(n)) for n in names))
+        await asyncio.gather(*(harness.engine.remove(TaskId(n)) for n in names))
         assert list(tmp_path.iterdir()) == []
 
     on_bench(tmp_path, body)
 
 
-async def _running(bench: Bench, **more: object) -> object:
-    await bench.run("t1", "sleep", "1000", **more)
-    return await bench.engine.start(T1)
+async def _running(harness: Bench, **more: object) -> object:
+    await harness.run("t1", "sleep", "1000", **more)
+    return await harness.engine.start(T1)
 
 
-def _second_engine(bench: Bench) -> ProcessEngine:
-    return ProcessEngine(bench.root, new_env(), GROUP)
+def _second_engine(harness: Bench) -> ProcessEngine:
+    return ProcessEngine(harness.root, new_env(), GROUP)

@@ -1,4 +1,4 @@
-"""Programs inside process tasks."""
+"""Tests for running commands in process tasks."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ pytestmark = pytest.mark.process
 
 T1 = TaskId("t1")
 SLEEP = ("sleep", "1000")
-# It survives the end of its terminal.
+# Keeps running when its terminal is closed.
 STUBBORN = ("nohup", *SLEEP)
 
 
 def test_a_slow_receiver_gets_all_output(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(execution, "PAUSE_S", 0.01)
 
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", *SLEEP)
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", *SLEEP)
         spec = ExecSpec(argv=("head", "-c", "200000", "/dev/zero"))
-        running = await bench.engine.exec(T1, spec)
+        running = await harness.engine.exec(T1, spec)
         received = 0
         while (part := await running.receive()).exit_code is None:
             received += len(part.data)
@@ -39,15 +39,15 @@ def test_a_slow_receiver_gets_all_output(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("is_tty", [False, True])
-def test_it_ends_when_closed_before_it_has_begun(tmp_path: Path, *, is_tty: bool) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", *SLEEP)
-        before = len(bench.alive())
+def test_exec_closed_before_it_starts_is_killed(tmp_path: Path, *, is_tty: bool) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", *SLEEP)
+        before = len(harness.alive())
         env = (("BENCH", str(tmp_path)),)
         for _ in range(5):
             spec = ExecSpec(argv=STUBBORN, is_tty=is_tty, has_input=True, env=env)
-            execution = await bench.engine.exec(T1, spec)
+            execution = await harness.engine.exec(T1, spec)
             await execution.close()
-        await eventually(lambda: len(bench.alive()) == before)
+        await eventually(lambda: len(harness.alive()) == before)
 
     on_bench(tmp_path, body)

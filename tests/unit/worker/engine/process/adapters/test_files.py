@@ -1,4 +1,4 @@
-"""The files of tasks, read by several threads at once."""
+"""Tests for task files, including concurrent reads from several threads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from skep.worker.engine.process.adapters import files
 from tests.unit.worker.engine.process.core.test_records import RECORD
 
-# A starting agent does this for running tasks.
+# The agent reads records like this for running tasks at startup.
 READERS = """
 import sys, threading
 from pathlib import Path
@@ -34,17 +34,17 @@ for thread in threads:
 """
 
 
-def test_threads_that_are_the_first_to_read_records_do_not_crash(tmp_path: Path) -> None:
+def test_concurrent_first_reads_of_records_do_not_crash(tmp_path: Path) -> None:
     files.write_task(tmp_path, RECORD)
     for _ in range(5):
-        done = subprocess.run(
+        result = subprocess.run(
             (sys.executable, "-c", READERS, str(tmp_path)),
             capture_output=True,
             text=True,
             timeout=60.0,
             check=False,
         )
-        assert (done.returncode, done.stderr) == (0, "")
+        assert (result.returncode, result.stderr) == (0, "")
 
 
 def test_a_task_has_the_search_domains_of_its_node(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tasks that `skep.worker.launcher` starts, since the agent is restricted."""
+"""Tests for starting tasks through `skep.worker.launcher` when the agent is restricted."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ SLEEP = ("sleep", "1000")
 
 
 class Launcher:
-    """The launcher with its socket, which outlives it as systemd's does."""
+    """A launcher process and its socket, which outlives it as with systemd socket activation."""
 
     def __init__(self, folder: Path) -> None:
         self.path = str(folder / "launcher.sock")
@@ -70,12 +70,12 @@ class Launcher:
 
 @pytest.fixture
 def launcher(tmp_path: Path) -> Iterator[Launcher]:
-    with contextlib.closing(Launcher(tmp_path)) as made:
-        yield made
+    with contextlib.closing(Launcher(tmp_path)) as instance:
+        yield instance
 
 
 async def ended(execution: Execution) -> tuple[bytes, int | None]:
-    """A program's output and exit code."""
+    """Return the command's output and exit code."""
     output = b""
     while (part := await execution.receive()).exit_code is None:
         output += part.data
@@ -83,14 +83,14 @@ async def ended(execution: Execution) -> tuple[bytes, int | None]:
     return output, part.exit_code
 
 
-def test_a_task_has_no_restriction_of_its_agent(tmp_path: Path, launcher: Launcher) -> None:
+def test_task_does_not_inherit_agent_restrictions(tmp_path: Path, launcher: Launcher) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (limits[0] - 1, limits[1]))
-        await bench.run("t1", "sh", "-c", "ulimit -n; umask; exit 7")
-        assert (await bench.engine.wait(T1)).exit_code == 7
-        assert bench.output("t1") == f"{limits[0]}\n0022\n"
+        await harness.run("t1", "sh", "-c", "ulimit -n; umask; exit 7")
+        assert (await harness.engine.wait(T1)).exit_code == 7
+        assert harness.output("t1") == f"{limits[0]}\n0022\n"
 
     try:
         on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
@@ -98,57 +98,57 @@ def test_a_task_has_no_restriction_of_its_agent(tmp_path: Path, launcher: Launch
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
-def test_exit_codes_of_programs_in_a_task(tmp_path: Path, launcher: Launcher) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", *SLEEP)
+def test_probe_and_exec_exit_codes(tmp_path: Path, launcher: Launcher) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", *SLEEP)
         for line, problem in (("exit 0", None), ("exit 3", "exit code 3")):
             test = HealthCheck(test=("CMD-SHELL", line))
-            assert await bench.engine.probe(T1, test) == problem
+            assert await harness.engine.probe(T1, test) == problem
         test = HealthCheck(test=("CMD-SHELL", "kill -9 $$"))
-        assert await bench.engine.probe(T1, test) == "killed by a signal"
+        assert await harness.engine.probe(T1, test) == "killed by a signal"
         for line, code in (("exit 4", 4), ("kill -9 $$", 137)):
             for is_tty in (False, True):
                 spec = ExecSpec(argv=("sh", "-c", f"printf x; {line}"), is_tty=is_tty)
-                assert await ended(await bench.engine.exec(T1, spec)) == (b"x", code)
+                assert await ended(await harness.engine.exec(T1, spec)) == (b"x", code)
 
     on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
-def test_a_restart_of_the_launcher_and_of_the_agent(tmp_path: Path, launcher: Launcher) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", *SLEEP)
-        started = await bench.engine.start(T1)
+def test_task_survives_launcher_and_agent_restarts(tmp_path: Path, launcher: Launcher) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", *SLEEP)
+        started = await harness.engine.start(T1)
         spec = ExecSpec(argv=("sh", "-c", "read -r line; exit 5"), has_input=True)
-        execution = await bench.engine.exec(T1, spec)
+        execution = await harness.engine.exec(T1, spec)
         launcher.end()
         await execution.send(b"go\n")
         assert await ended(execution) == (b"", 5)
         launcher.begin()
-        await bench.restart()
-        assert await bench.engine.start(T1) == started
-        await bench.engine.stop(T1)
-        assert (await bench.engine.wait(T1)).exit_code == 143
+        await harness.restart()
+        assert await harness.engine.start(T1) == started
+        await harness.engine.stop(T1)
+        assert (await harness.engine.wait(T1)).exit_code == 143
 
     on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))
 
 
 def life_of_a_task(folder: Path, volume: Path, launcher: str) -> None:
-    """Everything that an agent does with a task of a stack."""
+    """Run a stack's task through every operation that an agent performs."""
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         limits = Resources(memory_bytes=1 << 26)
         task = assignment("t1", *SLEEP, uid=TASK_UIDS[5], working_dir=str(volume), limits=limits)
-        await bench.engine.prepare(with_volume(task, volume), NODE)
-        started = await bench.engine.start(T1)
+        await harness.engine.prepare(with_volume(task, volume), NODE)
+        started = await harness.engine.start(T1)
         test = HealthCheck(test=("CMD-SHELL", "id -u >file"))
-        assert await bench.engine.probe(T1, test) is None
+        assert await harness.engine.probe(T1, test) is None
         spec = ExecSpec(argv=("cat", "file"))
-        assert await ended(await bench.engine.exec(T1, spec)) == (f"{TASK_UIDS[5]}\n".encode(), 0)
-        await bench.restart()
-        assert await bench.engine.start(T1) == started
-        await bench.engine.stop(T1)
-        assert (await bench.engine.wait(T1)).exit_code == 143
-        await bench.engine.remove(T1)
+        assert await ended(await harness.engine.exec(T1, spec)) == (f"{TASK_UIDS[5]}\n".encode(), 0)
+        await harness.restart()
+        assert await harness.engine.start(T1) == started
+        await harness.engine.stop(T1)
+        assert (await harness.engine.wait(T1)).exit_code == 143
+        await harness.engine.remove(T1)
 
     (folder / "volumes").mkdir()
     storage = Storage(DriverPlaces(str(folder), str(folder)))
@@ -156,8 +156,8 @@ def life_of_a_task(folder: Path, volume: Path, launcher: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root has capabilities")
-def test_an_agent_with_the_capabilities_of_its_unit(
-    tmp_path: Path, open_folder: Path, launcher: Launcher
+def test_agent_works_with_capabilities_of_systemd_unit(
+    tmp_path: Path, world_writable_dir: Path, launcher: Launcher
 ) -> None:
     names = read("skep-agent")["Service"]["CapabilityBoundingSet"].lower().split()
     bounds = ",".join(("-all", *(f"+{name.removeprefix('cap_')}" for name in names)))
@@ -168,14 +168,12 @@ def test_an_agent_with_the_capabilities_of_its_unit(
         "life_of_a_task(Path(argv[1]), Path(argv[2]), argv[3])\n"
     )
     restricted = ("setpriv", "--no-new-privs", f"--bounding-set={bounds}", sys.executable)
-    arguments = (tmp_path, open_folder / "volume", launcher.path)
+    arguments = (tmp_path, world_writable_dir / "volume", launcher.path)
     subprocess.run((*restricted, "-c", script, *arguments), check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="others can't restore owners")
-def test_a_restored_volume_has_programs_with_their_owners_rights(
-    tmp_path: Path, launcher: Launcher
-) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can restore file ownership")
+def test_restore_preserves_setuid_bit(tmp_path: Path, launcher: Launcher) -> None:
     (tmp_path / "volumes/data").mkdir(parents=True)
     program = tmp_path / "volumes/data/program"
 
@@ -195,14 +193,14 @@ def test_a_restored_volume_has_programs_with_their_owners_rights(
     asyncio.run(body())
 
 
-def test_without_a_launcher_no_program_starts(tmp_path: Path) -> None:
-    nowhere = tmp_path / "launcher.sock"
-    with pytest.raises(OSError, match=f"no response from skep-launcher at {nowhere}"):
-        start(str(nowhere), Program(argv=("true",)), (0, 1, 2))
+def test_start_fails_without_launcher(tmp_path: Path) -> None:
+    missing_socket = tmp_path / "launcher.sock"
+    with pytest.raises(OSError, match=f"no response from skep-launcher at {missing_socket}"):
+        start(str(missing_socket), Program(argv=("true",)), (0, 1, 2))
 
 
-def test_a_launcher_refuses_what_it_does_not_know(launcher: Launcher) -> None:
-    """It may be of an earlier release while a node is upgraded."""
+def test_launcher_rejects_unknown_fields(launcher: Launcher) -> None:
+    """The launcher may be from an earlier release while the node is being upgraded."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(launcher.path)
         message = msgspec.msgpack.encode({"argv": ["true"], "newer": True})
@@ -233,20 +231,20 @@ def test_malformed_requests_are_rejected_and_logged_at_a_limited_rate(
     assert ["request rejected" in line for line in lines] == [True] * LINES_LIMIT
 
 
-def test_a_program_that_is_not_there(launcher: Launcher) -> None:
+def test_missing_executable_raises_file_not_found(launcher: Launcher) -> None:
     with pytest.raises(FileNotFoundError):
         start(launcher.path, Program(argv=("/no/such/program",)), (0, 1, 2))
 
 
-def test_the_exit_code_of_a_task_on_a_full_disk(tmp_path: Path, launcher: Launcher) -> None:
-    """Its shim can't write it."""
+def test_exit_code_is_reported_on_full_disk(tmp_path: Path, launcher: Launcher) -> None:
+    """The shim cannot write the exit file."""
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         full = tmp_path / "full"
-        await bench.run("t1", "sh", "-c", f"until test -e {full}; do sleep 0.01; done; exit 6")
-        (bench.root / "t1/exit").symlink_to("/dev/full")
+        await harness.run("t1", "sh", "-c", f"until test -e {full}; do sleep 0.01; done; exit 6")
+        (harness.root / "t1/exit").symlink_to("/dev/full")
         full.touch()
-        exit_ = await bench.engine.wait(T1)
+        exit_ = await harness.engine.wait(T1)
         assert (exit_.exit_code, exit_.reason) == (6, "exit code 6")
 
     on_bench(tmp_path / "tasks", body, TaskDefaults(launcher=launcher.path))

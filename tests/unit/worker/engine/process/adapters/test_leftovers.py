@@ -1,4 +1,4 @@
-"""Freeing the space of processes' logs."""
+"""Tests for reclaiming the disk space used by process logs."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ POLICY = LogPolicy(max_bytes=64 * 1024, max_files=20)
 
 
 def test_a_reclaimed_task_loses_its_logs_but_keeps_its_exit(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        task_id = await bench.run("t1", "sh", "-c", f"seq {LINES}; exit 3")
-        await bench.engine.wait(task_id)
-        assert not await bench.engine.leftovers.reclaim(task_id, min_bytes=1 << 20)
-        assert await bench.engine.leftovers.reclaim(task_id, min_bytes=LINES)
+    async def body(harness: Bench) -> None:
+        task_id = await harness.run("t1", "sh", "-c", f"seq {LINES}; exit 3")
+        await harness.engine.wait(task_id)
+        assert not await harness.engine.leftovers.reclaim(task_id, min_bytes=1 << 20)
+        assert await harness.engine.leftovers.reclaim(task_id, min_bytes=LINES)
         assert directory_bytes(tmp_path) < LINES
-        await bench.restart()
-        (task,) = await bench.engine.existing()
+        await harness.restart()
+        (task,) = await harness.engine.existing()
         assert task.exit is not None
         assert task.exit.exit_code == 3
-        assert not await bench.engine.leftovers.reclaim(task_id)
+        assert not await harness.engine.leftovers.reclaim(task_id)
         with pytest.raises(LogsReclaimed):
-            await bench.engine.logs(task_id, LogQuery())
+            await harness.engine.logs(task_id, LogQuery())
 
     on_bench(tmp_path, body)
 
@@ -53,17 +53,17 @@ def test_a_running_task_keeps_only_its_latest_logs(
 
     monkeypatch.setattr(logs, "_copy", copy_unless_full)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         script = f"seq {LINES}; touch {tmp_path}/done; until [ -e {tmp_path}/go ]; do sleep 0.01; "
-        task_id = await bench.run("t1", "sh", "-c", f"{script}done; echo last", log=POLICY)
+        task_id = await harness.run("t1", "sh", "-c", f"{script}done; echo last", log=POLICY)
         await eventually(lambda: bool(copies) and (tmp_path / "done").exists())
         with pytest.raises(Retryable, match="still running"):
-            await bench.engine.leftovers.reclaim(task_id)
-        assert len([_ async for _ in bench.engine.leftovers.remove_rotated_logs()]) == 1
+            await harness.engine.leftovers.reclaim(task_id)
+        assert len([_ async for _ in harness.engine.leftovers.remove_rotated_logs()]) == 1
         assert directory_bytes(tmp_path) < 2 * POLICY.max_bytes
         (tmp_path / "go").touch()
-        await bench.engine.wait(task_id)
-        reader = await bench.engine.logs(task_id, LogQuery(tail=1))
+        await harness.engine.wait(task_id)
+        reader = await harness.engine.logs(task_id, LogQuery(tail=1))
         assert [line.text for line in (await reader.read()).lines] == [b"last"]
         reader.close()
 

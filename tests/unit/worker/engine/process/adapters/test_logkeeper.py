@@ -1,4 +1,4 @@
-"""How often tasks' output is checked."""
+"""Tests for how often task output is polled."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class Clock(LoopClock):
-    """Only sleeping takes time, and a wait lasts until it is over. `is_idle` while it does."""
+    """A clock that advances only in `sleep`. `within` never times out and sets `is_idle`."""
 
     def __init__(self) -> None:
         self.time_s = 100.0
@@ -41,32 +41,32 @@ class Clock(LoopClock):
     async def within(self, deadline_s: float, awaitable: Awaitable[T]) -> T:
         assert deadline_s > LOOK_PERIOD_S
         self.is_idle.set()
-        found = await awaitable
+        result = await awaitable
         self.is_idle.clear()
-        return found
+        return result
 
 
-def test_output_is_checked_less_often_only_after_a_pause(tmp_path: Path) -> None:
+def test_polling_slows_down_only_after_idle_period(tmp_path: Path) -> None:
     async def body() -> None:
         clock = Clock()
         keeper = LogKeeper(dataclasses.replace(new_env(), clock=clock))
         places = {TaskId(name): Place(tmp_path / name, LogPolicy()) for name in ("a", "b")}
         try:
             async with asyncio.timeout(DEADLINE_S):
-                # A new task has the exact times from its first line on, and so has a reader.
+                # Starting a task or a reader switches to fast polling, for accurate timestamps.
                 for task_id, place in places.items():
                     place.folder.mkdir()
-                    began_at = clock.now()
+                    started_at = clock.now()
                     keeper.watch(task_id, place)
                     await asyncio.sleep(0)
                     await clock.is_idle.wait()
-                    assert clock.now() >= began_at + ACTIVE_S
-                began_at = clock.now()
+                    assert clock.now() >= started_at + ACTIVE_S
+                started_at = clock.now()
                 (tmp_path / "a/stdout").write_bytes(b"a line\n")
                 await keeper.task(TaskId("b"), places[TaskId("b")])
                 await asyncio.sleep(0)
                 await clock.is_idle.wait()
-                assert clock.now() > began_at + ACTIVE_S + LOOK_PERIOD_S / 2
+                assert clock.now() > started_at + ACTIVE_S + LOOK_PERIOD_S / 2
         finally:
             keeper.close()
 

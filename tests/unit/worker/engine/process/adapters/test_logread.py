@@ -1,4 +1,4 @@
-"""Reading the output of real tasks: times, order, tails, and files that change meanwhile."""
+"""Tests for reading task logs: timestamps, order, tails, and concurrent file changes."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ T1 = TaskId("t1")
 NUMBERS = "i=0; while [ $i -lt 30 ]; do echo $i; i=$((i+1)); done"
 
 
-async def read_all(bench: Bench, **query: object) -> list[LogLine]:
-    reader = await bench.engine.logs(T1, LogQuery(**query))  # type: ignore[arg-type]
+async def read_all(harness: Bench, **query: object) -> list[LogLine]:
+    reader = await harness.engine.logs(T1, LogQuery(**query))  # type: ignore[arg-type]
     lines: list[LogLine] = []
     while not (chunk := await reader.read()).is_end:
         lines += chunk.lines
@@ -60,17 +60,17 @@ async def follow(reader: LogReader, into: list[LogLine], until: Callable[[], boo
             await reader.more()
 
 
-async def ended(bench: Bench, *command: str, **more: object) -> None:
-    await bench.run("t1", *command, **more)
-    await bench.engine.wait(T1)
+async def ended(harness: Bench, *command: str, **more: object) -> None:
+    await harness.run("t1", *command, **more)
+    await harness.engine.wait(T1)
 
 
 def test_lines_of_both_streams_in_order_with_their_times(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         before = time.time_ns()
         script = "echo a; sleep 0.25; echo b >>/dev/stderr; sleep 0.25; echo c; printf d"
-        await ended(bench, "sh", "-c", script)
-        lines = await read_all(bench)
+        await ended(harness, "sh", "-c", script)
+        lines = await read_all(harness)
         assert texts(lines) == ["a", "b", "c", "d"]
         out, err = LogStream.STDOUT, LogStream.STDERR
         assert [line.stream for line in lines] == [out, err, out, out]
@@ -80,22 +80,23 @@ def test_lines_of_both_streams_in_order_with_their_times(tmp_path: Path) -> None
         # A quarter of a second is distinguishable even on a busy machine.
         assert times[1] - times[0] >= 150_000_000
         assert times[2] - times[1] >= 150_000_000
-        assert texts(await read_all(bench, since_ns=times[1])) == ["b", "c", "d"]
-        assert texts(await read_all(bench, since_ns=times[2] + 1)) == []
+        assert texts(await read_all(harness, since_ns=times[1])) == ["b", "c", "d"]
+        assert texts(await read_all(harness, since_ns=times[2] + 1)) == []
         for tail in range(6):
             assert (
-                texts(await read_all(bench, tail=tail)) == ["a", "b", "c", "d"][4 - min(tail, 4) :]
+                texts(await read_all(harness, tail=tail))
+                == ["a", "b", "c", "d"][4 - min(tail, 4) :]
             )
 
     on_bench(tmp_path, body)
 
 
-def test_following_a_task_from_before_its_start_to_its_end(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
-        reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+def test_follow_from_before_start_until_exit(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
+        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
         assert await reader.read() == LogChunk(position=reader.position)
-        await bench.engine.start(T1)
+        await harness.engine.start(T1)
         lines: list[LogLine] = []
         await follow(reader, lines, lambda: False)
         assert texts(lines) == [str(number) for number in range(30)]
@@ -104,26 +105,26 @@ def test_following_a_task_from_before_its_start_to_its_end(tmp_path: Path) -> No
     on_bench(tmp_path, body)
 
 
-def test_a_follower_gets_all_output_of_a_short_task(
+def test_follow_returns_all_output_of_short_task(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine, a short task ends before its engine can watch it."""
+    """On a busy machine, a short task can exit before the engine starts watching it."""
 
     def open_late(main: MainProcess) -> int | None:
-        while (found := open_shim(main)) is not None:
-            os.close(found)
+        while (fd := open_shim(main)) is not None:
+            os.close(fd)
             time.sleep(0.001)
         return None
 
     open_shim = proc.open_shim
     monkeypatch.setattr(proc, "open_shim", open_late)
 
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
-        reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "sh", "-c", NUMBERS), NODE)
+        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
         lines: list[LogLine] = []
         following = asyncio.ensure_future(follow(reader, lines, lambda: False))
-        await bench.engine.start(T1)
+        await harness.engine.start(T1)
         async with asyncio.timeout(20.0):
             assert (await following).is_end
         assert texts(lines) == [str(number) for number in range(30)]
@@ -132,51 +133,51 @@ def test_a_follower_gets_all_output_of_a_short_task(
     on_bench(tmp_path, body)
 
 
-def test_a_follower_ends_when_the_task_is_removed_before_it_was_started(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.engine.prepare(assignment("t1", "true"), NODE)
-        reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+def test_follow_ends_when_unstarted_task_is_removed(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.engine.prepare(assignment("t1", "true"), NODE)
+        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
         following = asyncio.ensure_future(follow(reader, [], lambda: False))
         await asyncio.sleep(0)
-        await bench.engine.remove(T1)
+        await harness.engine.remove(T1)
         assert (await following).is_end
         with pytest.raises(Rejected):
-            await bench.engine.logs(T1, LogQuery())
+            await harness.engine.logs(T1, LogQuery())
 
     on_bench(tmp_path, body)
 
 
-def test_a_reader_resumes_at_the_position_of_another_one(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", f"{NUMBERS}; printf half; read x </dev/zero")
-        first = await bench.engine.logs(T1, LogQuery(is_follow=True, tail=2))
+def test_reader_resumes_at_position_of_previous_reader(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", f"{NUMBERS}; printf half; read x </dev/zero")
+        first = await harness.engine.logs(T1, LogQuery(is_follow=True, tail=2))
         lines: list[LogLine] = []
         await follow(first, lines, lambda: texts(lines)[-1:] == ["29"])
         first.close()
-        await bench.engine.stop(T1)
-        rest = await read_all(bench, position=first.position, tail=0)
+        await harness.engine.stop(T1)
+        rest = await read_all(harness, position=first.position, tail=0)
         assert texts(rest) == ["half"]
         # An invalid position is ignored: reading lines twice is better than losing them.
-        assert len(await read_all(bench, position="99999.0")) == 31
+        assert len(await read_all(harness, position="99999.0")) == 31
 
     on_bench(tmp_path, body)
 
 
-def test_what_was_written_without_an_engine_is_dated_by_its_file(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_output_written_while_engine_is_down_uses_file_mtime(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         script = (
             "echo a; while [ ! -e go ]; do sleep 0.01; done; echo b; echo c; echo d >>/dev/stderr"
         )
-        await bench.run("t1", "sh", "-c", script, working_dir=str(tmp_path))
-        stamps = texts_when(await one_line(bench))
-        await bench.engine.close()
+        await harness.run("t1", "sh", "-c", script, working_dir=str(tmp_path))
+        stamps = texts_when(await one_line(harness))
+        await harness.engine.close()
         (tmp_path / "go").touch()
         stdout = tmp_path / "t1" / "stdout"
         while not (tmp_path / "t1" / "exit").exists():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         (tmp_path / "go").unlink()
-        await bench.restart()
-        lines = await read_all(bench)
+        await harness.restart()
+        lines = await read_all(harness)
         assert texts(lines) == ["a", "b", "c", "d"]
         assert lines[0].time_ns == stamps["a"]
         changed = stdout.stat().st_mtime_ns
@@ -185,8 +186,8 @@ def test_what_was_written_without_an_engine_is_dated_by_its_file(tmp_path: Path)
     on_bench(tmp_path, body)
 
 
-async def one_line(bench: Bench) -> list[LogLine]:
-    reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+async def one_line(harness: Bench) -> list[LogLine]:
+    reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
     lines: list[LogLine] = []
     await follow(reader, lines, lambda: bool(lines))
     reader.close()
@@ -197,72 +198,72 @@ def texts_when(lines: list[LogLine]) -> dict[str, int]:
     return {line.text.decode(): line.time_ns for line in lines}
 
 
-@pytest.mark.parametrize("spoil", ["missing", "torn", "foreign", "folder"])
-def test_damaged_times_are_coarse_and_no_error(tmp_path: Path, spoil: str) -> None:
-    async def body(bench: Bench) -> None:
-        await ended(bench, "sh", "-c", "echo a; sleep 0.2; echo b")
-        await bench.restart()
+@pytest.mark.parametrize("corruption", ["missing", "torn", "foreign", "folder"])
+def test_corrupt_timeline_falls_back_to_file_mtime(tmp_path: Path, corruption: str) -> None:
+    async def body(harness: Bench) -> None:
+        await ended(harness, "sh", "-c", "echo a; sleep 0.2; echo b")
+        await harness.restart()
         times = tmp_path / "t1" / "stdout.times"
-        whole = times.read_bytes()
+        content = times.read_bytes()
         times.unlink()
-        match spoil:
+        match corruption:
             case "torn":
-                times.write_bytes(whole[: 2 * timeline.RECORD_BYTES - 3])
+                times.write_bytes(content[: 2 * timeline.RECORD_BYTES - 3])
             case "foreign":
                 times.write_bytes(b"no such format" * 10)
             case "folder":
                 times.mkdir()
-        lines = await read_all(bench)
+        lines = await read_all(harness)
         assert texts(lines) == ["a", "b"]
         assert {line.time_ns for line in lines} == {(tmp_path / "t1" / "stdout").stat().st_mtime_ns}
-        if spoil == "folder":
+        if corruption == "folder":
             times.rmdir()
 
     on_bench(tmp_path, body)
 
 
-def test_a_task_that_truncates_its_own_output(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_no_lines_are_lost_when_task_truncates_its_output(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         script = "for i in 8 9 10 11; do echo e$i >/dev/stderr; echo o$i; sleep 0.4; done"
-        await bench.run("t1", "bash", "-c", script)
-        reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+        await harness.run("t1", "bash", "-c", script)
+        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
         lines: list[LogLine] = []
         chunk = await follow(reader, lines, lambda: False)
         assert chunk.lost_bytes == 0
         assert [text for text in texts(lines) if text[0] == "o"] == ["o8", "o9", "o10", "o11"]
         assert [text for text in texts(lines) if text[0] == "e"] == ["e8", "e9", "e10", "e11"]
-        assert texts(await read_all(bench))[-2:] in (["e11", "o11"], ["o11", "e11"])
+        assert texts(await read_all(harness))[-2:] in (["e11", "o11"], ["o11", "e11"])
 
     on_bench(tmp_path, body)
 
 
-def test_a_very_long_line_comes_in_pieces(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+def test_long_line_is_split_into_chunks(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         length = 3 * PIECE_BYTES + 100
-        await ended(bench, "python3", "-c", f"print('x' * {length}); print('end')")
-        lines = await read_all(bench)
+        await ended(harness, "python3", "-c", f"print('x' * {length}); print('end')")
+        lines = await read_all(harness)
         assert [len(line.text) for line in lines] == [PIECE_BYTES] * 3 + [100, 3]
-        assert texts(await read_all(bench, tail=1)) == ["end"]
+        assert texts(await read_all(harness, tail=1)) == ["end"]
 
     on_bench(tmp_path, body)
 
 
-def test_a_reader_that_is_too_slow_for_rotation_gets_the_number_of_lost_bytes(
+def test_slow_reader_is_told_how_many_bytes_rotation_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logkeeper, "LOOK_PERIOD_S", 0.001)
     policy = LogPolicy(max_bytes=64 * 1024, max_files=2)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         script = (
             "import time,sys\nfor i in range(100000):\n print('%06d' % i)\n"
             " if i % 1000 == 0: sys.stdout.flush(); time.sleep(0.003)"
         )
-        await bench.run("t1", "python3", "-c", script, log=policy)
-        reader = await bench.engine.logs(T1, LogQuery(is_follow=True))
+        await harness.run("t1", "python3", "-c", script, log=policy)
+        reader = await harness.engine.logs(T1, LogQuery(is_follow=True))
         lines: list[LogLine] = []
         await follow(reader, lines, lambda: bool(lines))
-        await bench.engine.wait(T1)
+        await harness.engine.wait(T1)
         lost_bytes, chunk = 0, LogChunk()
         while not chunk.is_end:
             # Some dropped files may still have been open.
@@ -278,25 +279,25 @@ def test_a_reader_that_is_too_slow_for_rotation_gets_the_number_of_lost_bytes(
     on_bench(tmp_path, body)
 
 
-def test_no_file_outside_the_folder_is_read_or_written(tmp_path: Path) -> None:
+def test_no_file_outside_task_directory_is_read_or_written(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
 
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", "echo up; exec sleep 1000")
-        # By then it has opened its files.
-        await eventually(lambda: bench.output("t1") == "up\n")
-        folder = bench.root / "t1"
-        kept = secret.read_bytes()
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", "echo up; exec sleep 1000")
+        # Once it has written output, the task has opened its files.
+        await eventually(lambda: harness.output("t1") == "up\n")
+        directory = harness.root / "t1"
+        original = secret.read_bytes()
         for name in ("stdout", "stderr", "stdout.1", "stdout.times", "stderr.times"):
-            (folder / name).unlink(missing_ok=True)
-            (folder / name).symlink_to(secret)
-        (folder / "stderr").unlink()
-        os.mkfifo(folder / "stderr")
-        assert await read_all(bench) == []
-        await bench.engine.stop(T1)
-        assert await read_all(bench) == []
-        assert "secret" not in (await bench.engine.wait(T1)).reason
-        assert secret.read_bytes() == kept
+            (directory / name).unlink(missing_ok=True)
+            (directory / name).symlink_to(secret)
+        (directory / "stderr").unlink()
+        os.mkfifo(directory / "stderr")
+        assert await read_all(harness) == []
+        await harness.engine.stop(T1)
+        assert await read_all(harness) == []
+        assert "secret" not in (await harness.engine.wait(T1)).reason
+        assert secret.read_bytes() == original
 
     secret.write_bytes(b"secret words\n" * 20_000)
     root = tmp_path / "tasks"
@@ -323,47 +324,47 @@ def test_marks_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert 2 <= line.time_of(2, 0) <= 300
 
 
-def test_a_long_rotation_holds_up_no_other_task(
+def test_slow_rotation_does_not_block_other_tasks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A task may keep gigabytes of output, which take long to copy."""
-    begun, goes_on, rotate = threading.Event(), threading.Event(), logs.rotate
+    """A task may retain gigabytes of logs, which take a long time to copy."""
+    started, resume, rotate = threading.Event(), threading.Event(), logs.rotate
 
-    def slowly(live: Path, policy: LogPolicy) -> logs.Rotated | None:
+    def slow_rotate(live: Path, policy: LogPolicy) -> logs.Rotated | None:
         if live.parent.name == "t1":
-            begun.set()
-            goes_on.wait()
+            started.set()
+            resume.wait()
         return rotate(live, policy)
 
-    monkeypatch.setattr(logs, "rotate", slowly)
+    monkeypatch.setattr(logs, "rotate", slow_rotate)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         policy = LogPolicy(max_bytes=64 * 1024)
-        await bench.run("t1", "sh", "-c", "yes | head -c 200000; sleep 1000", log=policy)
+        await harness.run("t1", "sh", "-c", "yes | head -c 200000; sleep 1000", log=policy)
         try:
-            await eventually(begun.is_set)
+            await eventually(started.is_set)
             async with asyncio.timeout(20):
-                await bench.run("t2", "echo", "a")
-                await bench.engine.wait(TaskId("t2"))
-                reader = await bench.engine.logs(TaskId("t2"), LogQuery())
+                await harness.run("t2", "echo", "a")
+                await harness.engine.wait(TaskId("t2"))
+                reader = await harness.engine.logs(TaskId("t2"), LogQuery())
                 assert [line.text for line in (await reader.read()).lines] == [b"a"]
                 reader.close()
         finally:
-            goes_on.set()
-        await eventually((bench.root / "t1/stdout.1").exists)
+            resume.set()
+        await eventually((harness.root / "t1/stdout.1").exists)
 
     on_bench(tmp_path, body)
 
 
-def test_a_file_of_any_length_holds_up_no_other_reader(tmp_path: Path) -> None:
-    """All tasks' files are read by one thread."""
+def test_huge_log_file_does_not_block_other_readers(tmp_path: Path) -> None:
+    """A single thread reads the files of all tasks."""
 
-    async def body(bench: Bench) -> None:
-        await bench.run("t1", "sh", "-c", "echo a; truncate -s 1T /dev/stdout; sleep 1000")
-        live = bench.root / "t1/stdout"
+    async def body(harness: Bench) -> None:
+        await harness.run("t1", "sh", "-c", "echo a; truncate -s 1T /dev/stdout; sleep 1000")
+        live = harness.root / "t1/stdout"
         await eventually(lambda: live.stat().st_size == 1 << 40)
         async with asyncio.timeout(20):
-            reader = await bench.engine.logs(T1, LogQuery(tail=3))
+            reader = await harness.engine.logs(T1, LogQuery(tail=3))
         assert (await reader.read()).lines
         reader.close()
 

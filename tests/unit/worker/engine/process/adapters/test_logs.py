@@ -1,4 +1,4 @@
-"""Rotation under a writer that never stops."""
+"""Tests for log rotation while the task keeps writing."""
 
 from __future__ import annotations
 
@@ -26,22 +26,22 @@ POLICY = LogPolicy(max_bytes=64 * 1024, max_files=1000)
 
 
 def everything(folder: Path, policy: LogPolicy) -> bytes:
-    """The contents of stdout's files, oldest first."""
+    """Return the contents of all stdout files, oldest first."""
     live = folder / "stdout"
     older = [logs.older(live, n) for n in range(policy.max_files - 1, 0, -1)]
-    held = b"".join(path.read_bytes() for path in older if path.exists())
+    rotated = b"".join(path.read_bytes() for path in older if path.exists())
     with logs.opened(live) as fd:
         head = logs.first_byte(fd)
-    return held + live.read_bytes()[head:]
+    return rotated + live.read_bytes()[head:]
 
 
-async def read(bench: Bench, task_id: TaskId, tail: int | None = None) -> bytes:
-    reader = await bench.engine.logs(task_id, LogQuery(tail=tail))
-    found = bytearray()
+async def read(harness: Bench, task_id: TaskId, tail: int | None = None) -> bytes:
+    reader = await harness.engine.logs(task_id, LogQuery(tail=tail))
+    output = bytearray()
     while not (chunk := await reader.read()).is_end:
-        found += b"".join(line.text + b"\n" for line in chunk.lines)
+        output += b"".join(line.text + b"\n" for line in chunk.lines)
     reader.close()
-    return bytes(found)
+    return bytes(output)
 
 
 def is_over(live: Path, policy: LogPolicy) -> bool:
@@ -55,7 +55,7 @@ def whole() -> bytes:
 
 
 def refuse(monkeypatch: pytest.MonkeyPatch, *modes: int) -> None:
-    """Disable modes of fallocate, which some file systems lack."""
+    """Disable the given fallocate modes, which some file systems do not support."""
     real = logs._fallocate
     monkeypatch.setattr(
         logs,
@@ -72,12 +72,12 @@ def test_rotation_loses_no_byte_of_a_fast_writer(
     monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.001)
     refuse(monkeypatch, *refused)
 
-    async def body(bench: Bench) -> None:
-        task_id = await bench.run("t1", sys.executable, "-c", WRITER, log=POLICY)
-        assert (await bench.engine.wait(task_id)).exit_code == 0
+    async def body(harness: Bench) -> None:
+        task_id = await harness.run("t1", sys.executable, "-c", WRITER, log=POLICY)
+        assert (await harness.engine.wait(task_id)).exit_code == 0
         assert len(list((tmp_path / "t1").glob("stdout.*"))) >= 3
-        assert await read(bench, task_id) == whole()
-        assert await read(bench, task_id, tail=10_000) == whole()[-100_000:]
+        assert await read(harness, task_id) == whole()
+        assert await read(harness, task_id, tail=10_000) == whole()[-100_000:]
 
     on_bench(tmp_path, body)
 
@@ -90,9 +90,9 @@ def test_the_total_size_is_limited(
     monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.001)
     policy = LogPolicy(max_bytes=128 * 1024, max_files=max_files)
 
-    async def body(bench: Bench) -> None:
+    async def body(harness: Bench) -> None:
         line = WRITER + "import time\nprint('last', flush=True)\ntime.sleep(1000)\n"
-        task_id = await bench.run("t1", sys.executable, "-c", line, log=policy)
+        task_id = await harness.run("t1", sys.executable, "-c", line, log=policy)
         live = tmp_path / "t1" / "stdout"
 
         def is_written() -> bool:
@@ -108,16 +108,14 @@ def test_the_total_size_is_limited(
         assert len(list((tmp_path / "t1").glob("stdout*"))) == max_files + 1
         # On a busy machine, each file may exceed its limit a little.
         assert sum(path.stat().st_size for path in files) <= 1.5 * 128 * 1024 * max_files
-        tail = await read(bench, task_id)
+        tail = await read(harness, task_id)
         assert (whole() + b"last\n").endswith(tail)
         assert len(tail) >= 60 * 1024
 
     on_bench(tmp_path, body)
 
 
-def test_a_file_system_that_can_only_truncate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rotation_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refuse(monkeypatch, logs.FALLOC_FL_COLLAPSE_RANGE, logs.FALLOC_FL_PUNCH_HOLE)
     policy = LogPolicy(max_bytes=64 * 1024, max_files=100)
     live = tmp_path / "stdout"
@@ -134,7 +132,7 @@ def test_a_file_system_that_can_only_truncate(
     assert len(list(tmp_path.iterdir())) > 3
 
 
-def test_a_file_far_beyond_its_limit_is_cut_into_pieces(tmp_path: Path) -> None:
+def test_oversized_file_is_split_across_rotated_files(tmp_path: Path) -> None:
     policy = LogPolicy(max_bytes=64 * 1024, max_files=3)
     written = bytes(range(256)) * 4096
     (tmp_path / "stdout").write_bytes(written)
@@ -151,45 +149,45 @@ def test_the_last_lines_are_complete_while_more_are_written(
     monkeypatch.setattr("skep.worker.engine.process.adapters.logkeeper.LOOK_PERIOD_S", 0.0)
     script = "import itertools\nfor n in itertools.count():\n print(n, flush=True)"
 
-    async def body(bench: Bench) -> None:
-        task_id = await bench.run("t1", sys.executable, "-c", script)
+    async def body(harness: Bench) -> None:
+        task_id = await harness.run("t1", sys.executable, "-c", script)
         await eventually(lambda: (tmp_path / "t1" / "stdout").stat().st_size > 100)
         for _ in range(50):
-            found = [int(line) for line in (await read(bench, task_id, tail=10)).split()]
-            assert found == list(range(found[0], found[0] + 10))
+            numbers = [int(line) for line in (await read(harness, task_id, tail=10)).split()]
+            assert numbers == list(range(numbers[0], numbers[0] + 10))
 
     on_bench(tmp_path, body)
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("line", [b"one\n", b"", b"x" * 200_000 + b"\n"])
-def test_a_line_without_end_is_read_once_its_task_has_ended(tmp_path: Path, line: bytes) -> None:
-    begin = f"{line[:1]!r} * {len(line) - 1} + b'\\n'" if line[1:2] == b"x" else repr(line)
-    script = f"import os, signal; os.write(1, {begin} + b'two'); signal.pause()"
+def test_unterminated_line_is_returned_after_task_exits(tmp_path: Path, line: bytes) -> None:
+    prefix = f"{line[:1]!r} * {len(line) - 1} + b'\\n'" if line[1:2] == b"x" else repr(line)
+    script = f"import os, signal; os.write(1, {prefix} + b'two'); signal.pause()"
 
-    async def body(bench: Bench) -> None:
-        task_id = await bench.run("t1", sys.executable, "-c", script)
+    async def body(harness: Bench) -> None:
+        task_id = await harness.run("t1", sys.executable, "-c", script)
         live = tmp_path / "t1" / "stdout"
         await eventually(lambda: live.stat().st_size == len(line) + 3)
-        # Long lines come in pieces.
-        assert (await read(bench, task_id)).replace(b"\n", b"") == line.strip()
-        assert (await read(bench, task_id, tail=1)).replace(b"\n", b"") == line.strip()
-        await bench.engine.stop(task_id)
-        assert (await read(bench, task_id)).endswith(b"two\n")
-        assert await read(bench, task_id, tail=1) == b"two\n"
+        # Long lines are split into chunks.
+        assert (await read(harness, task_id)).replace(b"\n", b"") == line.strip()
+        assert (await read(harness, task_id, tail=1)).replace(b"\n", b"") == line.strip()
+        await harness.engine.stop(task_id)
+        assert (await read(harness, task_id)).endswith(b"two\n")
+        assert await read(harness, task_id, tail=1) == b"two\n"
 
     on_bench(tmp_path, body)
 
 
-def test_rotation_looks_only_at_files_that_are_there(
+def test_rotation_only_visits_existing_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One thread rotates the files of all tasks, and a service may ask for billions of files."""
-    real, asked = logs.older, list[int]()
+    """One thread rotates the files of all tasks, and a service may allow billions of files."""
+    real, visited = logs.older, list[int]()
 
     def older(live: Path, number: int) -> Path:
-        asked.append(number)
-        assert len(asked) < 100
+        visited.append(number)
+        assert len(visited) < 100
         return real(live, number)
 
     monkeypatch.setattr(logs, "older", older)

@@ -1,4 +1,4 @@
-"""Health tests as real processes."""
+"""Tests for running health checks as real processes."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def check(*test: str, timeout_s: float = 10.0) -> HealthCheck:
     return HealthCheck(test=test, timeout_ns=int(timeout_s * SECOND_NS))
 
 
-async def running(bench: Bench, **more: object) -> None:
-    await bench.run("t1", "sleep", "1000", env=(("BENCH", str(bench.root)),), **more)
-    # Its shim and itself: an environment can't be read while a process becomes another program.
-    await eventually(lambda: len(bench.alive()) == 2)
+async def running(harness: Bench, **more: object) -> None:
+    await harness.run("t1", "sleep", "1000", env=(("BENCH", str(harness.root)),), **more)
+    # Wait for both the shim and the task. A process's environment is unreadable during exec.
+    await eventually(lambda: len(harness.alive()) == 2)
 
 
 @pytest.mark.parametrize(
-    ("test", "said"),
+    ("test", "expected"),
     [
         (("CMD", "true"), None),
         (("CMD", "sh", "-c", "test {{.Task.Address}} = 127.9.16.1"), None),
@@ -41,75 +41,73 @@ async def running(bench: Bench, **more: object) -> None:
         (("CMD", "no-such-program"), "sh: 12: exec: no-such-program: not found"),
     ],
 )
-def test_the_output_of_a_health_test(
-    tmp_path: Path, test: tuple[str, ...], said: str | None
-) -> None:
-    async def body(bench: Bench) -> None:
-        await running(bench, working_dir="/usr")
-        assert await bench.engine.probe(T1, check(*test)) == said
+def test_probe_output(tmp_path: Path, test: tuple[str, ...], expected: str | None) -> None:
+    async def body(harness: Bench) -> None:
+        await running(harness, working_dir="/usr")
+        assert await harness.engine.probe(T1, check(*test)) == expected
 
     on_bench(tmp_path, body)
 
 
-def test_a_test_that_exceeds_its_timeout_is_killed_with_its_children(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await running(bench)
-        before = len(bench.alive())
+def test_probe_is_killed_with_its_children_on_timeout(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await running(harness)
+        before = len(harness.alive())
         line = "echo wait; trap '' TERM; sleep 1000 & sleep 1000"
-        said = await bench.engine.probe(T1, check("CMD-SHELL", line, timeout_s=0.3))
-        assert said == "timed out after 0.3 s: wait"
-        await eventually(lambda: len(bench.alive()) == before)
+        output = await harness.engine.probe(T1, check("CMD-SHELL", line, timeout_s=0.3))
+        assert output == "timed out after 0.3 s: wait"
+        await eventually(lambda: len(harness.alive()) == before)
 
     on_bench(tmp_path, body)
 
 
-def test_a_cancelled_test_is_killed(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await running(bench)
-        before = len(bench.alive())
+def test_canceled_probe_is_killed(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await running(harness)
+        before = len(harness.alive())
         for turns in (0, 1, 5, 10_000):
-            probing = asyncio.ensure_future(bench.engine.probe(T1, check("CMD", "sleep", "1000")))
+            probing = asyncio.ensure_future(harness.engine.probe(T1, check("CMD", "sleep", "1000")))
             for _ in range(turns):
                 await asyncio.sleep(0)
             probing.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await probing
-        await eventually(lambda: len(bench.alive()) == before)
-        await bench.engine.stop(T1)
-        assert await bench.engine.probe(T1, check("CMD", "true")) == "the task is not running"
+        await eventually(lambda: len(harness.alive()) == before)
+        await harness.engine.stop(T1)
+        assert await harness.engine.probe(T1, check("CMD", "true")) == "the task is not running"
 
     on_bench(tmp_path, body)
 
 
-def test_a_test_with_endless_output(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
-        await running(bench)
-        said = await bench.engine.probe(T1, check("CMD", "yes", timeout_s=0.2))
-        assert isinstance(said, str)
-        assert said.startswith("timed out after 0.2 s: y\ny\n")
-        assert len(said) < 500
-        # After its output is closed, nothing is done until it ends.
+def test_probe_output_is_bounded_and_does_not_block(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
+        await running(harness)
+        output = await harness.engine.probe(T1, check("CMD", "yes", timeout_s=0.2))
+        assert isinstance(output, str)
+        assert output.startswith("timed out after 0.2 s: y\ny\n")
+        assert len(output) < 500
+        # After the probe closes its output, the engine must wait without spinning.
         line = "exec >&- 2>&-; sleep 0.2"
         with measured() as effort:
-            assert await bench.engine.probe(T1, check("CMD-SHELL", line)) is None
+            assert await harness.engine.probe(T1, check("CMD-SHELL", line)) is None
         assert effort.calls < 5000
-        # A child that keeps the output open delays nothing.
-        assert await bench.engine.probe(T1, check("CMD-SHELL", "sleep 1000 & exit 0")) is None
+        # A child that keeps the output open does not delay the result.
+        assert await harness.engine.probe(T1, check("CMD-SHELL", "sleep 1000 & exit 0")) is None
 
     on_bench(tmp_path, body)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as others")
-def test_a_test_runs_as_the_task_does(tmp_path: Path) -> None:
-    async def body(bench: Bench) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run tasks as other users")
+def test_probe_runs_with_user_and_cgroup_of_task(tmp_path: Path) -> None:
+    async def body(harness: Bench) -> None:
         limits = Resources(pids=20)
-        await running(bench, user="nobody", limits=limits)
+        await running(harness, user="nobody", limits=limits)
         line = "id -un; cat /proc/self/cgroup; exit 1"
-        said = await bench.engine.probe(T1, check("CMD-SHELL", line))
-        assert isinstance(said, str)
-        if "cgroup" in dict(bench.engine.notes)["process.limits"]:
-            assert "/t1" in said
+        output = await harness.engine.probe(T1, check("CMD-SHELL", line))
+        assert isinstance(output, str)
+        if "cgroup" in dict(harness.engine.notes)["process.limits"]:
+            assert "/t1" in output
         line = "test $(id -un) = nobody"
-        assert await bench.engine.probe(T1, check("CMD-SHELL", line)) is None
+        assert await harness.engine.probe(T1, check("CMD-SHELL", line)) is None
 
     on_bench(tmp_path, body)

@@ -1,4 +1,4 @@
-"""No signal reaches a process that has reused a pid."""
+"""Tests that signals never reach a process that has reused a PID."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ def identity(pid: int) -> MainProcess:
     )
 
 
-def test_a_pid_that_is_another_process_now(sleeper: subprocess.Popen[bytes]) -> None:
+def test_reused_pid_is_not_opened_or_signaled(sleeper: subprocess.Popen[bytes]) -> None:
     main = identity(sleeper.pid)
     earlier = replace(main, start_ticks=main.start_ticks - 1)
     assert proc.open_main(earlier) is None
     assert not proc.signal_main(earlier, signal.SIGKILL)
     proc.kill_sessions([earlier])
-    # A shim started no later than its task; this process is younger.
+    # A shim never starts later than its task, but this process did.
     assert proc.open_shim(replace(earlier, shim_pid=sleeper.pid)) is None
     assert sleeper.poll() is None
 
 
-def test_a_process_by_its_identity(sleeper: subprocess.Popen[bytes]) -> None:
+def test_process_is_opened_and_signaled_by_identity(sleeper: subprocess.Popen[bytes]) -> None:
     main = identity(sleeper.pid)
     assert main.shim_pid == os.getpid()
     fd = proc.open_shim(main)
@@ -60,7 +60,7 @@ def test_a_process_by_its_identity(sleeper: subprocess.Popen[bytes]) -> None:
     proc.kill_sessions([])
 
 
-def test_a_zombie_has_ended(sleeper: subprocess.Popen[bytes]) -> None:
+def test_zombie_counts_as_exited(sleeper: subprocess.Popen[bytes]) -> None:
     main = identity(sleeper.pid)
     watched = proc.open_main(main)
     assert watched is not None

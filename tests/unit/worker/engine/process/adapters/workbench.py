@@ -1,4 +1,4 @@
-"""A process engine in a folder of its own, with helpers for tests."""
+"""A test harness that runs a process engine in a dedicated directory."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ GROUP = f"test-{os.getpid()}"
 
 
 class Unused:
-    """A part of the runtime that the engine must not use."""
+    """A stand-in for a part of the runtime that the engine must not use."""
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AssertionError(f"the engine used {name}")
@@ -85,29 +85,29 @@ class Bench:
     defaults: TaskDefaults = NO_DEFAULTS
 
     async def run(self, task_id: str, *command: str, **more: Any) -> TaskId:
-        """Prepare and start a task, and wait until its process has become the command."""
+        """Prepare and start a task, and wait until its shell has executed the command."""
         await self.engine.prepare(assignment(task_id, *command, **more), NODE)
         await self.engine.start(TaskId(task_id))
-        if (found := files.read_main(self.root / task_id)) is not None:
-            await eventually(lambda: _is_past_set_up(found[0]))
+        if (main := files.read_main(self.root / task_id)) is not None:
+            await eventually(lambda: _is_past_set_up(main[0]))
         return TaskId(task_id)
 
     async def restart(self) -> None:
-        """Replace the engine by another one with the same folder, as after an agent's death."""
+        """Replace the engine with a new one on the same directory, as after an agent crash."""
         await self.engine.close()
         self.engine = ProcessEngine(self.root, new_env(), GROUP, None, self.defaults)
 
     def main(self, task_id: str) -> MainProcess:
-        found = files.read_main(self.root / task_id)
-        assert found is not None
-        return found[0]
+        main = files.read_main(self.root / task_id)
+        assert main is not None
+        return main[0]
 
     def output(self, task_id: str, stream: str = "stdout") -> str:
         return (self.root / task_id / stream).read_text()
 
     def alive(self) -> list[str]:
-        """The command lines of all running processes of tasks with BENCH in their environment."""
-        found = []
+        """Return the command lines of all live processes of tasks that set BENCH."""
+        command_lines = []
         marked = [
             str(path.with_name(SCRIPT_FILE))
             for path in self.root.glob(f"*/{ENVIRONMENT_FILE}")
@@ -116,35 +116,38 @@ class Bench:
         for stat in proc.all_stats():
             with contextlib.suppress(OSError):
                 environ = Path(f"/proc/{stat.pid}/environ").read_bytes()
-                words = Path(f"/proc/{stat.pid}/cmdline").read_text()
-                is_shim = any(script in words for script in marked)
+                command_line = Path(f"/proc/{stat.pid}/cmdline").read_text()
+                is_shim = any(script in command_line for script in marked)
                 if stat.is_alive and (is_shim or f"BENCH={self.root}".encode() in environ):
-                    found.append(words)
-        return found
+                    command_lines.append(command_line)
+        return command_lines
 
 
 def _is_past_set_up(main: MainProcess) -> bool:
-    """A start is reported before that, and the task's files are still needed meanwhile."""
-    words = proc.arguments(main.pid)
-    is_shell = any(word.endswith((SCRIPT_FILE, SOURCE)) for word in words)
-    return proc.has_ended(main) or (bool(words) and not is_shell)
+    """Return whether the task's process has executed its command or exited.
+
+    The start is reported earlier, while the setup script still needs the task's files.
+    """
+    arguments = proc.arguments(main.pid)
+    is_shell = any(argument.endswith((SCRIPT_FILE, SOURCE)) for argument in arguments)
+    return proc.has_ended(main) or (bool(arguments) and not is_shell)
 
 
 @contextlib.asynccontextmanager
 async def bench(root: Path, defaults: TaskDefaults = NO_DEFAULTS) -> AsyncIterator[Bench]:
-    made = Bench(root, ProcessEngine(root, new_env(), GROUP, None, defaults), defaults)
+    harness = Bench(root, ProcessEngine(root, new_env(), GROUP, None, defaults), defaults)
     try:
-        yield made
+        yield harness
     finally:
-        for existing in await made.engine.existing():
+        for existing in await harness.engine.existing():
             if existing.started is not None and existing.exit is None:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(existing.started.pid, signal.SIGKILL)
-                await made.engine.wait(existing.task_id)
-        existing_now = await made.engine.existing()
+                await harness.engine.wait(existing.task_id)
+        existing_now = await harness.engine.existing()
         for existing in existing_now:
-            await made.engine.remove(existing.task_id)
-        await made.engine.close()
+            await harness.engine.remove(existing.task_id)
+        await harness.engine.close()
 
 
 def on_bench(
@@ -152,19 +155,19 @@ def on_bench(
     body: Callable[[Bench], Coroutine[Any, Any, None]],
     defaults: TaskDefaults = NO_DEFAULTS,
 ) -> None:
-    """Run `body` with an engine on a loop of its own, and kill what it has started."""
+    """Run `body` with an engine on a new event loop, then kill the tasks that it started."""
 
-    async def whole() -> None:
+    async def run() -> None:
         async with asyncio.timeout(DEADLINE_S * 3):
-            async with bench(root, defaults) as made:
-                await body(made)
+            async with bench(root, defaults) as harness:
+                await body(harness)
 
-    asyncio.run(whole())
+    asyncio.run(run())
 
 
 async def eventually(holds: Callable[[], bool], within_s: float = DEADLINE_S) -> None:
     """Wait until a condition holds."""
     deadline = time.monotonic() + within_s
     while not holds():
-        assert time.monotonic() < deadline, "it never came"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.005)

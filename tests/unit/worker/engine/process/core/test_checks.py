@@ -9,7 +9,7 @@ from skep.worker.engine.process.core.checks import check_spec
 
 
 @pytest.mark.parametrize(
-    ("run", "field", "words"),
+    ("run", "field", "message"),
     [
         (RunSpec(), "command", 'engine "process" requires `command`'),
         (RunSpec(command=("", "x")), "command", 'engine "process" requires `command`'),
@@ -29,13 +29,13 @@ from skep.worker.engine.process.core.checks import check_spec
         (RunSpec(command=("a", "{{.X}}")), "command[1]", "unknown template {{.X}}"),
     ],
 )
-def test_specs_that_the_process_engine_refuses(run: RunSpec, field: str, words: str) -> None:
-    with pytest.raises(Rejected, match=words) as caught:
+def test_invalid_specs_are_rejected(run: RunSpec, field: str, message: str) -> None:
+    with pytest.raises(Rejected, match=message) as caught:
         check_spec(ServiceSpec(name="web", task=TaskSpec(run=run)))
     assert caught.value.field == f"spec.task.run.{field}"
 
 
-def test_an_image_beside_a_command_is_a_name_and_no_more() -> None:
+def test_image_is_allowed_when_command_is_set() -> None:
     run = RunSpec(image="shop:1.0", command=("serve",), args=("-v",), working_dir="/srv")
     check_spec(ServiceSpec(name="web", task=TaskSpec(run=run)))
 
@@ -56,7 +56,7 @@ def test_signals_by_name(text: str, number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0", "65", "SIGRTMIN+99", "SIGTERM+1", "-1", "SIGRTMIN+x"])
-def test_signals_that_do_not_exist(text: str) -> None:
+def test_unknown_signals_are_rejected(text: str) -> None:
     with pytest.raises(Rejected):
         parse_signal(text, "f")
 

@@ -60,15 +60,15 @@ def test_invalid_stat_files(line: str) -> None:
     assert parse_stat(line) is None
 
 
-def test_a_main_process() -> None:
+def test_main_file_is_parsed() -> None:
     main = MainProcess(boot_id="b-1", pid=5, shim_pid=7, start_ticks=4711)
     assert parse_main(f"1 5\nb-1 (sh) {TAIL}\n") == main
 
 
-def test_an_incomplete_main_file() -> None:
-    whole = f"1 5\nb-1 (sh) {TAIL}\n"
-    assert [parse_main(whole[:end]) for end in range(len(whole))] == [None] * len(whole)
-    assert parse_main("2" + whole[1:]) is None
+def test_incomplete_main_file_is_none() -> None:
+    text = f"1 5\nb-1 (sh) {TAIL}\n"
+    assert [parse_main(text[:end]) for end in range(len(text))] == [None] * len(text)
+    assert parse_main("2" + text[1:]) is None
 
 
 @pytest.mark.parametrize(
@@ -78,18 +78,18 @@ def test_an_incomplete_main_file() -> None:
         (ExitRecord(exit_code=137, ended_ns=12, reason="its\nshim "), "1 137 12 its shim\n"),
     ],
 )
-def test_an_exit_is_read_as_written(record: ExitRecord, text: str) -> None:
+def test_exit_record_round_trip(record: ExitRecord, text: str) -> None:
     assert format_exit(record) == text
     assert parse_exit(text) == replace(record, reason=" ".join(record.reason.split()))
 
 
-def test_an_incomplete_exit_file() -> None:
+def test_incomplete_exit_file_is_none() -> None:
     for text in ("", "1 0 -", "1 137 12 half", "\0\0\0\n", "2 0 -\n", "1 x -\n", "1 0 x\n"):
         assert parse_exit(text) is None
 
 
 @pytest.mark.parametrize(
-    ("code", "words"),
+    ("code", "expected"),
     [
         (0, ""),
         (1, "exit code 1"),
@@ -100,8 +100,8 @@ def test_an_incomplete_exit_file() -> None:
         (255, "exit code 255"),
     ],
 )
-def test_exits_in_words(code: int, words: str) -> None:
-    assert describe_exit(code) == words
+def test_exit_descriptions(code: int, expected: str) -> None:
+    assert describe_exit(code) == expected
 
 
 @pytest.mark.parametrize(
@@ -114,16 +114,16 @@ def test_exits_in_words(code: int, words: str) -> None:
         (ExitRecord(exit_code=1), False, "exit code 1"),
     ],
 )
-def test_why_a_task_ended(record: ExitRecord, is_oom: bool, reason: str) -> None:
+def test_exit_explanations(record: ExitRecord, is_oom: bool, reason: str) -> None:
     assert explain_exit(record, "said", is_oom=is_oom, memory_bytes=9) == reason
 
 
-def test_a_record_is_read_as_written() -> None:
+def test_task_record_round_trip() -> None:
     full = replace(RECORD, user=UserIds(uid=1, gid=2, groups=(3,)), cgroups=("/c",))
     assert decoder(TaskRecord)(encode(full)) == full
 
 
-def test_nothing_of_a_tasks_environment_is_in_what_root_runs() -> None:
+def test_script_run_by_root_does_not_contain_task_environment() -> None:
     secret = replace(RECORD, env=(("A", "secret"), ("a.b", "secret")))
     assert "secret" not in script(secret, "/x y", TOOLS)
     last = script(RECORD, "/x y", TOOLS).split("\nexec ")[-1].partition("\n)\n")[0]
@@ -136,7 +136,7 @@ def test_nothing_of_a_tasks_environment_is_in_what_root_runs() -> None:
     ]
 
 
-def test_a_script_with_user_groups_and_limits() -> None:
+def test_script_applies_user_groups_and_limits() -> None:
     record = replace(
         RECORD,
         env=(),
@@ -161,7 +161,7 @@ def test_signals_that_the_agent_ignores_are_reset() -> None:
     )
 
 
-def test_other_programs_run_where_the_task_runs() -> None:
+def test_exec_commands_join_task_cgroups() -> None:
     assert health_command(("CMD", "curl", "x")) == ("curl", "x")
     assert health_command(("CMD-SHELL", "a | b")) == ("/bin/sh", "-c", "a | b")
     grouped = replace(RECORD, cgroups=("/c",))
@@ -171,7 +171,7 @@ def test_other_programs_run_where_the_task_runs() -> None:
     )
 
 
-def test_a_task_enters_its_namespaces_before_it_becomes_its_user() -> None:
+def test_task_enters_namespaces_before_dropping_privileges() -> None:
     record = replace(
         RECORD, env=(), user=UserIds(uid=1, gid=2), namespace="/n s/t", has_own_names=True
     )
@@ -186,12 +186,12 @@ def test_a_task_enters_its_namespaces_before_it_becomes_its_user() -> None:
     ]
     assert line.index("--reuid=1") > line.index(mounts)
     assert line[-len(RECORD.argv) :] == RECORD.argv
-    other = joining(record, "/x", TOOLS, "/e", ("look",))
-    assert other[4] == "/usr/bin/nsenter"
-    assert other[-1] == "look"
+    exec_line = joining(record, "/x", TOOLS, "/e", ("look",))
+    assert exec_line[4] == "/usr/bin/nsenter"
+    assert exec_line[-1] == "look"
 
 
-def test_connections_are_identified_by_a_shared_control_group() -> None:
+def test_task_and_exec_commands_join_network_cgroup() -> None:
     record = replace(RECORD, env=(), network_cgroup="/g")
     assert "echo 0 >/g/cgroup.procs || exit 125" in script(record, "/x", TOOLS)
     assert "echo 0 >/g/cgroup.procs" in joining(record, "/x", TOOLS, "/e", ("look",))[2]

@@ -1,4 +1,4 @@
-"""Search domains, as the C library reads them."""
+"""Tests for parsing search domains the way the C library does."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ from skep.worker.engine.process.adapters.files import search_line
         ("search a.example\ndomain b.example", "domain b.example\n"),
     ],
 )
-def test_the_last_line_with_search_domains_counts(resolv_conf: str, line: str) -> None:
+def test_last_search_or_domain_line_wins(resolv_conf: str, line: str) -> None:
     assert search_line(resolv_conf) == line

@@ -1,4 +1,4 @@
-"""Times of output, also from damaged files."""
+"""Tests for output timestamps, including corrupt timeline files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from skep.worker.engine.process.core import timeline
 from skep.worker.engine.process.core.timeline import RECORD_BYTES, Base, Mark, Timeline, Tracker
 
-# Looks at a live file that grows, is truncated or rotated, while the clock may step back.
+# Polls of a live file that grows, is truncated, or is rotated, while the clock may step back.
 ACTIONS = st.lists(
     st.tuples(
         st.sampled_from(("grow", "truncate", "rotate", "still")),
@@ -23,9 +23,9 @@ def followed(actions: list[tuple[str, int, int]]) -> tuple[list[timeline.Note], 
     tracker = timeline.tracker(Timeline())
     notes: list[timeline.Note] = []
     size, now = 0, 10_000
-    for what, amount, passed in actions:
-        now += passed
-        match what:
+    for action, amount, elapsed in actions:
+        now += elapsed
+        match action:
             case "grow":
                 size += amount
             case "truncate":
@@ -35,7 +35,7 @@ def followed(actions: list[tuple[str, int, int]]) -> tuple[list[timeline.Note], 
                 notes += tracker.rotated(cut, cut)
                 size -= cut
         before = tracker.end
-        notes += tracker.looked(size, now, now, is_same=what != "truncate")
+        notes += tracker.looked(size, now, now, is_same=action != "truncate")
         assert tracker.end >= before
         assert tracker.base + tracker.size == tracker.end or not tracker.size
     return notes, tracker
@@ -51,7 +51,7 @@ def test_a_line_has_the_time_of_the_first_mark_that_reaches_its_end() -> None:
     assert [line.begin_of(at) for at in (0, 100, 101, 200, 201)] == [0, 0, 10, 10, 25]
 
 
-def test_a_look_takes_the_files_own_time_unless_the_clock_was_set() -> None:
+def test_poll_uses_file_mtime_unless_clock_was_changed() -> None:
     tracker = timeline.tracker(Timeline())
     assert look(tracker, 5, 100, 150) == [Mark(100, 5)]
     assert look(tracker, 5, 100, 160) == []
@@ -72,11 +72,11 @@ def test_a_truncated_stream_continues_after_the_last_known_byte() -> None:
     # `echo $i > /dev/stderr` truncates the file each time, even if the line becomes longer.
     assert look(tracker, 2, 300, 300, is_same=False) == [Base(7, 0), Mark(300, 9)]
     assert look(tracker, 3, 400, 400, is_same=False) == [Base(9, 0), Mark(400, 12)]
-    # A write under way, or a failed one, changes the file's time but not its size.
+    # A write that is in progress or has failed changes the file's mtime but not its size.
     assert look(tracker, 3, 500, 500) == []
 
 
-def test_rotation_is_no_truncation() -> None:
+def test_rotation_is_not_treated_as_truncation() -> None:
     tracker = timeline.tracker(Timeline())
     look(tracker, 5000, 100, 100)
     tracker.tail = b"x" * 64
@@ -88,18 +88,18 @@ def test_rotation_is_no_truncation() -> None:
     assert tracker.rotated(990, 0) == [Base(4096, 5086)]
     assert tracker.tail == b"x" * 10
     assert look(tracker, 1000, 150, 160) == []
-    # It had grown before the rotation.
+    # The file grew before it was rotated.
     tracker.rotated(1010, 1010)
     assert (tracker.tail, tracker.size) == (b"", 0)
 
 
 @given(ACTIONS)
-def test_a_timeline_is_read_as_written_and_continues(actions: list[tuple[str, int, int]]) -> None:
+def test_timeline_round_trip_resumes_tracking(actions: list[tuple[str, int, int]]) -> None:
     notes, tracker = followed(actions)
     line = timeline.decode(timeline.header() + timeline.encode(notes))
     assert line is not None
-    again = timeline.tracker(line)
-    assert (again.end, again.base, again.moved) == (tracker.end, tracker.base, tracker.moved)
+    resumed = timeline.tracker(line)
+    assert (resumed.end, resumed.base, resumed.moved) == (tracker.end, tracker.base, tracker.moved)
     assert list(line.walls) == sorted(line.walls)
     assert list(line.ends) == sorted(set(line.ends))
     compact = timeline.decode(timeline.header() + timeline.encode(line.notes()))
@@ -107,21 +107,21 @@ def test_a_timeline_is_read_as_written_and_continues(actions: list[tuple[str, in
 
 
 @given(ACTIONS, st.data())
-def test_damaged_notes_are_no_error(
+def test_corrupt_entries_are_skipped(
     actions: list[tuple[str, int, int]], data: st.DataObject
 ) -> None:
     notes, _ = followed(actions)
-    whole = bytearray(timeline.header() + timeline.encode(notes))
+    encoded = bytearray(timeline.header() + timeline.encode(notes))
     for _ in range(data.draw(st.integers(0, 3))):
-        whole[data.draw(st.integers(0, len(whole) - 1))] ^= data.draw(st.integers(1, 255))
-    torn = bytes(whole[: data.draw(st.integers(0, len(whole)))])
+        encoded[data.draw(st.integers(0, len(encoded) - 1))] ^= data.draw(st.integers(1, 255))
+    torn = bytes(encoded[: data.draw(st.integers(0, len(encoded)))])
     line = timeline.decode(torn)
     if line is None:
         assert torn[:RECORD_BYTES] != timeline.header()
         return
-    kept = {note.end: note.wall_ns for note in notes if isinstance(note, Mark)}
-    # All remaining notes are correct.
-    assert all(kept[end] == wall for wall, end in zip(line.walls, line.ends, strict=True))
+    expected = {note.end: note.wall_ns for note in notes if isinstance(note, Mark)}
+    # All remaining entries are correct.
+    assert all(expected[end] == wall for wall, end in zip(line.walls, line.ends, strict=True))
 
 
 @given(st.binary(max_size=300))
@@ -150,11 +150,11 @@ def test_forgetting_dropped_bytes_changes_no_later_time(
     actions: list[tuple[str, int, int]], offset: int
 ) -> None:
     notes, _ = followed(actions)
-    line, less = Timeline(), Timeline()
+    line, trimmed = Timeline(), Timeline()
     for note in notes:
         line.add(note)
-        less.add(note)
-    less.forget_before(offset)
+        trimmed.add(note)
+    trimmed.forget_before(offset)
     for end in range(offset, offset + 50):
-        assert less.time_of(end, 0) == line.time_of(end, 0)
-    assert less.end == line.end
+        assert trimmed.time_of(end, 0) == line.time_of(end, 0)
+    assert trimmed.end == line.end
