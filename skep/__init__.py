@@ -1,3 +1,3 @@
-"""Skep: the import package and the kernel that managers, workers and netproxies share."""
+"""Skep's top-level package, with the code shared by managers, workers and netproxies."""
 
 __version__ = "0.3.0"

@@ -1,6 +1,6 @@
-"""The kinds of errors, named by what the caller can do about them.
+"""Error types, classified by how the caller should handle them.
 
-This module imports nothing slow: the command line loads it at every start.
+The CLI loads this module on every run, so it must not import anything slow.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from collections.abc import Mapping
 
 
 class Retryable(Exception):
-    """A temporary obstacle; the same request may succeed later."""
+    """A transient failure. The same request may succeed later."""
 
 
 class Rejected(Exception):
-    """The caller's mistake. The text is for a person: what is wrong, where, and what to do.
+    """An invalid request. The message tells the user what is wrong, where, and how to fix it.
 
-    `field` is the path of the offending field ("spec.ports[0].target") if there is one.
+    `field` is the path of the offending field, such as "spec.ports[0].target", if there is one.
     """
 
     def __init__(self, message: str, *, field: str = "") -> None:
@@ -25,19 +25,19 @@ class Rejected(Exception):
 
 
 class BudgetExceeded(Rejected):
-    """A request needs more time or memory than it may use. Repeating it would not help."""
+    """A request exceeded its time or memory limit. Retrying will not help."""
 
 
 class Locked(Rejected):
-    """Autolock has encrypted what is needed, and the unlock key has not been given."""
+    """The data is encrypted by autolock, and the unlock key has not been provided."""
 
 
 class Fatal(Exception):
-    """A fault of Skep. The actor that raised it must not continue with its current state."""
+    """An internal error. The actor that raised it must not continue with its current state."""
 
 
 class StreamBroken(Retryable):
-    """A stream ended without being closed; the last frames may or may not have arrived."""
+    """A stream ended without being closed. The last frames may or may not have been delivered."""
 
 
 class ErrorKind(enum.Enum):
@@ -68,30 +68,30 @@ class OperationError(Exception):
 
 
 class Code(enum.Enum):
-    """The kinds of failed calls; the names are gRPC's."""
+    """The status code of a failed call. The names match gRPC's."""
 
     INVALID_ARGUMENT = "invalid_argument"
     NOT_FOUND = "not_found"
     ALREADY_EXISTS = "already_exists"
     FAILED_PRECONDITION = "failed_precondition"
     PERMISSION_DENIED = "permission_denied"
-    ABORTED = "aborted"  # the object's version is not the one the caller read
+    ABORTED = "aborted"  # the object has changed since the caller read it
     RESOURCE_EXHAUSTED = "resource_exhausted"
-    UNAVAILABLE = "unavailable"  # nothing was done; try again
-    UNKNOWN = "unknown"  # it may or may not have been done
+    UNAVAILABLE = "unavailable"  # the call had no effect and can be retried
+    UNKNOWN = "unknown"  # the call may or may not have taken effect
     DEADLINE_EXCEEDED = "deadline_exceeded"
     UNIMPLEMENTED = "unimplemented"
     INTERNAL = "internal"
 
 
 NEEDS_IDENTITY = "needs-identity"
-"""The detail of errors of servers that ask for a certificate where the caller has none."""
+"""The error detail that is set when a server requires a client certificate and none was given."""
 
 
 class CallError(Exception):
-    """A call that was answered with an error, or not answered at all (UNAVAILABLE, UNKNOWN).
+    """A call returned an error, or no response at all (UNAVAILABLE, UNKNOWN).
 
-    `details` are small machine-readable facts beside the text, such as the leader's address.
+    `details` holds machine-readable information, such as the leader's address.
     """
 
     def __init__(self, code: Code, message: str, details: Mapping[str, str] | None = None) -> None:
@@ -102,5 +102,5 @@ class CallError(Exception):
 
 
 def refuse(field: str, problem: str) -> Rejected:
-    """How a spec is refused: with the field, by its path, that the caller must change."""
+    """Return a validation error for the spec field at the given path."""
     return Rejected(f"{field}: {problem}", field=field)

@@ -1,8 +1,8 @@
-"""Figures of every process: metrics over HTTP, loop stalls, collector pauses.
+"""Metrics common to all processes: the HTTP endpoint, event loop stalls and GC pauses.
 
-Only mains use this; it is made of process-wide things (the default registry, the garbage
-collector's callbacks) that a simulated process must not touch. Scrapes are answered in a thread of
-Prometheus' own, which only reads numbers that the loop writes.
+Only entry points use this module, because it touches process-wide state (the default registry and
+the garbage collector's callbacks) that a simulated process must not. Scrapes are served from a
+separate thread, which only reads values that the event loop writes.
 """
 
 from __future__ import annotations
@@ -28,17 +28,19 @@ from skep.identity.adapters.credentials import Credentials
 from skep.identity.adapters.tls import Contexts, peer_of
 from skep.runtime.env import Env
 
-# Four checks a second cost almost nothing; a stall delays a check by more than this.
+# Four checks per second cost almost nothing. A check that is more than STALL_S late is a stall.
 LOOK_PERIOD_S = 0.25
 STALL_S = 0.05
 SILENCE_S = 10.0
-# Far more than the number of scraping programs.
+# Far more than the expected number of scrapers.
 CONNECTIONS_LIMIT = 64
 
 
 class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
-    """Prometheus' own server, without its lookup of the address's name: with an unreachable name
-    server, a process would wait for ten seconds at its start."""
+    """Like prometheus_client's server, but without the reverse DNS lookup.
+
+    With an unreachable DNS server, that lookup would delay startup by ten seconds.
+    """
 
     allow_reuse_address = True
     daemon_threads = True
@@ -48,9 +50,11 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
         self._open: dict[socket.socket, None] = {}
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        """Limits the number of connections, each of which has a thread. Scrapes take
-        milliseconds, so the oldest connections are idle ones and are closed first."""
-        # Ending threads remove their connections concurrently.
+        """Serve a connection in a new thread, closing the oldest ones if there are too many.
+
+        Scrapes take milliseconds, so the oldest connections are idle.
+        """
+        # Iterate over a copy, because exiting threads remove their connections concurrently.
         for oldest in list(self._open)[: 1 - CONNECTIONS_LIMIT]:
             self._let_go(oldest)
         self._open[request] = None
@@ -64,11 +68,11 @@ class _Server(socketserver.ThreadingMixIn, socketserver.TCPServer):
     def _let_go(self, request: socket.socket) -> None:
         self._open.pop(request, None)
         with contextlib.suppress(OSError):
-            # Its thread notices the end and closes it.
+            # The connection's thread sees EOF and closes the socket.
             socket.socket.shutdown(request, socket.SHUT_RDWR)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Ignore errors of connections: strangers could fill the log with them."""
+        """Ignore connection errors, which unauthenticated clients could use to flood the log."""
 
 
 class _Server6(_Server):
@@ -81,23 +85,31 @@ class _Handler(MetricsHandler):
     timeout = SILENCE_S
 
     def do_GET(self) -> None:  # noqa: N802 - the name that http.server calls
-        """Answer a scrape. Certificates that are valid only for joining or renewal are refused."""
-        # Plain connections, which come from this machine, have no certificate.
+        """Serve a scrape. Certificates that are only valid for joining or renewal are rejected."""
+        # Plaintext connections are local and have no certificate.
         certificate = getattr(self.connection, "getpeercert", None)
         if certificate is not None:
             role = peer_of(certificate(True)).identity.role
             if not (role.is_node or role.is_person):
-                self.send_error(HTTPStatus.FORBIDDEN, f"not for certificates of role {role.value}")
+                self.send_error(
+                    HTTPStatus.FORBIDDEN, f"role {role.value} is not allowed to read metrics"
+                )
                 return
         super().do_GET()
 
 
 def serve(address: str, credentials: Credentials | None) -> bool:
-    """Answer scrapes at "ip:port" until the process ends; "" is for not at all. Beyond loopback
-    that is done by TLS, for those who have a certificate of the cluster; without `credentials` it
-    isn't done there. Returns whether scrapes are answered.
+    """Serve metrics on "ip:port" until the process exits.
 
-    Raises Rejected for what is no address, OSError when the port is taken.
+    A non-loopback address uses TLS and requires a client certificate issued by the cluster.
+
+    Returns:
+        Whether the server was started. It is not if `address` is empty, or if the address needs TLS
+            and there are no `credentials`.
+
+    Raises:
+        Rejected: The address is invalid.
+        OSError: The port is in use.
     """
     if not address:
         return False
@@ -105,44 +117,46 @@ def serve(address: str, credentials: Credentials | None) -> bool:
     is_local = ipaddress.ip_address(host).is_loopback
     if credentials is None and not is_local:
         return False
-    kind = _Server6 if ":" in host else _Server
-    server = kind((host, port), _Handler)
+    server_class = _Server6 if ":" in host else _Server
+    server = server_class((host, port), _Handler)
     if credentials is not None and not is_local:
-        # The handshake takes place in the connection's own thread, when the handler reads.
+        # The handshake happens in the connection's thread, on the handler's first read.
         server.socket = (
             Contexts(credentials)
             .server()
             .wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
         )
-    # It would wake up twice a second to see whether it should end, which it never should.
+    # Disable polling: by default the server wakes up twice per second to check for shutdown.
     threading.Thread(target=server.serve_forever, args=(None,), name="metrics", daemon=True).start()
     return True
 
 
 def watch_certificate(credentials: Credentials) -> None:
-    """Export when this process's certificate expires."""
+    """Export the expiration time of this process's certificate."""
     gauge = Gauge(
         "skep_certificate_expiry_timestamp_seconds",
-        "When the certificate of this process expires; it is renewed long before.",
+        "Expiration time of this process's certificate. It is normally renewed well in advance.",
     )
     gauge.set_function(lambda: credentials.note.expires_ns / SECOND_NS)
 
 
 def watch_records(count: Callable[[], int]) -> None:
-    """Export how many unreadable records lie aside."""
+    """Export the number of quarantined records."""
     gauge = Gauge(
         "skep_unreadable_records",
-        "Records that this process could not read, and has set aside for people to look at.",
+        "Number of records that this process could not read and has quarantined.",
     )
     gauge.set_function(count)
 
 
 def watch_loop(env: Env, period_s: float = LOOK_PERIOD_S) -> asyncio.Task[None]:
-    """Count the event loop's stalls and their duration, until cancelled. Those shorter than
-    `period_s` are seen only by chance."""
-    stalls = Counter("skep_loop_stalls", "Times that the event loop was late.")
-    seconds = Counter("skep_loop_stall_seconds", "How late it was, in all.")
-    longest = Gauge("skep_loop_stall_longest_seconds", "How late it was, at most.")
+    """Start a task that records the number and duration of event loop stalls.
+
+    Stalls shorter than `period_s` are detected only by chance.
+    """
+    stalls = Counter("skep_loop_stalls", "Number of event loop stalls.")
+    seconds = Counter("skep_loop_stall_seconds", "Total duration of event loop stalls.")
+    longest = Gauge("skep_loop_stall_longest_seconds", "Duration of the longest event loop stall.")
     longest_s = 0.0
 
     async def watch() -> None:
@@ -162,20 +176,22 @@ def watch_loop(env: Env, period_s: float = LOOK_PERIOD_S) -> asyncio.Task[None]:
 
 
 def watch_gc() -> None:
-    """Time every garbage collection from now on."""
-    pauses = Counter("skep_gc_pauses", "Garbage collections.", ("generation",))
-    seconds = Counter("skep_gc_pause_seconds", "How long they took, in all.", ("generation",))
-    longest = Gauge("skep_gc_pause_longest_seconds", "How long one took, at most.")
+    """Start recording the duration of every garbage collection."""
+    pauses = Counter("skep_gc_pauses", "Number of garbage collections.", ("generation",))
+    seconds = Counter(
+        "skep_gc_pause_seconds", "Total duration of garbage collections.", ("generation",)
+    )
+    longest = Gauge("skep_gc_pause_longest_seconds", "Duration of the longest garbage collection.")
     counts = [pauses.labels(str(generation)) for generation in range(3)]
     totals = [seconds.labels(str(generation)) for generation in range(3)]
-    began_s = longest_s = 0.0
+    started_s = longest_s = 0.0
 
     def observe(phase: str, about: dict[str, int]) -> None:
-        nonlocal began_s, longest_s
+        nonlocal started_s, longest_s
         if phase == "start":
-            began_s = time.perf_counter()
+            started_s = time.perf_counter()
             return
-        pause_s = time.perf_counter() - began_s
+        pause_s = time.perf_counter() - started_s
         counts[about["generation"]].inc()
         totals[about["generation"]].inc(pause_s)
         if pause_s > longest_s:

@@ -1,1 +1,1 @@
-"""What travels between programs: the encoding of domain objects, and the gRPC methods."""
+"""The wire format of domain objects and the definitions of the gRPC methods."""

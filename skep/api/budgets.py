@@ -1,9 +1,10 @@
-"""The size budget of every field that a worker can send. `codec.decode` enforces them.
+"""Size budgets for every field that a worker can send, enforced by `codec.decode`.
 
-Budgets cover what a large node sends, including one with an agent of an earlier release. They are
-no higher, because a manager does nothing else while it reads a message.
-Readers still validate the form of a value, and may store less of it. A value that was cut is one
-that the worker could have sent, so cutting never lets more through than validation does.
+The budgets are just large enough for a large node, including one that runs an older agent. They are
+kept low because decoding a message blocks the manager's event loop.
+
+Consumers still validate the format of each value and may store less of it. A truncated value is one
+that the worker could have sent anyway, so truncation cannot be used to bypass validation.
 """
 
 from __future__ import annotations
@@ -26,28 +27,30 @@ KIB, MIB = 1 << 10, 1 << 20
 
 
 class Budget(NamedTuple):
-    """`length` limits a string (in characters) or bytes, also inside a collection. `items` limits a
-    collection. The excess is cut off and logged, or the message is rejected if `is_exact`. For a
-    collection inside another, `total` limits the items in the whole message."""
+    """The size limits of one field."""
 
     length: int = 0
+    """Maximum length of a string (in characters) or of bytes, including those in a collection."""
     items: int = 0
+    """Maximum number of items in a collection."""
     is_exact: bool = False
+    """Reject an oversized message instead of truncating the field and logging a warning."""
     total: int = 0
+    """For a nested collection, the maximum number of items across the whole message."""
 
 
 WORD = Budget(length=1 * KIB)
 """An ID, a name, an address or a digest."""
 TEXT = Budget(length=8 * KIB)
-"""A message for users."""
+"""A human-readable message."""
 KEY = Budget(length=16 * KIB, is_exact=True)
 """A public key or a certificate."""
-# A netproxy has up to a few lines for each port, network, service and task.
+# A netproxy reports at most a few lines per port, network, service and task.
 LINES = Budget(length=8 * KIB, items=10_000)
 DEFAULT = Budget(length=8 * KIB, items=1000, is_exact=True)
-"""For a field that is not declared below. `test_worker_fields.py` fails for such a field."""
+"""The fallback for fields not listed below. `test_worker_fields.py` fails if a field uses it."""
 
-# The limit of the transport. Statuses and metrics of a large node can come close to it.
+# The transport's limit. The statuses and metrics of a large node can come close to it.
 _LARGE = 8 * MIB
 _SMALL = 64 * KIB
 
@@ -70,7 +73,7 @@ MESSAGE_BUDGETS: Mapping[str, int] = {
     "execution.ExecAnswer": _LARGE,
     "endpoints.NetproxyMessage": _LARGE,
 }
-"""The encoded size in bytes of each message that a worker sends, by its module and name."""
+"""Maximum encoded size in bytes of each message that a worker sends, keyed by module and name."""
 
 _HEADER = {"cluster_id": WORD, "node_id": WORD, "stream_id": WORD}
 
@@ -92,7 +95,8 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "arch": WORD,
         "plane": WORD,
         "engines": Budget(length=1 * KIB, items=16),
-        # The longest note, about mounts, has up to 16 KiB. An engine's labels are notes too.
+        # The longest attribute, which lists mounts, is up to 16 KiB. Engine labels are attributes
+        # too.
         "notes": Budget(length=64 * KIB, items=1000),
         "disk_problem": Budget(length=4 * KIB),
         "disk_warning": Budget(length=4 * KIB),
@@ -122,14 +126,14 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
         "task_id": WORD,
         "position": WORD,
         "problem": TEXT,
-        # A page has about 32 KiB, which can be empty lines, and up to 1 MiB from hooks.
+        # A page is about 32 KiB, possibly all empty lines, plus up to 1 MiB of hook output.
         "lines": Budget(items=100_000),
     },
     "LogLine": {"text": Budget(length=4 * MIB)},
     "CheckReaderRequest": {"certificate": KEY, "digest": WORD, "repository": WORD, "login": WORD},
     "LocateImageRequest": {"digest": WORD},
     "LocatePulledRequest": {"digest": WORD},
-    # The node would delete the images that the response leaves out.
+    # Never truncated: the node would delete any image that is missing from the response.
     "ImageNeedsRequest": {"references": Budget(length=8 * KIB, items=100_000, is_exact=True)},
     "ImageReport": {"digest": WORD, "problem": TEXT},
     # Agents send up to 60 at a time.
@@ -138,7 +142,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "Reading": {"values": Budget(items=32), "service": WORD, "name": WORD},
     "ExecHeader": _HEADER,
     "ExecOutput": {
-        # Part of a file or a backup, or the whole list of a task's processes.
+        # A chunk of a file or backup, or a task's entire process list.
         "data": Budget(length=_LARGE, is_exact=True),
         "problem": TEXT,
     },
@@ -175,7 +179,7 @@ FIELD_BUDGETS: Mapping[str, Mapping[str, Budget]] = {
     "ReadBlobRequest": {"image": WORD, "digest": WORD, "repository": WORD, "login": WORD},
     "BlobData": {"data": Budget(length=2 * MIB, is_exact=True)},
 }
-"""By the wire names of message and field. Numbers, flags and enums need no entry."""
+"""Budgets by message and field wire name. Numbers, booleans and enums need no entry."""
 
 _STRINGS: Mapping[Any, Callable[[Any], Iterable[str]]] = {
     str: iter,
@@ -187,25 +191,30 @@ _log = create_rejection_log(__name__)
 
 @dataclass(slots=True)
 class _Usage:
-    """The fields of one message that were cut, and the items so far of those with a `total`."""
+    """Per-message state: the truncated fields, and running item counts for fields with a
+    `total`.
+    """
 
     cut: set[str] = field(default_factory=set)
     items: dict[str, int] = field(default_factory=dict)
 
 
 _Fit = Callable[[Any, _Usage], Any]
-"""Returns a value within its budget, which is the same object if it fits."""
+"""A function that fits a value into its budget. It returns the same object if it already fits."""
 
 
 def get_message_budget(kind: type[Struct]) -> int | None:
-    """Return the size limit of an encoded message in bytes; None unless workers send it."""
+    """Return the size limit in bytes of an encoded message, or None if workers never send it."""
     module = kind.__module__.rpartition(".")[2]
     return MESSAGE_BUDGETS.get(f"{module}.{get_wire_name(kind)}")
 
 
 def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Return a decoder that also enforces the budgets of a worker's message, and raises Rejected
-    for one that can't be cut to fit. The decoders of other messages are returned unchanged."""
+    """Wrap a decoder so that it enforces the budgets of a worker's message.
+
+    The wrapper raises Rejected if a message cannot be truncated to fit. Decoders for messages that
+    workers never send are returned unchanged.
+    """
     limit_bytes = get_message_budget(kind)
     if limit_bytes is None:
         return decode
@@ -213,13 +222,17 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
     def decode_within_budget(data: bytes) -> Any:
         if len(data) > limit_bytes:
-            raise Rejected(f"{get_wire_name(kind)}: the limit is {limit_bytes} bytes")
+            raise Rejected(
+                f"{get_wire_name(kind)}: message exceeds the limit of {limit_bytes} bytes"
+            )
         usage = _Usage()
         message = fit(decode(data), usage)
-        if cut := usage.cut:
+        if truncated := usage.cut:
             caller = current_caller.get()
             sender = "unknown" if caller is None else caller.identity.name
-            _log.warning("node=%s truncated=%s why=over budget", sender, ",".join(sorted(cut)))
+            _log.warning(
+                "node=%s truncated=%s why=over budget", sender, ",".join(sorted(truncated))
+            )
         return message
 
     return decode_within_budget
@@ -227,7 +240,7 @@ def limit_decoder(kind: type[Struct], decode: Callable[[bytes], Any]) -> Callabl
 
 def _compile_struct(kind: type[Struct]) -> _Fit:
     budgets = FIELD_BUDGETS.get(get_wire_name(kind), {})
-    # Most values are short strings or empty, and are checked without a call.
+    # Most values are empty or short strings, so they are checked inline without a function call.
     fields: list[tuple[str, int, _Fit]] = []
     for member in msgspec.structs.fields(kind):
         budget = budgets.get(member.encode_name, DEFAULT)
@@ -248,14 +261,14 @@ def _compile_struct(kind: type[Struct]) -> _Fit:
 
 
 def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
-    """Return the function that fits values of a type into a budget; None for a fixed size."""
+    """Return a function that fits values of a type into a budget, or None for fixed-size types."""
     annotation = bare(annotation)
 
     def truncate(value: Any, limit: int, usage: _Usage) -> Any:
         if len(value) <= limit:
             return value
         if budget.is_exact:
-            raise Rejected(f"{name}: the length is {len(value)}, and the limit is {limit}")
+            raise Rejected(f"{name}: length {len(value)} exceeds the limit of {limit}")
         usage.cut.add(name)
         return value[:limit]
 
@@ -267,7 +280,7 @@ def _compile(annotation: Any, budget: Budget, name: str) -> _Fit | None:
     assert all(other in (..., item) for other in others), name
     count = budget.items if others == [...] else 1 + len(others)
     fit_item, length = _compile(item, budget, name), budget.length
-    # Strings and pairs of them are checked without a call for each.
+    # Strings and string pairs are checked in bulk rather than with one call each.
     strings = _STRINGS.get(item)
 
     def fit_tuple(values: Any, usage: _Usage) -> Any:

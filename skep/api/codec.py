@@ -1,8 +1,9 @@
-"""Between bytes and domain objects: `encode` and `decode`, for every type that travels.
+"""Encoding and decoding of the domain objects that are sent over the wire.
 
-Skep's programs send each other msgpack: a map by the names of the fields, without those that have
-their defaults. A newer release only adds fields with defaults, which an older one ignores. Clients
-in other languages may send protobuf; `skep.rpc.protobuf_codec` converts it where it comes in.
+Skep's components exchange MessagePack: each object is a map keyed by field name that omits fields
+with default values. New releases only add fields that have defaults, and older releases ignore
+them. Clients in other languages can send protobuf, which `skep.rpc.protobuf_codec` converts on
+arrival.
 """
 
 from __future__ import annotations
@@ -24,17 +25,22 @@ S = TypeVar("S", bound=Struct)
 
 _decoders: dict[type, Callable[[bytes], Any]] = {}
 _UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
-# Finding the invalid field decodes each item separately, without the budgets of collections.
+# Locating the invalid field decodes every item separately and bypasses the collection budgets, so
+# it is only done for small messages.
 _EXPLAINED_BYTES = 16 * 1024
 _ERROR_LIMIT = 300
-# Protobuf, databases and other languages have signed integers of 64 bits. msgpack's are larger by a
-# bit: this finds one behind a field's name.
+# Protobuf, databases and other languages use signed 64-bit integers, but MessagePack also allows
+# unsigned ones. This pattern detects an integer of 2**63 or more that follows a field name.
 _LIMIT = 1 << 63
 _may_be_too_large = re.compile(rb"\xcf[\x80-\xff](?<=[a-z]..)", re.DOTALL).search
 
 
 def encode(of: Struct) -> bytes:
-    """The object as it travels. Raises Rejected for what no message can carry, naming the field."""
+    """Encode an object as MessagePack.
+
+    Raises:
+        Rejected: A field holds a value that cannot be encoded. The error names the field.
+    """
     try:
         return msgspec.msgpack.encode(of)
     except (OverflowError, UnicodeEncodeError):
@@ -43,27 +49,34 @@ def encode(of: Struct) -> bytes:
 
 
 def decode(kind: type[S], data: bytes) -> S:
-    """The object in `data`, which may come from anyone. A worker's message is cut to its
-    `skep.api.budgets`. Raises Rejected, naming the field."""
+    """Decode untrusted MessagePack data into an object of type `kind`.
+
+    Messages from workers are truncated to the limits in `skep.api.budgets`.
+
+    Raises:
+        Rejected: The data is invalid or too large. The error names the field where possible.
+    """
     read = _decoders.get(kind)
     if read is None:
         read = _decoders[kind] = limit_decoder(kind, decoder(kind))
     try:
-        found: S = read(data)
+        message: S = read(data)
     except _UNREADABLE as error:
         if len(data) > _EXPLAINED_BYTES and get_message_budget(kind) is not None:
-            raise Rejected(f"not a {get_wire_name(kind)}: {str(error)[:_ERROR_LIMIT]}") from None
-        refusal = _refusal(kind, data, error)
+            raise Rejected(f"invalid {get_wire_name(kind)}: {str(error)[:_ERROR_LIMIT]}") from None
+        field_error = _refusal(kind, data, error)
         raise (
-            refusal if refusal.field else Rejected(f"not a {get_wire_name(kind)}: {refusal}")
+            field_error
+            if field_error.field
+            else Rejected(f"invalid {get_wire_name(kind)}: {field_error}")
         ) from None
-    if _may_be_too_large(data) and _has_large_integer(found):
-        _check(found)
-    return found
+    if _may_be_too_large(data) and _has_large_integer(message):
+        _check(message)
+    return message
 
 
 def inside(name: str, error: Rejected) -> Rejected:
-    """The same error as seen from the object round the one that it was found in."""
+    """Return a copy of `error` with the parent field `name` prepended to its field path."""
     if not error.field:
         return Rejected(f"{name}: {error}", field=name)
     dot = "" if error.field.startswith("[") else "."
@@ -71,8 +84,11 @@ def inside(name: str, error: Rejected) -> Rejected:
 
 
 def _has_large_integer(message: Struct) -> bool:
-    """Whether `_check` would reject a decoded message. This is much faster than `_check`, which
-    matters because any sender can make `_may_be_too_large` match."""
+    """Return whether a decoded message contains an integer that is out of range.
+
+    This is much faster than `_validate_encodable`, which matters because any sender can make
+    `_may_be_too_large` match.
+    """
     pending: list[tuple[Any, ...]] = [(message,)]
     while pending:
         for value in pending.pop():
@@ -89,22 +105,23 @@ def _has_large_integer(message: Struct) -> bool:
 
 
 def _check(of: Any) -> None:
-    """Raises Rejected for the first value that no message can carry."""
+    """Raise Rejected for the first value that cannot be encoded."""
     parts: Iterable[tuple[str, Any]] = ()
     match of:
         case int() if not -_LIMIT <= of < _LIMIT:
-            raise Rejected(f"{of} has more than 64 bits")
+            raise Rejected(f"{of} does not fit in a signed 64-bit integer")
         case str():
             try:
                 of.encode()
             except UnicodeEncodeError as error:
-                # Half a character, as a shell's undecodable argument becomes.
+                # A lone surrogate, such as Python produces for an undecodable command-line
+                # argument.
                 raise Rejected(str(error)) from None
         case Struct():
             parts = ((name, getattr(of, attribute)) for attribute, name in get_wire_fields(of))
-        # Any float can be carried, and the history has many thousands in one message.
+        # Skip float tuples: every float is valid, and a time series message has thousands.
         case tuple() if not (of and type(of[0]) is float):
-            parts = ((f"[{place}]", each) for place, each in enumerate(of))
+            parts = ((f"[{index}]", item) for index, item in enumerate(of))
     for name, part in parts:
         try:
             _check(part)
@@ -113,10 +130,10 @@ def _check(of: Any) -> None:
 
 
 def _refusal(of: Any, data: bytes | msgspec.Raw, error: Exception) -> Rejected:
-    """Why `data` is no `of`, by the innermost part that is wrong. `error` is msgspec's."""
+    """Return an error that names the innermost invalid field of `data`, given msgspec's `error`."""
     for name, kind, part in _parts(of, data):
         if part is None:
-            return Rejected(f"{name}: required, but absent", field=name)
+            return Rejected(f"{name}: required field is missing", field=name)
         try:
             msgspec.msgpack.decode(part, type=kind)
         except _UNREADABLE as inner:
@@ -125,14 +142,16 @@ def _refusal(of: Any, data: bytes | msgspec.Raw, error: Exception) -> Rejected:
 
 
 def _parts(of: Any, data: bytes | msgspec.Raw) -> Iterator[tuple[str, Any, msgspec.Raw | None]]:
-    """The name, type and content of each part. None stands for a required one that is absent."""
+    """Yield the name, type and raw data of each field or item. A missing required field has
+    None.
+    """
     of = bare(of)
     with contextlib.suppress(*_UNREADABLE):
         if typing.get_origin(of) is tuple:
-            for place, part in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
-                yield f"[{place}]", typing.get_args(of)[0], part
+            for index, part in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
+                yield f"[{index}]", typing.get_args(of)[0], part
         elif issubclass(of, Struct):
-            found = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
+            raw_fields = msgspec.msgpack.decode(data, type=dict[str, msgspec.Raw])
             for field in msgspec.structs.fields(of):
-                if field.required or field.encode_name in found:
-                    yield field.encode_name, field.type, found.get(field.encode_name)
+                if field.required or field.encode_name in raw_fields:
+                    yield field.encode_name, field.type, raw_fields.get(field.encode_name)

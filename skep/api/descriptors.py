@@ -1,8 +1,8 @@
-"""The protobuf messages of the gRPC API, made from the domain types.
+"""Protobuf descriptors for the gRPC API, generated from the domain types.
 
-Clients in other languages use protobuf. Each type that a method takes or returns has a message of
-its name, with its fields. A field's number is its place in the type, so new fields come last. The
-files in proto/ describe the same messages; see `skep.api.protofiles`.
+Clients in other languages use protobuf. Every type that a method accepts or returns maps to a
+message with the same name and fields. Field numbers follow declaration order, so new fields must be
+added last. The files in proto/ describe the same messages; see `skep.api.protofiles`.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ REMOVED: Mapping[str, tuple[int, ...]] = {
     "ServiceView": (5,),
     "StackSpec": (4, 5),
 }
-"""The numbers that a message or an enum no longer has. They are never used again."""
+"""Numbers of removed fields and enum values. They are reserved and must never be reused."""
 
 SCALARS = {int: "int64", bool: "bool", float: "double", str: "string", bytes: "bytes"}
 
 
 class Label(enum.Enum):
-    """How many values a field has. One without a label always has a value, which may be zero."""
+    """The cardinality of a field. A field without a label always has a value, possibly zero."""
 
     NONE = ""
     OPTIONAL = "optional"
@@ -55,20 +55,23 @@ class Label(enum.Enum):
 
 
 class Field(NamedTuple):
-    """A field of a message. `of` is the type of a single value. Messages without a field that
-    `is_required` are refused. `name` is its name in protobuf, and `attribute` in Python."""
+    """A field of a protobuf message."""
 
     name: str
+    """Field name in protobuf."""
     number: int
     is_required: bool
+    """Whether a message that lacks this field is rejected."""
     label: Label
     of: type
+    """Type of a single value."""
     attribute: str
+    """Attribute name in Python."""
 
 
 @functools.cache
 def fields(kind: type[Struct]) -> tuple[Field, ...]:
-    """The fields of a type's message."""
+    """Return the protobuf fields of a type."""
     numbered = zip(_numbers(kind), msgspec.structs.fields(kind), strict=False)
     return tuple(
         Field(field.encode_name, number, field.required, *_kind(field), field.name)
@@ -82,23 +85,23 @@ def _numbers(kind: type) -> Iterator[int]:
 
 
 def _kind(field: msgspec.structs.FieldInfo) -> tuple[Label, type]:
-    of = bare(field.type)
-    if of == Pairs:
+    value_type = bare(field.type)
+    if value_type == Pairs:
         return Label.MAP, str
-    if typing.get_origin(of) is tuple:
-        return Label.REPEATED, bare(typing.get_args(of)[0])
-    # Where zero isn't the default, it has to be distinguished from an absent field.
+    if typing.get_origin(value_type) is tuple:
+        return Label.REPEATED, bare(typing.get_args(value_type)[0])
+    # If the default is not zero, an explicit zero must be distinguishable from an absent field.
     has_default = not field.required and (field.default is None or bool(field.default))
-    return Label.OPTIONAL if has_default and of in SCALARS else Label.NONE, of
+    return Label.OPTIONAL if has_default and value_type in SCALARS else Label.NONE, value_type
 
 
 def enum_numbers(of: type[enum.Enum]) -> dict[Any, int]:
-    """The number of each member. 0 is that of an absent field."""
+    """Return the protobuf number of each enum member. Zero is reserved for an absent field."""
     return {member: number for number, member in zip(_numbers(of), of, strict=False)}
 
 
 def enum_values(of: type[enum.Enum]) -> dict[str, int]:
-    """The number of each value by its name in protobuf, such as "NODE_STATE_READY"."""
+    """Return the enum's numbers keyed by protobuf name, such as "NODE_STATE_READY"."""
     prefix = re.sub(r"(?<!^)(?=[A-Z])", "_", get_wire_name(of)).upper()
     numbers = {f"{prefix}_{member.name}": number for member, number in enum_numbers(of).items()}
     return {f"{prefix}_UNSPECIFIED": 0} | numbers
@@ -106,27 +109,29 @@ def enum_values(of: type[enum.Enum]) -> dict[str, int]:
 
 @functools.cache
 def described() -> tuple[type[Struct] | type[enum.Enum], ...]:
-    """The types with a message or an enum: those of all methods, and those of their fields."""
-    found: dict[type[Struct] | type[enum.Enum], None] = {}
+    """Return every struct and enum type that is reachable from an API method."""
+    types: dict[type[Struct] | type[enum.Enum], None] = {}
 
     def add(kind: type[Struct] | type[enum.Enum]) -> None:
-        if kind not in found and kind not in SCALARS:
-            found[kind] = None
+        if kind not in types and kind not in SCALARS:
+            types[kind] = None
             for field in fields(kind) if issubclass(kind, Struct) else ():
                 add(field.of)
 
     for method in METHODS.values():
         add(method.request)
         add(method.answer)
-    return tuple(found)
+    return tuple(types)
 
 
 @functools.cache
 def message_type(kind: type[Struct]) -> type[Message]:
-    """The class of a type's protobuf messages. Raises LookupError for a type without one."""
+    """Return the protobuf message class for a type. Raise LookupError if the API does not use
+    it.
+    """
     if kind not in described():
         raise LookupError(
-            f"{get_wire_name(kind)} has no message: no method in skep.api.methods uses it"
+            f"{get_wire_name(kind)} has no protobuf message: no method in skep.api.methods uses it"
         )
     return message_factory.GetMessageClass(
         pool().FindMessageTypeByName(f"{PACKAGE}.{get_wire_name(kind)}")
@@ -135,7 +140,7 @@ def message_type(kind: type[Struct]) -> type[Message]:
 
 @functools.cache
 def pool() -> descriptor_pool.DescriptorPool:
-    """The descriptors of all messages and services."""
+    """Return a descriptor pool that contains all messages and services."""
     file = FileDescriptorProto(name="skep/v1/skep.proto", package=PACKAGE, syntax="proto3")
     for kind in described():
         if issubclass(kind, Struct):
@@ -145,42 +150,42 @@ def pool() -> descriptor_pool.DescriptorPool:
             for name, number in enum_values(kind).items():
                 values.add(name=name, number=number)
     for service, methods in SERVICES.items():
-        made = file.service.add(name=service).method
+        method_protos = file.service.add(name=service).method
         for name, method in methods.items():
-            made.add(
+            method_protos.add(
                 name=name,
                 input_type=_full_name(method.request),
                 output_type=_full_name(method.answer),
                 client_streaming=Streamed.REQUESTS in method.streamed,
                 server_streaming=Streamed.ANSWERS in method.streamed,
             )
-    found = descriptor_pool.DescriptorPool()
-    found.AddSerializedFile(file.SerializeToString())
-    return found
+    descriptors = descriptor_pool.DescriptorPool()
+    descriptors.AddSerializedFile(file.SerializeToString())
+    return descriptors
 
 
 def _describe(kind: type[Struct], message: DescriptorProto) -> None:
     for number in REMOVED.get(get_wire_name(kind), ()):
         message.reserved_range.add(start=number, end=number + 1)
     for field in fields(kind):
-        made = message.field.add(name=field.name, number=field.number)
+        proto = message.field.add(name=field.name, number=field.number)
         is_repeated = field.label in (Label.REPEATED, Label.MAP)
-        made.label = made.LABEL_REPEATED if is_repeated else made.LABEL_OPTIONAL
+        proto.label = proto.LABEL_REPEATED if is_repeated else proto.LABEL_OPTIONAL
         if field.label is Label.MAP:
             entry = message.nested_type.add(name=f"{field.name.title().replace('_', '')}Entry")
             entry.options.map_entry = True
             for number, name in enumerate(("key", "value"), 1):
                 entry.field.add(
-                    name=name, number=number, type=made.TYPE_STRING, label=made.LABEL_OPTIONAL
+                    name=name, number=number, type=proto.TYPE_STRING, label=proto.LABEL_OPTIONAL
                 )
-            made.type, made.type_name = made.TYPE_MESSAGE, f"{_full_name(kind)}.{entry.name}"
+            proto.type, proto.type_name = proto.TYPE_MESSAGE, f"{_full_name(kind)}.{entry.name}"
         elif field.of in SCALARS:
-            made.type = FieldDescriptorProto.Type.Value(f"TYPE_{SCALARS[field.of].upper()}")
+            proto.type = FieldDescriptorProto.Type.Value(f"TYPE_{SCALARS[field.of].upper()}")
         else:
-            made.type = made.TYPE_MESSAGE if issubclass(field.of, Struct) else made.TYPE_ENUM
-            made.type_name = _full_name(field.of)
+            proto.type = proto.TYPE_MESSAGE if issubclass(field.of, Struct) else proto.TYPE_ENUM
+            proto.type_name = _full_name(field.of)
         if field.label is Label.OPTIONAL:
-            made.proto3_optional, made.oneof_index = True, len(message.oneof_decl)
+            proto.proto3_optional, proto.oneof_index = True, len(message.oneof_decl)
             message.oneof_decl.add(name=f"_{field.name}")
 
 

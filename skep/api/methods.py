@@ -1,15 +1,18 @@
-"""Every gRPC method that Skep's programs serve, with the types of its messages.
+"""The gRPC methods that Skep serves, with their request and response types.
 
-To add a call of users, such as RestartTask:
-1. Add a row here. The messages are structs in `skep.domain`; `make api` describes all of it in
-   proto/skep/v1, for clients in other languages.
-2. Say who may call it, in `skep.manager.identity.permissions`. A change also names its target, in
-   `skep.manager.authorization.core.targets`.
-3. Write it: a change is a function `restart_task` in skep/manager/control/core/, which is listed in
-   `skep.manager.control.service`; a read is a method of `skep.manager.control.reads`.
-4. Give it to the clients, in `skep.client.objects` and `skep.client.sync`, and to the command, in
-   skep/cli/parser/ and skep/cli/commands/.
-A test fails for each of the first three, and for the second client, that was forgotten.
+To add a user-facing method such as RestartTask:
+
+1. Add a row here. Define the messages as structs in `skep.domain`, and run `make api` to
+   regenerate proto/skep/v1 for clients in other languages.
+2. Declare who can call it in `skep.manager.identity.permissions`. A write must also declare its
+   target in `skep.manager.authorization.core.targets`.
+3. Implement it. A write is a function such as `restart_task` in skep/manager/control/core/,
+   registered in `skep.manager.control.service`. A read is a method in
+   `skep.manager.control.reads`.
+4. Expose it in the clients (`skep.client.objects` and `skep.client.sync`) and in the CLI
+   (skep/cli/parser/ and skep/cli/commands/).
+
+A test fails if any of the first three steps, or the synchronous client, is missed.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ from skep.domain.rows import nodes, objects, people, pool, stacks
 
 
 class Streamed(enum.Flag):
-    """The sides that send any number of messages instead of one."""
+    """The directions in which a method streams messages."""
 
     NONE = 0
     ANSWERS = enum.auto()
@@ -50,7 +53,7 @@ class Streamed(enum.Flag):
 
 
 class Method(NamedTuple):
-    """The types that a method receives and returns."""
+    """The request and response types of a method."""
 
     request: type[Struct]
     answer: type[Struct]
@@ -206,4 +209,4 @@ METHODS: Mapping[str, Method] = {
     for service, methods in SERVICES.items()
     for name, method in methods.items()
 }
-"""All of them by full name, such as "skep.v1.Control/GetNode"."""
+"""All methods by full name, such as "skep.v1.Control/GetNode"."""

@@ -1,6 +1,6 @@
-"""Between protobuf and domain objects, field by field, for clients in other languages.
+"""Conversion between protobuf messages and domain objects, for clients in other languages.
 
-Converters are built once per type, from the type's own annotations.
+Converters are built once per type from its annotations.
 """
 
 from __future__ import annotations
@@ -22,29 +22,33 @@ S = TypeVar("S", bound=Struct)
 
 
 def encode(of: Struct) -> bytes:
-    """The object as it travels. Raises Rejected for what no wire can carry, naming the field."""
+    """Encode an object as protobuf. Raise Rejected, naming the field, if a value is out of
+    range.
+    """
     return to_wire(of).SerializeToString()
 
 
 def decode(kind: type[S], data: bytes) -> S:
-    """The object in `data`. Raises Rejected, naming the field where it can."""
+    """Decode protobuf data. Raise Rejected, naming the field where possible, if it is invalid."""
     message = message_type(kind)()
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise Rejected(f"not a {get_wire_name(kind)}: {error}") from None
+        raise Rejected(f"invalid {get_wire_name(kind)}: {error}") from None
     return from_wire(kind, message)
 
 
 def to_wire(of: Struct) -> Message:
-    """The object as a protobuf message."""
+    """Convert an object to a protobuf message."""
     message = message_type(type(of))()
     _fill(of, message)
     return message
 
 
 def from_wire(kind: type[S], message: Message) -> S:
-    """The object that a protobuf message holds. Raises Rejected, naming the field."""
+    """Convert a protobuf message to an object. Raise Rejected, naming the field, if it is
+    invalid.
+    """
     values = {}
     for name, attribute, is_required, has_presence, read, _ in _parts(kind):
         if has_presence and not message.HasField(name):
@@ -66,7 +70,7 @@ def from_wire(kind: type[S], message: Message) -> S:
 
 
 def _absent(name: str) -> Rejected:
-    return Rejected(f"{name}: required, but absent", field=name)
+    return Rejected(f"{name}: required field is missing", field=name)
 
 
 class _Absent(enum.Enum):
@@ -81,8 +85,7 @@ _Write = Callable[[Any, Message, str], None]
 
 
 class _Part(typing.NamedTuple):
-    """One field: how it is read from a message, and written into one; None for plain values, which
-    are the same on both sides."""
+    """The converters for one field. `read` and `write` are None for scalars, which need none."""
 
     name: str
     attribute: str
@@ -95,7 +98,7 @@ class _Part(typing.NamedTuple):
 def _fill(of: Struct, message: Message) -> None:
     for name, attribute, _, has_presence, _, write in _parts(type(of)):
         value = getattr(of, attribute)
-        # Zero and the like are what a field without presence has anyway.
+        # A field without presence already defaults to its zero value.
         if value is None or not (value or has_presence):
             continue
         try:
@@ -106,7 +109,7 @@ def _fill(of: Struct, message: Message) -> None:
         except Rejected as error:
             raise inside(name, error) from None
         except ValueError as error:
-            # Half a character, as a shell's undecodable argument becomes, or more than 64 bits.
+            # A lone surrogate from an undecodable argument, or an integer beyond 64 bits.
             raise Rejected(f"{name}: {error}", field=name) from None
 
 
@@ -136,7 +139,7 @@ def _converter(label: Label, of: Any) -> tuple[_Read | None, _Write | None]:
 
         def read_enum(value: int) -> Any:
             if value not in by_number:
-                raise Rejected(f"{value} is not a known {get_wire_name(of)}")
+                raise Rejected(f"unknown {get_wire_name(of)} value {value}")
             return by_number[value]
 
         return read_enum, lambda value, message, name: setattr(message, name, by_member[value])
@@ -164,21 +167,21 @@ def _repeated(of: Any) -> tuple[_Read, _Write]:
         kind: type[Struct] = of
 
         def read(values: Any) -> tuple[Any, ...]:
-            found = []
+            items = []
             for value in values:
                 try:
-                    found.append(from_wire(kind, value))
+                    items.append(from_wire(kind, value))
                 except Rejected as error:
-                    raise inside(f"[{len(found)}]", error) from None
-            return tuple(found)
+                    raise inside(f"[{len(items)}]", error) from None
+            return tuple(items)
 
         def write(values: tuple[Struct, ...], message: Message, name: str) -> None:
             container = getattr(message, name)
-            for place, value in enumerate(values):
+            for index, value in enumerate(values):
                 try:
                     _fill(value, container.add())
                 except Rejected as error:
-                    raise inside(f"[{place}]", error) from None
+                    raise inside(f"[{index}]", error) from None
 
         return read, write
     assert of in (str, int, float), of

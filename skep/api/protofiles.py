@@ -1,7 +1,7 @@
-"""Writes the files in proto/, the description of the gRPC API for clients in other languages.
+"""Generates the files in proto/, which describe the gRPC API for clients in other languages.
 
-`make api` makes them from the domain types and their docstrings. A number keeps its field for ever,
-since programs are built from older files. Nothing is written where one would get another field.
+`make api` builds them from the domain types and their docstrings. Field numbers must never change,
+because existing clients were built from older files. If one would change, nothing is written.
 """
 
 from __future__ import annotations
@@ -22,64 +22,78 @@ FOLDER = Path(__file__).parents[2] / "proto" / "skep" / "v1"
 OBJECTS = "objects"
 _REMOVED = "a removed field"
 _TYPE = re.compile(r"\b([A-Z]\w*) ")
-# By file: what it is about, and the modules of skep/domain whose types are in it. The types of all
-# other modules are in "objects".
+# For each file: its description, and the modules of skep/domain that provide its types. Types from
+# all other modules go into "objects".
 FILES = {
     "control": (
-        "The control API, for users and their programs.",
+        "The control API for users and client applications.",
         ("autolock", "calls", "control", "files", "logs", "managers", "planning", "showing"),
     ),
-    "execution": ("Programs in tasks, and the files of volumes.", ("execution",)),
-    "history": ("The history of what tasks, nodes and ports use and do.", ("history",)),
-    "images": ("The images that a cluster keeps itself.", ("images",)),
-    "people": ("The users of a cluster, and its audit log.", ("people",)),
+    "execution": ("Running commands in tasks and accessing the files in volumes.", ("execution",)),
+    "history": (
+        "Time series of resource usage and activity for tasks, nodes and ports.",
+        ("history",),
+    ),
+    "images": ("The cluster's built-in image registry.", ("images",)),
+    "people": ("Cluster users and the audit log.", ("people",)),
     "identity": (
-        "How machines join a cluster and renew their certificates. Certificates and keys are PEM.",
+        "Joining a cluster and renewing certificates. Certificates and keys are PEM-encoded.",
         ("identity", "joining"),
     ),
     "session": ("The stream between a worker and the leader.", ("session",)),
-    "endpoints": ("The stream that each netproxy follows, from any manager.", ("endpoints",)),
-    "attach": ("The calls of a worker to the netproxy of its node.", ("attach",)),
+    "endpoints": (
+        "The endpoint stream that each netproxy watches. Any manager can serve it.",
+        ("endpoints",),
+    ),
+    "attach": ("Calls from a worker to the netproxy on its node.", ("attach",)),
     OBJECTS: (
-        "The objects of the cluster's database. Times and durations are in nanoseconds. An absent "
-        "field has its default, but a zero that is sent is a value.",
+        "The objects in the cluster's database. Times and durations are in nanoseconds. An absent "
+        "field takes its default, but an explicit zero is a value.",
         (),
     ),
 }
 
-_ANY_MANAGER = "Every manager accepts every call; those that don't lead forward it to the leader."
+_ANY_MANAGER = "Any manager accepts any call. Followers forward it to the leader."
 COMMENTS = {
     "Control": _ANY_MANAGER,
-    "Control/Calls": "Calls of this and other services, many at a time. Each one is answered when "
-    "it is complete, in any order.",
+    "Control/Calls": (
+        "Multiplexes calls to this and other services. Each response is sent as soon as it is "
+        "ready, in any order."
+    ),
     "People": _ANY_MANAGER,
-    "People/ReportAudit": "Only for managers.",
-    "People/UsePageLink": "Only for managers.",
+    "People/ReportAudit": "Restricted to managers.",
+    "People/UsePageLink": "Restricted to managers.",
     "Identity": _ANY_MANAGER,
-    "Identity/Join": "For machines with a join token.",
-    "Identity/BecomeManager": "This and the following calls are for nodes.",
-    "Identity/CheckLeave": "Changes nothing, and is refused where Leave would be, or "
-    "while a job is running on the node.",
-    "Identity/GetJoinToken": "This and the following calls are for admins.",
-    "Execution": f"{_ANY_MANAGER} If the program can't run, the stream ends with an error.",
-    "Execution/Upgrade": "Installs a package of Skep on a node, as root. The second answer means "
-    "that the package may be sent. The stream breaks when the node's programs restart.",
-    "Execution/Volume": "Saves, restores, deletes or measures a volume's files on a node that has "
-    "them.",
-    "ExecutionWorkers": "Served by the leader, for the worker that it has sent the request to.",
-    "Execution/Push": "Sends images to the cluster, which then needs no registry for them.",
-    "Images": f"{_ANY_MANAGER} For nodes, which give each other images.",
-    "ImageNodes": "Between nodes, without gRPC.",
-    "Managers": "Between managers: followers report to the leader.",
-    "Managers/Diagnose": "Asks only the nodes whose netproxies follow the called manager.",
-    "Workers": "Served by the leader. Other managers answer FAILED_PRECONDITION, with the leader's "
-    'address in the trailing metadata "leader".',
+    "Identity/Join": "Requires a join token.",
+    "Identity/BecomeManager": "This and the following methods are called by nodes.",
+    "Identity/CheckLeave": (
+        "A dry run of Leave. Fails if Leave would fail, or if a job is running on the node."
+    ),
+    "Identity/GetJoinToken": "This and the following methods are called by admins.",
+    "Execution": f"{_ANY_MANAGER} If the command cannot be started, the stream ends with an error.",
+    "Execution/Upgrade": (
+        "Installs a Skep package on a node as root. The client can send the package after the "
+        "second response. The stream breaks when the node's daemons restart."
+    ),
+    "Execution/Volume": (
+        "Backs up, restores, deletes or measures a volume's files on a node that stores them."
+    ),
+    "ExecutionWorkers": "Served by the leader and called by the worker that received the request.",
+    "Execution/Push": "Pushes images to the cluster, so that no external registry is needed.",
+    "Images": f"{_ANY_MANAGER} Called by nodes for peer-to-peer image distribution.",
+    "ImageNodes": "Served between nodes. Does not use gRPC.",
+    "Managers": "Served between managers. Followers report to the leader.",
+    "Managers/Diagnose": "Queries only the nodes whose netproxy is connected to this manager.",
+    "Workers": (
+        "Served by the leader. Other managers respond with FAILED_PRECONDITION and the leader's "
+        'address in the "leader" trailing metadata.'
+    ),
 }
 
 
 def texts() -> dict[str, str]:
-    """The content of each file, by its name."""
-    return {f"{file}.proto": _text(file, about) for file, (about, _) in FILES.items()}
+    """Return the content of each .proto file, keyed by file name."""
+    return {f"{file}.proto": _text(file, description) for file, (description, _) in FILES.items()}
 
 
 def _text(file: str, about: str) -> str:
@@ -89,7 +103,7 @@ def _text(file: str, about: str) -> str:
     }
     parts = [part.of for kind in kinds if issubclass(kind, Struct) for part in fields(kind)]
     parts += [
-        kind for methods in services.values() for each in methods.values() for kind in each[:2]
+        kind for methods in services.values() for method in methods.values() for kind in method[:2]
     ]
     imports = {_file_of(part) for part in parts if part not in SCALARS} - {file}
     head = f'{_comment(about)}syntax = "proto3";\n\npackage {PACKAGE};\n'
@@ -99,7 +113,9 @@ def _text(file: str, about: str) -> str:
 
 
 def file_of_service(service: str) -> str:
-    """The name of the file that a service is in: that of its first request."""
+    """Return the name of the file that defines a service, which is that of its first request
+    type.
+    """
     return _file_of(next(iter(SERVICES[service].values())).request)
 
 
@@ -113,24 +129,24 @@ def _definition(kind: type[Struct] | type[enum.Enum]) -> str:
     if removed := REMOVED.get(get_wire_name(kind)):
         lines.append(f"reserved {', '.join(map(str, removed))};")
     if issubclass(kind, Struct):
-        word = "message"
-        for name, number, _, label, of, _ in fields(kind):
-            value = SCALARS.get(of, get_wire_name(of))
+        keyword = "message"
+        for name, number, _, label, value_type, _ in fields(kind):
+            value = SCALARS.get(value_type, get_wire_name(value_type))
             value = f"map<string, {value}>" if label is Label.MAP else f"{label.value} {value}"
             lines.append(f"{value.strip()} {name} = {number};")
     else:
-        word = "enum"
+        keyword = "enum"
         lines += [f"{name} = {number};" for name, number in enum_values(kind).items()]
-    return _block(f"{word} {get_wire_name(kind)}", inspect.getdoc(kind) or "", lines)
+    return _block(f"{keyword} {get_wire_name(kind)}", inspect.getdoc(kind) or "", lines)
 
 
 def _service(service: str) -> str:
     lines = []
-    for name, (request, answer, streamed) in SERVICES[service].items():
+    for name, (request, response, streamed) in SERVICES[service].items():
         sent = "stream " if Streamed.REQUESTS in streamed else ""
         returned = "stream " if Streamed.ANSWERS in streamed else ""
         lines += _comment(COMMENTS.get(f"{service}/{name}", ""), 98).splitlines()
-        sent, returned = sent + get_wire_name(request), returned + get_wire_name(answer)
+        sent, returned = sent + get_wire_name(request), returned + get_wire_name(response)
         lines.append(f"rpc {name}({sent}) returns ({returned});")
     return _block(f"service {service}", COMMENTS.get(service, ""), lines)
 
@@ -147,55 +163,60 @@ def _comment(text: str, width: int = 100) -> str:
 
 
 def numbers(text: str) -> dict[tuple[str, int], str]:
-    """The meaning of each number of the messages and enums in some files. The request and the
-    answer of a method are numbered as well."""
-    found = {}
+    """Return the definition of each field and enum number in the given .proto source.
+
+    The request and response types of each method are included as numbers 2 and 3.
+    """
+    definitions = {}
     kind = ""
     for line in text.splitlines():
         if match := re.match(r"(?:message|enum) (\w+)", line):
             kind = match[1]
         elif match := re.fullmatch(r"  (?:optional )?(.+) = (\d+);", line):
-            found[kind, int(match[2])] = match[1]
+            definitions[kind, int(match[2])] = match[1]
         elif match := re.fullmatch(r"  reserved (.+);", line):
-            found.update({(kind, int(number)): _REMOVED for number in match[1].split(",")})
+            definitions.update({(kind, int(number)): _REMOVED for number in match[1].split(",")})
         elif match := re.fullmatch(r"  rpc (\w+)\((.+)\) returns \((.+)\);", line):
-            found.update({(match[1], place): f"{match[place]} message" for place in (2, 3)})
-    return found
+            definitions.update({(match[1], group): f"{match[group]} message" for group in (2, 3)})
+    return definitions
 
 
 def moved(before: str, now: str) -> list[str]:
-    """The numbers that would get another meaning, each with a sentence for a person."""
+    """Return a description of each field number whose definition would change."""
     old, new = numbers(before), numbers(now)
     names = {kind: kind for kind, _ in new}
-    # The names of types don't travel. A renamed one is found where it is used.
-    for place, meaning in old.items():
-        for was, is_now in zip(
-            _TYPE.findall(meaning), _TYPE.findall(new.get(place, "")), strict=False
+    # Type names are not sent over the wire, so match renamed types by where they are used.
+    for key, meaning in old.items():
+        for old_type, new_type in zip(
+            _TYPE.findall(meaning), _TYPE.findall(new.get(key, "")), strict=False
         ):
-            names.setdefault(was, is_now)
-    found = []
+            names.setdefault(old_type, new_type)
+    changes = []
     for (kind, number), meaning in old.items():
-        present = new.get((names.get(kind, ""), number), "nothing")
+        new_meaning = new.get((names.get(kind, ""), number), "nothing")
         if (
             kind in names
-            and present != _REMOVED
-            and _TYPE.sub("", present) != _TYPE.sub("", meaning)
+            and new_meaning != _REMOVED
+            and _TYPE.sub("", new_meaning) != _TYPE.sub("", meaning)
         ):
-            found.append(f"{kind}: {number} stands for {meaning}, not for {present}")
-    return found
+            changes.append(f"{kind}: number {number} would change from {meaning} to {new_meaning}")
+    return changes
 
 
 def main() -> None:
-    """Write the files, unless a number would get another meaning."""
-    made = texts()
+    """Write the .proto files, unless a field number would change."""
+    files = texts()
     before = "".join(path.read_text() for path in sorted(FOLDER.glob("*.proto")))
-    if found := moved(before, "".join(made.values())):
+    if changes := moved(before, "".join(files.values())):
         sys.exit(
-            "\n".join(found) + "\nNothing was written, because clients use these numbers. Put new "
-            "fields at the end of their type, and the number of a removed one into REMOVED in "
-            "skep/api/descriptors.py."
+            "\n".join(changes)
+            + (
+                "\nNo files were written, because existing clients depend on these numbers. Add "
+                "new fields at the end of their type, and add the numbers of removed fields to "
+                "REMOVED in skep/api/descriptors.py."
+            )
         )
-    for name, text in made.items():
+    for name, text in files.items():
         (FOLDER / name).write_text(text)
 
 

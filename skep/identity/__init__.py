@@ -1,1 +1,1 @@
-"""Certificates of nodes and people: making, keeping and presenting them."""
+"""Issuing, storing and presenting node and user certificates."""

@@ -1,4 +1,4 @@
-"""A certificate authority: founding it, issuing identities, and join keys."""
+"""Operations on the cluster CA: creating it, rotating its keys and issuing certificates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _JOIN_ROLES = {Role.WORKER: Role.JOIN_WORKER, Role.MANAGER: Role.JOIN_MANAGER}
 
 
 def found(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
-    """A new cluster's authority, with a root and join keys of its own."""
+    """Create the CA for a new cluster, with a new root certificate and join keys."""
     root = certificates.new_root(cluster_id, wall_ns)
     return Authority(
         id=cluster_id,
@@ -28,15 +28,19 @@ def found(cluster_id: ClusterId, wall_ns: int, ids: Ids) -> Authority:
 
 
 def with_new_join_key(of: Authority, role: Role, life: Lifetime, ids: Ids) -> Authority:
-    """With another key for those that join as `role`; the older one is of no use from then on. A
-    life of 0 s is that of the root."""
+    """Return the CA with a new join key for `role`, which invalidates the previous one.
+
+    A lifetime of 0 seconds means the lifetime of the root.
+    """
     key = _join_key(ClusterId(of.id), _root(of), role, life, ids)
     return replace(of, manager_join=key) if role is Role.MANAGER else replace(of, worker_join=key)
 
 
 def with_new_root(of: Authority, wall_ns: int, ids: Ids) -> Authority:
-    """With another root that signs from now on, beside the old one; see `Authority`. Join keys are
-    new as well, since tokens name the root."""
+    """Return the CA with a new signing root. The old root remains trusted; see `Authority`.
+
+    The join keys are rotated too, because join tokens pin the root.
+    """
     cluster_id = ClusterId(of.id)
     root = certificates.new_root(cluster_id, wall_ns)
     return replace(
@@ -58,9 +62,14 @@ def with_new_root(of: Authority, wall_ns: int, ids: Ids) -> Authority:
 def issue(
     of: Authority, public: bytes, identity: Identity, wall_ns: int, life_s: float | None = None
 ) -> IssuedIdentity:
-    """An identity for a public key (PEM). Nodes' certificates are valid for as long as the
-    authority says and people's for a year, unless `life_s` says otherwise. Raises Rejected for what
-    is no key."""
+    """Issue an identity for a PEM public key.
+
+    Unless `life_s` is given, node certificates get the lifetime configured in the CA, and user
+    certificates are valid for a year.
+
+    Raises:
+        Rejected: The public key is invalid.
+    """
     if life_s is None:
         life_s = of.node_life_s if identity.role.is_node else certificates.USER_LIFE_S
     issued = certificates.issue(_root(of), of.roots, public, identity, Lifetime(wall_ns, life_s))
@@ -71,14 +80,19 @@ def issue(
 def issue_server(
     of: Authority, public: bytes, hosts: Iterable[str], wall_ns: int, life_s: float
 ) -> bytes:
-    """A certificate (PEM, with what is to be shown beside it) for a server that foreign clients
-    find by these names and IP addresses. Raises Rejected for what is no key."""
-    life = Lifetime(wall_ns, life_s)
-    return certificates.sign_server(_root(of), public, hosts, life) + of.cross_signed
+    """Issue a PEM certificate chain for a server that external clients reach at `hosts`.
+
+    Raises:
+        Rejected: The public key is invalid.
+    """
+    lifetime = Lifetime(wall_ns, life_s)
+    return certificates.sign_server(_root(of), public, hosts, lifetime) + of.cross_signed
 
 
 def issue_storage(of: Authority, public: bytes, node_id: str) -> bytes:
-    """A certificate chain (PEM) for a node's GlusterFS. Raises Rejected for an invalid key."""
+    """Issue a PEM certificate chain for a node's GlusterFS. Raise Rejected if the key is
+    invalid.
+    """
     return certificates.sign_storage(_root(of), public, node_id) + of.cross_signed
 
 
@@ -91,8 +105,8 @@ def _join_key(
 ) -> JoinKey:
     key = certificates.new_key()
     identity = Identity(cluster_id=cluster_id, role=_JOIN_ROLES[role], name=ids.new_id())
-    certified = life._replace(life_s=life.life_s or certificates.ROOT_LIFE_S)
-    certificate = certificates.sign(root, certificates.public_key(key), identity, certified)
+    cert_lifetime = life._replace(life_s=life.life_s or certificates.ROOT_LIFE_S)
+    certificate = certificates.sign(root, certificates.public_key(key), identity, cert_lifetime)
     return JoinKey(
         id=identity.name,
         secret=certificates.secret_of(key),

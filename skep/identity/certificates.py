@@ -1,8 +1,8 @@
-"""The cluster's certificate authority (CA), and what its certificates say.
+"""X.509 primitives for the cluster's certificate authority (CA).
 
-All keys are ECDSA P-256, since gRPC refuses Ed25519 certificates. The CA writes every name itself;
-from a request it takes the public key alone. Importing `cryptography` costs 7 MB and 35 ms, so only
-functions that need it do so.
+All keys are ECDSA P-256, because gRPC rejects Ed25519 certificates. The CA sets every name itself
+and takes only the public key from a request. Importing `cryptography` costs 7 MB and 35 ms, so it
+is imported inside the functions that need it.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ if TYPE_CHECKING:
 DAY_S = 86_400
 ROOT_LIFE_S = 20 * 365 * DAY_S
 USER_LIFE_S = 365 * DAY_S
-# For foreign programs, which may refuse certificates with a long life. Clocks of machines differ,
-# and a certificate from the future is refused like an expired one.
+# Certificates for external clients, which may reject long lifetimes, are backdated by this much.
+# Clocks differ between machines, and a certificate that is not yet valid is rejected.
 BACKDATING_S = 3_600
-# Roots, and all that they sign for Skep's own programs, begin before any clock does. Otherwise a
-# machine whose clock is behind could reach nobody, and a certificate that a leader issued whose
-# clock was ahead would be refused until that time has come.
+# Roots, and the certificates for Skep's components, are valid from the Unix epoch. Otherwise a
+# machine with a slow clock could not connect to anything, and a certificate issued by a leader with
+# a fast clock would be rejected until that time arrived.
 BEGINNING = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
 class KeyPair(NamedTuple):
-    """A certificate, and the private key to it; both PEM."""
+    """A certificate and its private key, both in PEM."""
 
     certificate: bytes
     key: bytes
 
 
 class Lifetime(NamedTuple):
-    """How long a certificate is valid: from one hour before `wall_ns`, for `life_s` seconds."""
+    """A validity period, from one hour before `wall_ns` until `life_s` seconds after it."""
 
     wall_ns: int
     life_s: float
 
     def bounds(self) -> tuple[datetime.datetime, datetime.datetime]:
-        """Its first and last moment."""
+        """Return the start and end of the validity period."""
         start = datetime.datetime.fromtimestamp(self.wall_ns / SECOND_NS, datetime.UTC)
         return (
             start - datetime.timedelta(seconds=BACKDATING_S),
@@ -63,34 +63,34 @@ class Lifetime(NamedTuple):
 
 
 def new_key() -> bytes:
-    """A new private key (PEM, PKCS8)."""
+    """Generate a private key in PKCS #8 PEM."""
     from cryptography.hazmat.primitives.asymmetric import ec
 
     return _private_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
 def key_from_secret(secret: bytes) -> bytes:
-    """The private key (PEM) that 32 secret bytes stand for, as a join token carries them."""
+    """Derive a PEM private key from the 32-byte secret in a join token."""
     from cryptography.hazmat.primitives.asymmetric import ec
 
     try:
         return _private_pem(ec.derive_private_key(int.from_bytes(secret, "big"), ec.SECP256R1()))
     except ValueError as error:
-        raise Rejected(f"these bytes are no key: {error}") from None
+        raise Rejected(f"invalid key secret: {error}") from None
 
 
 def secret_of(private: bytes) -> bytes:
-    """The 32 secret bytes that `key_from_secret` makes this private key (PEM) of."""
+    """Return the 32-byte secret of a PEM private key. This is the inverse of `key_from_secret`."""
     return _private(private).private_numbers().private_value.to_bytes(32, "big")
 
 
 def public_key(private: bytes) -> bytes:
-    """The public key (PEM) to a private one. Raises Rejected."""
+    """Return the PEM public key for a private key. Raise Rejected if the key is invalid."""
     return _public_pem(_private(private).public_key())
 
 
 def key_digest(public: bytes) -> str:
-    """The SHA-256 of a public key (PEM), in hexadecimal digits. Raises Rejected."""
+    """Return the hex SHA-256 digest of a PEM public key. Raise Rejected if the key is invalid."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     der = _public(public).public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
@@ -98,7 +98,7 @@ def key_digest(public: bytes) -> str:
 
 
 def new_root(cluster_id: ClusterId, wall_ns: int, life_s: float = ROOT_LIFE_S) -> KeyPair:
-    """A new self-signed root certificate."""
+    """Generate a self-signed root certificate and its key."""
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
 
@@ -111,24 +111,28 @@ def new_root(cluster_id: ClusterId, wall_ns: int, life_s: float = ROOT_LIFE_S) -
 
 
 def sign(root: KeyPair, public: bytes, identity: Identity, lifetime: Lifetime) -> bytes:
-    """A certificate (PEM) of `identity` for a public key (PEM). Raises Rejected for what is no key.
+    """Sign a PEM certificate that binds `identity` to a PEM public key.
 
-    Nodes' certificates serve and call, all others only call. It never outlives the root.
+    Node certificates are valid for both servers and clients, and user certificates only for
+    clients. A certificate never outlives the root.
+
+    Raises:
+        Rejected: The public key is invalid.
     """
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     issuer, issuer_key = _certificate(root.certificate), _private(root.key)
-    last = lifetime.bounds()[1]
+    not_after = lifetime.bounds()[1]
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     if identity.role is Role.MANAGER:
         names.append(x509.DNSName(manager_host(identity.cluster_id)))
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    # Those for renewal are also what nodes that store files show each other.
+    # Storage nodes also present their renewal certificates to each other.
     if identity.role.is_node or identity.role in (Role.RENEW_WORKER, Role.RENEW_MANAGER):
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, identity.name[:64])])
-    dates = (issuer.not_valid_before_utc, min(last, issuer.not_valid_after_utc))
+    dates = (issuer.not_valid_before_utc, min(not_after, issuer.not_valid_after_utc))
     builder = (
         _builder(subject, _public(public), dates, is_ca=False)
         .issuer_name(issuer.subject)
@@ -140,14 +144,18 @@ def sign(root: KeyPair, public: bytes, identity: Identity, lifetime: Lifetime) -
 
 
 def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Lifetime) -> bytes:
-    """A certificate (PEM) for a server that foreign clients find by these names and IP addresses.
-    It names no identity, so that Skep's own programs accept it for nothing. Raises Rejected for
-    what is no key."""
+    """Sign a PEM certificate for a server that external clients reach at `hosts`.
+
+    The certificate contains no identity, so Skep's components never accept it.
+
+    Raises:
+        Rejected: The public key is invalid.
+    """
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
     issuer, issuer_key = _certificate(root.certificate), _private(root.key)
-    first, last = lifetime.bounds()
+    not_before, not_after = lifetime.bounds()
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
         try:
@@ -155,7 +163,7 @@ def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Li
         except ValueError:
             names.append(x509.DNSName(host))
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "skep manager")])
-    dates = (first, min(last, issuer.not_valid_after_utc))
+    dates = (not_before, min(not_after, issuer.not_valid_after_utc))
     builder = (
         _builder(subject, _public(public), dates, is_ca=False)
         .issuer_name(issuer.subject)
@@ -167,8 +175,13 @@ def sign_server(root: KeyPair, public: bytes, hosts: Iterable[str], lifetime: Li
 
 
 def sign_storage(root: KeyPair, public: bytes, node_id: str) -> bytes:
-    """A certificate (PEM) for a node's GlusterFS, valid as long as the root. It names no identity,
-    so Skep's own programs accept it for nothing. Raises Rejected for an invalid key."""
+    """Sign a PEM certificate for a node's GlusterFS, valid for as long as the root.
+
+    The certificate contains no identity, so Skep's components never accept it.
+
+    Raises:
+        Rejected: The public key is invalid.
+    """
     from cryptography import x509
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -188,13 +201,13 @@ def sign_storage(root: KeyPair, public: bytes, node_id: str) -> bytes:
 def issue(
     root: KeyPair, roots: bytes, public: bytes, caller: Identity, at: Lifetime
 ) -> IssuedIdentity:
-    """All that a node or a person needs of the authority for a public key. Raises Rejected."""
+    """Issue the certificates that a node or user needs. Raise Rejected if the key is invalid."""
     certificate = sign(root, public, caller, at)
     renewal = b""
     if caller.role.is_node:
         role = Role.RENEW_MANAGER if caller.role is Role.MANAGER else Role.RENEW_WORKER
-        own = Identity(cluster_id=caller.cluster_id, role=role, name=caller.name)
-        renewal = sign(root, public, own, Lifetime(at.wall_ns, ROOT_LIFE_S))
+        renewal_identity = Identity(cluster_id=caller.cluster_id, role=role, name=caller.name)
+        renewal = sign(root, public, renewal_identity, Lifetime(at.wall_ns, ROOT_LIFE_S))
     return IssuedIdentity(
         uri=caller.uri,
         begins_ns=at.wall_ns - BACKDATING_S * SECOND_NS,
@@ -206,11 +219,14 @@ def issue(
 
 
 def cross_sign(older: KeyPair, newer: bytes) -> bytes:
-    """The newer root's key, signed by the older root (PEM). With it in the chain, nodes that trust
-    only the older root accept certificates of the newer one."""
+    """Sign the new root's key with the old root, and return the certificate as PEM.
+
+    With this certificate in the chain, nodes that trust only the old root accept certificates
+    issued by the new one.
+    """
     issuer, subject = _certificate(older.certificate), _certificate(newer)
-    last = min(subject.not_valid_after_utc, issuer.not_valid_after_utc)
-    dates = (subject.not_valid_before_utc, last)
+    not_after = min(subject.not_valid_after_utc, issuer.not_valid_after_utc)
+    dates = (subject.not_valid_before_utc, not_after)
     builder = (
         _builder(subject.subject, subject.public_key(), dates, is_ca=True)
         .issuer_name(issuer.subject)
@@ -220,33 +236,55 @@ def cross_sign(older: KeyPair, newer: bytes) -> bytes:
 
 
 def digest(certificate: bytes) -> bytes:
-    """The SHA-256 of a certificate (PEM), by which join tokens pin the root."""
+    """Return the SHA-256 fingerprint of a PEM certificate. Join tokens use it to pin the root."""
     return _certificate(certificate).fingerprint(_sha256())
 
 
 def find(chain: tuple[bytes, ...], *, root: bytes, public: bytes) -> tuple[bytes, bytes]:
-    """Of the certificates (DER) that a manager shows, the root with this digest, and the one for
-    this public key; both PEM. Raises Rejected."""
+    """Find the root and the join certificate in the chain that a manager presents.
+
+    Args:
+        chain: The presented certificates, in DER.
+        root: SHA-256 fingerprint of the root certificate.
+        public: PEM public key of the join certificate.
+
+    Returns:
+        The root certificate and the join certificate, both in PEM.
+
+    Raises:
+        Rejected: The chain is invalid, or either certificate is missing.
+    """
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
 
     try:
-        shown = [x509.load_der_x509_certificate(each) for each in chain]
-        own = [each for each in shown if _public_pem(each.public_key()) == public]
+        certificates = [x509.load_der_x509_certificate(cert) for cert in chain]
+        join_certificates = [
+            cert for cert in certificates if _public_pem(cert.public_key()) == public
+        ]
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise Rejected(f"the program at that address is no manager: {error}") from None
-    roots = [each for each in shown if each.fingerprint(_sha256()) == root]
+        raise Rejected(f"the server at that address is not a Skep manager: {error}") from None
+    roots = [cert for cert in certificates if cert.fingerprint(_sha256()) == root]
     if not roots:
-        raise Rejected("the manager belongs to another cluster than the token, or is an impostor")
-    if not own:
-        raise Rejected("the cluster no longer accepts this token; ask for the current one")
-    return _pem(roots[0]), _pem(own[0])
+        raise Rejected(
+            "the manager's root CA does not match the token: it belongs to a different cluster or "
+            "is an impostor"
+        )
+    if not join_certificates:
+        raise Rejected(
+            "the cluster no longer accepts this token; get the current one with: skep join-token"
+        )
+    return _pem(roots[0]), _pem(join_certificates[0])
 
 
-# All workers of a large cluster fit: they come back together when their leader is lost.
+# Sized for all workers of a large cluster, which reconnect at once when the leader fails.
 @lru_cache(maxsize=16_384)
 def read_caller(certificate: bytes) -> Caller:
-    """Who a certificate (PEM) is for. Raises Rejected if it is corrupt or names no identity."""
+    """Return the caller that a PEM certificate identifies.
+
+    Raises:
+        Rejected: The certificate is corrupt or does not contain exactly one identity.
+    """
     from cryptography import x509
 
     parsed = _certificate(certificate)
@@ -254,13 +292,13 @@ def read_caller(certificate: bytes) -> Caller:
         names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         public, expires = _public_pem(parsed.public_key()), parsed.not_valid_after_utc
     except x509.ExtensionNotFound:
-        raise Rejected("the certificate names no identity") from None
+        raise Rejected("the certificate does not contain an identity") from None
     except Exception as error:
         # The library parses these parts on first use, and its errors have no common base class.
         raise Rejected(f"the certificate is corrupt: {error}") from None
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     if len(uris) != 1:
-        raise Rejected("the certificate names no identity, or several")
+        raise Rejected("the certificate must contain exactly one identity")
     return Caller(
         identity=parse_uri(uris[0]),
         serial=f"{parsed.serial_number:x}",
@@ -270,12 +308,12 @@ def read_caller(certificate: bytes) -> Caller:
 
 
 def expires_ns(certificate: bytes) -> int:
-    """The wall time until which a certificate (PEM) is valid, in nanoseconds."""
+    """Return the expiration time of a PEM certificate as a Unix timestamp in nanoseconds."""
     return int(_certificate(certificate).not_valid_after_utc.timestamp()) * SECOND_NS
 
 
 class Issuer(NamedTuple):
-    """A certificate's subject and its public key; both DER, in base64."""
+    """A certificate's subject and public key, both as base64-encoded DER."""
 
     subject: str
     public_key: str
@@ -283,7 +321,7 @@ class Issuer(NamedTuple):
 
 @lru_cache(16)
 def issuer_of(certificate: bytes) -> Issuer:
-    """The issuer, as named by certificates that this one (PEM) has signed."""
+    """Return the issuer that appears in certificates signed by this PEM certificate."""
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
     parsed = _certificate(certificate)
@@ -301,7 +339,7 @@ def _certificate(data: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(data)
     except (ValueError, x509.InvalidVersion) as error:
-        raise Rejected(f"this is no certificate: {error}") from None
+        raise Rejected(f"invalid certificate: {error}") from None
 
 
 def _pem(certificate: x509.Certificate) -> bytes:
@@ -318,9 +356,9 @@ def _private(data: bytes) -> EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(data, None)
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
-        raise Rejected(f"this is no private key: {error}") from None
+        raise Rejected(f"invalid private key: {error}") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise Rejected("this is no key of the curve P-256")
+        raise Rejected("the private key must use the P-256 curve")
     return key
 
 
@@ -332,9 +370,9 @@ def _public(data: bytes) -> EllipticCurvePublicKey:
     try:
         key = load_pem_public_key(data)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise Rejected(f"this is no public key: {error}") from None
+        raise Rejected(f"invalid public key: {error}") from None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise Rejected("the public key must be of the curve P-256")
+        raise Rejected("the public key must use the P-256 curve")
     return key
 
 
@@ -365,8 +403,8 @@ def _sha256() -> hashes.SHA256:
 def _authority_of(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
     from cryptography import x509
 
-    found = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
-    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(found)
+    key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id)
 
 
 def _builder(
@@ -376,7 +414,7 @@ def _builder(
     *,
     is_ca: bool,
 ) -> x509.CertificateBuilder:
-    """The common part of all certificates; the issuer is still to be added."""
+    """Return a builder with the fields common to all certificates. The caller sets the issuer."""
     from cryptography import x509
 
     usage = x509.KeyUsage(

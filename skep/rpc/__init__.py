@@ -1,1 +1,1 @@
-"""gRPC between the processes of Skep, and to its clients."""
+"""RPC transports between Skep's components and to clients."""

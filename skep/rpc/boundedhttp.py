@@ -1,6 +1,6 @@
-"""The HTTP client for servers that users choose. Every response is limited in size and time.
+"""An HTTP client for untrusted, user-specified servers. Responses are limited in size and time.
 
-Responses are never decompressed, and error bodies and the bodies of redirects are not read. aiohttp
+Responses are never decompressed, and the bodies of errors and redirects are not read. aiohttp
 limits the length and number of headers.
 """
 
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 CONNECT_DEADLINE_S = 5.0
 SILENCE_S = 20.0
 CHUNK_BYTES = 256 * 1024
-# As in Go, and so in Docker.
+# The same limit as in Go, and therefore in Docker.
 REDIRECTS_LIMIT = 10
 # aiohttp's errors can quote a whole header.
 ERROR_LIMIT = 300
 
 
 class HttpFailed(Retryable):
-    """A request got no complete, valid response in time."""
+    """A request did not receive a complete, valid response in time."""
 
 
 class NotConnected(HttpFailed):
@@ -45,8 +45,10 @@ class NotConnected(HttpFailed):
 
 @dataclass(frozen=True, kw_only=True)
 class Route:
-    """How to reach a server. `tls` verifies its certificate: True by the system's CAs, False not at
-    all."""
+    """Connection options for a server.
+
+    `tls` controls certificate verification: True uses the system CAs, and False disables it.
+    """
 
     tls: ssl.SSLContext | bool = True
     proxy: str | None = None
@@ -54,7 +56,7 @@ class Route:
 
 
 class Response:
-    """A response whose body has not been read yet. `deadline` is a time of the event loop."""
+    """A response with an unread body. `deadline` is in event loop time."""
 
     def __init__(self, response: aiohttp.ClientResponse, deadline: float) -> None:
         self.status = response.status
@@ -63,19 +65,24 @@ class Response:
         self._deadline = deadline
 
     async def read(self, what: str, limit_bytes: int = RESPONSE_LIMIT_BYTES) -> bytes:
-        """Return the body, which errors call `what`.
+        """Read the whole body. `description` identifies it in error messages.
 
         Raises:
-            LimitExceeded: It is longer than `limit_bytes`.
-            HttpFailed: It is incomplete by the request's deadline.
+            LimitExceeded: The body is longer than `limit_bytes`.
+            HttpFailed: The body is not complete by the request's deadline.
         """
         with _convert_errors():
             async with asyncio.timeout_at(self._deadline):
                 return await read_limited(what, self.stream(what, limit_bytes), limit_bytes)
 
     async def stream(self, what: str, limit_bytes: int) -> AsyncIterator[bytes]:
-        """Yield the body in chunks, for as long as it keeps its `Pace`. Raises as `read` does, and
-        TooSlow."""
+        """Yield the body in chunks.
+
+        Raises:
+            LimitExceeded: The body is longer than `limit_bytes`.
+            TooSlow: The transfer falls below the minimum rate set by `Pace`.
+            HttpFailed: The connection fails or stalls.
+        """
         check_size(what, self._response.content_length or 0, limit_bytes)
         now = asyncio.get_running_loop().time
         pace, size_bytes = Pace(what, now()), 0
@@ -93,8 +100,11 @@ class Response:
 
 
 class BoundedHttp:
-    """A pool of connections. `open_socket` creates the socket for a result of `getaddrinfo`, and
-    raises OSError for an address that is not allowed."""
+    """An HTTP connection pool.
+
+    `open_socket` creates the socket for a `getaddrinfo` result, and raises OSError if the address
+    is not allowed.
+    """
 
     def __init__(self, open_socket: Callable[[Any], socket.socket] | None = None) -> None:
         self._open_socket = open_socket
@@ -109,7 +119,7 @@ class BoundedHttp:
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Response]:
-        """Send a request. The response can be read inside the context. Raises HttpFailed."""
+        """Send a request and yield the response. Raise HttpFailed if the request fails."""
         deadline = asyncio.get_running_loop().time() + RESPONSE_DEADLINE_S
         with _convert_errors():
             async with asyncio.timeout_at(deadline):

@@ -1,4 +1,4 @@
-"""The production `Datagrams` of `skep.runtime.env`: UDP sockets."""
+"""The production implementation of `skep.runtime.env.Datagrams`, using UDP sockets."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from typing import Any
 from skep.domain.address import parse_address
 from skep.runtime.env import Answer, DatagramSocket
 
-# While datagrams arrive, the socket is read in this interval and not for each one: waking the event
-# loop costs more than reading.
+# While datagrams keep arriving, the socket is polled at this interval rather than read once per
+# datagram, because waking the event loop costs more than the read.
 READ_INTERVAL_S = 0.05
-# The most in one go, so that nothing else waits for long.
+# Maximum number of datagrams per read, to avoid blocking the event loop.
 READ_AT_ONCE = 512
 SIZE_LIMIT_BYTES = 2048
-# Some seconds of a thousand workers' heartbeats, for a process that is busy. The kernel counts
-# 768 bytes for each, and may allow less.
+# Holds several seconds of heartbeats from 1,000 workers while the process is busy. The kernel
+# accounts 768 bytes per datagram, and may grant a smaller buffer.
 BUFFER_BYTES = 4 << 20
 
 
 class UdpSockets:
-    """See `skep.runtime.env.Datagrams`."""
+    """An implementation of `skep.runtime.env.Datagrams` over UDP."""
 
     def listen(self, address: str, receive: Callable[[bytes, Answer], None]) -> DatagramSocket:
         return _Listening(address, receive)
@@ -59,7 +59,7 @@ class _Listening:
         self._loop.add_reader(self._socket, self._read_first)
 
     def send(self, data: bytes) -> None:
-        raise AssertionError("there are only answers")
+        raise AssertionError("a listening socket can only send replies")
 
     def close(self) -> None:
         if self._timer is not None:
@@ -72,7 +72,7 @@ class _Listening:
         self._read()
 
     def _read(self) -> None:
-        """Read all that has arrived, and again soon; or wait if there was nothing."""
+        """Drain the socket and schedule the next poll, or wait for readability if it was empty."""
         for count in range(READ_AT_ONCE):
             try:
                 data, sender = self._socket.recvfrom(SIZE_LIMIT_BYTES)
@@ -83,7 +83,7 @@ class _Listening:
                     return
                 break
             except OSError:
-                continue  # An earlier answer was refused.
+                continue  # An earlier reply was refused.
             self._receive(data, lambda answer, to=sender: self._answer(answer, to))  # type: ignore[misc]
         self._timer = self._loop.call_later(READ_INTERVAL_S, self._read)
 
@@ -97,11 +97,11 @@ class _Connected:
         self._socket = connected
         self._receive = receive
         self._loop = asyncio.get_running_loop()
-        # By its number: asyncio would describe a socket, in an error that it then ignores.
+        # Pass the descriptor: given a socket, asyncio formats it for an error that it then ignores.
         self._loop.add_reader(connected.fileno(), self._read)
 
     def send(self, data: bytes) -> None:
-        # Refused, or unreachable: then there is no answer.
+        # If the peer is unreachable or refuses the datagram, the caller simply gets no reply.
         with contextlib.suppress(OSError):
             self._socket.send(data)
 
@@ -115,17 +115,17 @@ class _Connected:
 
 
 async def _resolved(host: str, port: int) -> tuple[int, tuple[Any, ...]]:
-    """The family and address of a host. Raises OSError."""
+    """Resolve a host to its address family and socket address. Raise OSError on failure."""
     try:
-        found = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)
+        addresses = socket.getaddrinfo(host, port, flags=socket.AI_NUMERICHOST)
     except OSError:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port)
-    return found[0][0], found[0][4]
+        addresses = await asyncio.get_running_loop().getaddrinfo(host, port)
+    return addresses[0][0], addresses[0][4]
 
 
 def _enlarge(bound: socket.socket) -> None:
-    """Have the kernel keep more datagrams: as root beyond its limit for others."""
-    force = 33  # SO_RCVBUFFORCE, which the module doesn't have
+    """Enlarge the receive buffer, beyond the system limit if running as root."""
+    force = 33  # SO_RCVBUFFORCE, which the socket module does not expose
     try:
         bound.setsockopt(socket.SOL_SOCKET, force, BUFFER_BYTES)
     except OSError:

@@ -1,4 +1,4 @@
-"""Translation of errors to gRPC's and back; see `skep.rpc.transport`."""
+"""Conversion between Skep's errors and gRPC's. See `skep.rpc.transport`."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import os
 import re
 from typing import Any
 
-# gRPC stops its threads before each fork() and starts them again afterwards. Now and then that
-# crashes or hangs the process, and an agent forks for each health test. What is forked here becomes
-# another program at once, and needs none of it. It is read when gRPC is imported.
+# gRPC stops its threads before every fork() and restarts them afterward, which occasionally crashes
+# or hangs the process, and an agent forks for every health check. Skep's child processes call exec
+# immediately, so they do not need fork support. gRPC reads this variable on import.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
-# It writes a line for each handshake that fails, and strangers decide how many those are.
+# gRPC logs every failed handshake, which would let unauthenticated clients flood the log.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 import grpc as grpc
@@ -23,32 +23,34 @@ from skep.errors import CallError, Code, Rejected, Retryable
 
 log = logging.getLogger(__name__)
 
-# gRPC's messages for a call that found no connection begin so. Its others for UNAVAILABLE, such as
-# "Connection reset by peer", mean that a connection broke.
+# Prefixes of gRPC's messages for a call that could not connect. Other UNAVAILABLE messages, such as
+# "Connection reset by peer", mean that an established connection broke.
 _NEVER_SENT = ("failed to connect to all addresses", "errors resolving")
-# The same message as a whole: the reason stands behind the address, which is known.
+# Extracts the reason from the full message. The address is omitted because the caller knows it.
 _NO_CONNECTION = re.compile(
     r"failed to connect to all addresses; last error: \w+: \w+:\S+: "
     r"(?:Failed to connect to remote host: )?(.+)"
 )
 
-# The mark of errors that the other side's handler raised.
+# The metadata key that marks errors raised by the remote handler.
 _FROM_HANDLER = "skep-said"
 _TO_GRPC = {code: getattr(grpc.StatusCode, code.name) for code in Code}
 _FROM_GRPC = {status: code for code, status in _TO_GRPC.items()}
 
 
 async def abort(method: str, context: Any, error: Exception) -> None:
-    """End a call with an error that its handler raised."""
-    said = as_call_error(error)
-    if said.code is Code.INTERNAL:
+    """Abort a call with the error that its handler raised."""
+    call_error = as_call_error(error)
+    if call_error.code is Code.INTERNAL:
         log.error("call=%s failed", method, exc_info=error)
-    details = tuple((f"skep-{key}", value) for key, value in said.details.items())
-    await context.abort(_TO_GRPC[said.code], said.message, ((_FROM_HANDLER, "1"), *details))
+    details = tuple((f"skep-{key}", value) for key, value in call_error.details.items())
+    await context.abort(
+        _TO_GRPC[call_error.code], call_error.message, ((_FROM_HANDLER, "1"), *details)
+    )
 
 
 def as_call_error(error: BaseException) -> CallError:
-    """The error that the caller gets for one that a handler raised."""
+    """Convert a handler's exception to the error that the caller receives."""
     match error:
         case CallError():
             return error
@@ -62,18 +64,20 @@ def as_call_error(error: BaseException) -> CallError:
 
 
 def failure_of(error: BaseException) -> CallFailure:
-    """The same as part of an answer on a stream of calls."""
-    found = as_call_error(error)
-    return CallFailure(code=found.code.name, message=found.message, details=pairs(found.details))
+    """Convert a handler's exception to a failure response on a pipelined stream."""
+    call_error = as_call_error(error)
+    return CallFailure(
+        code=call_error.code.name, message=call_error.message, details=pairs(call_error.details)
+    )
 
 
 def is_from_handler(metadata: Any) -> bool:
-    """Whether a handler raised the error with this trailing metadata, not the connection."""
+    """Return whether trailing metadata marks an error as raised by the handler."""
     return any(key == _FROM_HANDLER for key, _ in metadata or ())
 
 
 def handler_error(status: grpc.StatusCode, text: str | None, metadata: Any) -> CallError:
-    """The error that the handler raised."""
+    """Reconstruct a handler's error from its gRPC status and trailing metadata."""
     prefix = "skep-"
     details = {
         str(key).removeprefix(prefix): str(value)
@@ -84,7 +88,7 @@ def handler_error(status: grpc.StatusCode, text: str | None, metadata: Any) -> C
 
 
 def found_no_connection(error: grpc.aio.AioRpcError) -> bool:
-    """Whether the request was never sent, because there was no connection."""
+    """Return whether the request was never sent because no connection could be established."""
     return (
         error.code() is grpc.StatusCode.UNAVAILABLE
         and not is_from_handler(error.trailing_metadata())
@@ -95,7 +99,7 @@ def found_no_connection(error: grpc.aio.AioRpcError) -> bool:
 def from_rpc_error(
     address: str, error: grpc.aio.AioRpcError, *, broken: Code = Code.UNKNOWN
 ) -> CallError:
-    """The error that gRPC reports. `broken` is the code for a connection that broke."""
+    """Convert a gRPC error to a CallError, using `broken_code` if the connection broke."""
     if is_from_handler(error.trailing_metadata()):
         return handler_error(error.code(), error.details(), error.trailing_metadata())
     text = error.details() or ""

@@ -1,7 +1,7 @@
-"""Has grpc.aio read all of its events in one turn of the event loop.
+"""Makes grpc.aio consume all pending events in one event loop iteration.
 
-By itself it reads one per turn when many have come (findings/grpcio-aio-one-event.sh): one message
-that was received or sent. In a program whose turns take 10 ms, 100 clients then wait for seconds.
+Under load, grpc.aio reads only one event (one message sent or received) per iteration; see
+findings/grpcio-aio-one-event.sh. If iterations take 10 ms, 100 clients end up waiting for seconds.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ import termios
 from collections.abc import Callable
 from typing import Any
 
-# What grpc.aio calls when its socket has bytes, one for each event. It handles all events, but
-# reads one byte.
+# The callback that grpc.aio registers for its wakeup socket, which receives one byte per event. The
+# callback handles all events but reads only one byte.
 _HANDLER = "_handle_events"
 
 
 def read_all_events() -> None:
-    """Do so in the running loop; idempotent. Call it before the loop's first use of grpc.aio.
+    """Patch the running loop to drain gRPC's wakeup socket. This is idempotent.
 
-    Only for processes with one loop: commands that ran several after each other sometimes hung.
+    Call it before the loop first uses grpc.aio, and only in processes with a single loop: commands
+    that ran several loops in sequence sometimes hung.
     """
     loop = asyncio.get_running_loop()
     if not isinstance(loop.add_reader, functools.partial):
@@ -38,9 +39,9 @@ def _add_reader(add_reader: Callable[..., Any], source: Any, callback: Any, *arg
 
 
 def _handle(source: socket.socket, handle: Callable[[], object]) -> None:
-    """Leave one byte. Events are queued before their bytes are written, so that none is missed."""
-    waiting = array.array("i", [0])
-    fcntl.ioctl(source.fileno(), termios.FIONREAD, waiting)
-    if waiting[0] > 1:
-        source.recv(waiting[0] - 1)
+    """Drain all but one byte. No event is lost, because it is queued before its byte is written."""
+    pending_bytes = array.array("i", [0])
+    fcntl.ioctl(source.fileno(), termios.FIONREAD, pending_bytes)
+    if pending_bytes[0] > 1:
+        source.recv(pending_bytes[0] - 1)
     handle()

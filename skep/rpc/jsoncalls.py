@@ -1,5 +1,4 @@
-"""Calls whose messages are JSON, by the names of the fields, without those that have their
-defaults."""
+"""JSON encoding for calls. Objects are keyed by field name and omit fields with default values."""
 
 from __future__ import annotations
 
@@ -11,13 +10,13 @@ from skep.errors import Rejected
 
 
 def request(method: str, data: bytes) -> bytes:
-    """A client's message as Skep's programs write it. Raises Rejected."""
+    """Convert a JSON request to MessagePack. Raise Rejected if it is invalid."""
     try:
         return codec.encode(msgspec.json.decode(data, type=METHODS[method].request))
     except (msgspec.DecodeError, RecursionError) as error:
-        raise Rejected(f"not a request: {error}") from None
+        raise Rejected(f"invalid request: {error}") from None
 
 
 def answer(method: str, data: bytes) -> bytes:
-    """A message to the client."""
+    """Convert a MessagePack response to JSON."""
     return msgspec.json.encode(codec.decode(METHODS[method].answer, data))

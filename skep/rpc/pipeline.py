@@ -1,9 +1,9 @@
-"""Many calls over one stream to each manager, instead of one gRPC call each.
+"""Multiplexes calls over one stream per manager instead of making one gRPC call each.
 
-A busy manager needn't accept calls on a stream, and many at once take a quarter of the processor
-time. Only the first call to a manager is one of its own: most commands have no second one, and
-opening a stream for it would take longer. Retries, deadlines, request ids and errors are the same
-for both. When a stream breaks, the calls on it fail as if each had lost its own connection.
+A busy manager does not have to accept each call separately, and concurrent calls use a quarter of
+the CPU time. The first call to a manager is still a unary call, because most commands make only one
+and opening a stream would be slower. Retries, deadlines, request IDs and errors behave the same
+either way. When a stream breaks, each call on it fails as if its own connection had broken.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from skep.domain.messages.calls import (
 from skep.errors import CallError, Code, Rejected, StreamBroken
 from skep.runtime.env import Channel, Clock, Listener, Service, Spawn, Stream, Transport
 
-# How long a link is left alone that didn't answer in half of a call's time.
+# How long to avoid a link that did not respond within half of a call's deadline.
 LINK_RETRY_S = 60.0
 
 Link = Callable[[], Channel | None]
-"""Another way to the same manager, for the stream; None if none is known."""
+"""Returns an alternative channel to the same manager for the stream, or None if there is none."""
 
 
 class Pipelined:
-    """A transport whose channels are pipelined. See `skep.runtime.env.Transport`."""
+    """A transport that pipelines the calls on its channels. See `skep.runtime.env.Transport`."""
 
     def __init__(self, transport: Transport, clock: Clock, tasks: Spawn) -> None:
         self._transport = transport
@@ -43,13 +43,15 @@ class Pipelined:
         self._tasks = tasks
 
     async def listen(self, address: str, service: Service) -> Listener:
-        """As without it."""
+        """Listen using the underlying transport."""
         return await self._transport.listen(address, service)
 
     def channel(self, address: str, link: Link = lambda: None) -> Channel:
-        """A channel to `address`. Its stream may be opened on another one, `link`: a busy manager
-        needs two turns of its event loop to read one frame from gRPC, and one to read all that has
-        come from a plain connection."""
+        """Return a pipelined channel to `address`.
+
+        The stream is opened over `link` if possible. A busy manager needs two event loop iterations
+        to read one frame from gRPC, but only one to read all pending data from a plain connection.
+        """
         channel = self._transport.channel(address)
         return _PipelinedChannel(channel, address, self._clock, self._tasks, link)
 
@@ -70,32 +72,35 @@ class _PipelinedChannel:
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         clock = self._clock
-        ends_at = clock.now() + deadline_s
+        deadline = clock.now() + deadline_s
         if self._line is not None and self._line.is_over:
-            # The next call goes alone again: its error says why, such as a revoked certificate.
-            over, self._line, self._has_called = self._line, None, False
-            await over.close()
+            # Make the next call unary again: its error gives the cause, such as a revoked
+            # certificate.
+            closed_stream, self._line, self._has_called = self._line, None, False
+            await closed_stream.close()
         if not self._has_called:
             self._has_called = True
-            return await self._channel.call(method, request, deadline_s=ends_at - clock.now())
-        line = self._line
-        if line is None or line.is_over:
+            return await self._channel.call(method, request, deadline_s=deadline - clock.now())
+        call_stream = self._line
+        if call_stream is None or call_stream.is_over:
             try:
-                line = await clock.within(deadline_s, self._connected(deadline_s))
+                call_stream = await clock.within(deadline_s, self._connected(deadline_s))
             except TimeoutError:
                 raise CallError(
-                    Code.UNAVAILABLE, f"{self._address}: no connection in time"
+                    Code.UNAVAILABLE, f"{self._address}: timed out connecting"
                 ) from None
-        answer = line.ask(method.removeprefix(CONTROL), request)
+        response = call_stream.ask(method.removeprefix(CONTROL), request)
         try:
-            return await clock.within(ends_at - clock.now(), answer)
+            return await clock.within(deadline - clock.now(), response)
         except TimeoutError:
-            raise CallError(Code.DEADLINE_EXCEEDED, f"{self._address}: no answer in time") from None
+            raise CallError(
+                Code.DEADLINE_EXCEEDED, f"{self._address}: timed out waiting for a response"
+            ) from None
         except CallError as error:
             if error.code is not Code.UNIMPLEMENTED:
                 raise
-        # Managers of earlier releases take only Control's calls on the stream.
-        return await self._channel.call(method, request, deadline_s=ends_at - clock.now())
+        # Older managers accept only Control calls on the stream.
+        return await self._channel.call(method, request, deadline_s=deadline - clock.now())
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         return await self._channel.open(method, deadline_s=deadline_s)
@@ -121,14 +126,16 @@ class _PipelinedChannel:
         try:
             return await clock.within(deadline_s / 2, _opened(link, deadline_s))
         except TimeoutError:
-            # Nothing comes back from there, as from behind a firewall.
+            # The link drops packets silently, for example because of a firewall.
             self._no_link_until = clock.now() + LINK_RETRY_S
             return None
 
 
 async def _opened(link: Channel, deadline_s: float) -> Stream | None:
-    """A stream on a link, where the manager first sends an empty frame. None if it doesn't: those
-    of earlier releases know no such stream."""
+    """Open a stream on a link and wait for the manager's initial empty frame.
+
+    Return None if it does not arrive. Older managers do not serve this stream.
+    """
     is_served = False
     try:
         stream = await link.open(METHOD, deadline_s=deadline_s)
@@ -143,7 +150,7 @@ async def _opened(link: Channel, deadline_s: float) -> Stream | None:
 
 
 class _Line:
-    """One stream, with the calls to be sent and those waiting for answers."""
+    """A pipelined stream, with its unsent calls and the calls that await a response."""
 
     def __init__(self, tasks: Spawn, stream: Stream, address: str) -> None:
         self.is_over = False
@@ -159,22 +166,22 @@ class _Line:
         )
 
     def ask(self, method: str, request: bytes) -> asyncio.Future[bytes]:
-        """Send a call with the next frame. The future gets the answer or a CallError."""
+        """Queue a call for the next frame. The future resolves to the response or a CallError."""
         self._last_id += 1
         caller = original_caller(method)
         call = Call(id=self._last_id, method=method, data=request, caller=caller)
-        answer: asyncio.Future[bytes] = asyncio.Future()
-        self._waiting[call.id] = answer
-        answer.add_done_callback(lambda _: self._waiting.pop(call.id, None))
+        response: asyncio.Future[bytes] = asyncio.Future()
+        self._waiting[call.id] = response
+        response.add_done_callback(lambda _: self._waiting.pop(call.id, None))
         self._unsent.append(call)
         self._has_unsent.set()
-        return answer
+        return response
 
     async def close(self) -> None:
-        """End it, and the calls on it; idempotent."""
+        """Close the stream and fail its pending calls. This is idempotent."""
         for task in self._work:
             task.cancel()
-        self._end(CallError(Code.UNKNOWN, f"{self._address}: closed here"))
+        self._end(CallError(Code.UNKNOWN, f"{self._address}: connection closed locally"))
         await self._stream.close()
 
     async def _write(self) -> None:
@@ -188,35 +195,35 @@ class _Line:
             self._end(error)
 
     async def _read(self) -> None:
-        why: Exception = StreamBroken(f"{self._address}: the manager has ended the stream")
+        reason: Exception = StreamBroken(f"{self._address}: the manager closed the stream")
         try:
             while (frame := await self._stream.receive()) is not None:
-                for answer in codec.decode(AnswerBatch, frame).answers:
-                    self._settle(answer)
+                for response in codec.decode(AnswerBatch, frame).answers:
+                    self._settle(response)
         except (StreamBroken, CallError, Rejected) as error:
-            why = error
-        self._end(why)
+            reason = error
+        self._end(reason)
 
     def _settle(self, answer: CallAnswer) -> None:
-        waiting = self._waiting.get(answer.id)
-        if waiting is None or waiting.done():
-            return  # The caller has given up.
+        future = self._waiting.get(answer.id)
+        if future is None or future.done():
+            return  # The caller is no longer waiting.
         if answer.failure is None:
-            waiting.set_result(answer.data)
+            future.set_result(answer.data)
             return
         failure = answer.failure
         code = Code[failure.code] if failure.code in Code.__members__ else Code.UNKNOWN
-        waiting.set_exception(CallError(code, failure.message, dict(failure.details)))
+        future.set_exception(CallError(code, failure.message, dict(failure.details)))
 
     def _end(self, why: Exception) -> None:
-        """Fail all calls. Those never sent are UNAVAILABLE, so that another manager gets them."""
+        """Fail all pending calls. Unsent calls get UNAVAILABLE, so they are retried elsewhere."""
         self.is_over = True
         unsent = {call.id for call in self._unsent}
         self._unsent.clear()
-        for number, waiting in tuple(self._waiting.items()):
-            if not waiting.done():
-                code = Code.UNAVAILABLE if number in unsent else Code.UNKNOWN
+        for call_id, future in tuple(self._waiting.items()):
+            if not future.done():
+                code = Code.UNAVAILABLE if call_id in unsent else Code.UNKNOWN
                 text = str(why)
                 if not text.startswith(f"{self._address}:"):
                     text = f"{self._address}: {text}"
-                waiting.set_exception(CallError(code, text))
+                future.set_exception(CallError(code, text))

@@ -1,7 +1,7 @@
-"""Clients in other languages: they speak protobuf, as proto/ describes it.
+"""Protobuf support for clients in other languages, as described in proto/.
 
-Their messages are converted here, once: handlers, other managers and the audit log know only
-msgpack.
+Messages are converted once, on arrival. Handlers, other managers and the audit log only ever see
+MessagePack.
 """
 
 from __future__ import annotations
@@ -27,17 +27,19 @@ def prepare() -> None:
 
 
 def request(method: str, data: bytes) -> bytes:
-    """A client's message as Skep's programs write it. Raises Rejected, naming the field."""
+    """Convert a protobuf request to MessagePack. Raise Rejected, naming the field, if it is
+    invalid.
+    """
     return codec.encode(protobuf_convert.decode(METHODS[method].request, data))
 
 
 def answer(method: str, data: bytes) -> bytes:
-    """A message to the client, as protobuf."""
+    """Convert a MessagePack response to protobuf."""
     return protobuf_convert.encode(codec.decode(METHODS[method].answer, data))
 
 
 class ForeignStream:
-    """The stream of such a client, as handlers see it. See `skep.runtime.env.Stream`."""
+    """A `skep.runtime.env.Stream` that converts a protobuf client's frames for the handler."""
 
     def __init__(self, stream: Stream, method: str, convert: Convert) -> None:
         self._convert = convert
@@ -52,7 +54,9 @@ class ForeignStream:
         await self._stream.send(answer(self._method, frame))
 
     async def receive(self) -> bytes | None:
-        """See `Stream.receive`. Raises Rejected, too."""
+        """Receive and convert a frame. Like `Stream.receive`, but raises Rejected if it is
+        invalid.
+        """
         frame = await self._stream.receive()
         return None if frame is None else await self._convert(self._to_msgpack, frame)
 
@@ -65,10 +69,10 @@ class ForeignStream:
 
 
 class _Calls:
-    """Converts what the frames of a stream of calls contain."""
+    """Converts the calls and responses nested in the frames of a pipelined stream."""
 
     def __init__(self) -> None:
-        # By the calls' ids: the method, and why the request can't be read.
+        # For each call ID: the method, and the error if the request could not be decoded.
         self._open: dict[int, tuple[str, Rejected | None]] = {}
 
     def called(self, frame: bytes) -> bytes:
@@ -76,24 +80,24 @@ class _Calls:
         return codec.encode(CallBatch(calls=calls))
 
     def _called(self, call: Call) -> Call:
-        method, problem, data = full_name(call.method), None, b""
+        method, decode_error, data = full_name(call.method), None, b""
         if method in METHODS:
             try:
                 data = request(method, call.data)
             except Rejected as error:
-                # The handler refuses the empty request, once the caller's rights are checked.
-                problem = error
-            self._open[call.id] = method, problem
+                # The handler rejects the empty request after it has authorized the caller.
+                decode_error = error
+            self._open[call.id] = method, decode_error
         return replace(call, data=data)
 
     def answered(self, frame: bytes) -> bytes:
-        answers = tuple(map(self._answered, codec.decode(AnswerBatch, frame).answers))
-        return codec.encode(AnswerBatch(answers=answers))
+        responses = tuple(map(self._answered, codec.decode(AnswerBatch, frame).answers))
+        return codec.encode(AnswerBatch(answers=responses))
 
     def _answered(self, of: CallAnswer) -> CallAnswer:
-        method, problem = self._open.pop(of.id, ("", None))
+        method, decode_error = self._open.pop(of.id, ("", None))
         if of.failure is None:
             return replace(of, data=answer(method, of.data)) if method else of
-        if problem is not None and of.failure.code == Code.INVALID_ARGUMENT.name:
-            return replace(of, failure=failure_of(problem))
+        if decode_error is not None and of.failure.code == Code.INVALID_ARGUMENT.name:
+            return replace(of, failure=failure_of(decode_error))
         return of

@@ -1,5 +1,4 @@
-"""Logins and trust for clients of image registries, by the specifications of the distribution
-project."""
+"""Authentication and TLS trust for image registry clients, per the Distribution specification."""
 
 from __future__ import annotations
 
@@ -17,8 +16,8 @@ from skep.domain.download_limits import TOKEN_LIMIT, check_size
 from skep.rpc.boundedhttp import BoundedHttp, Route
 
 HUB_SERVER = "registry-1.docker.io"
-"""Where the Docker Hub answers."""
-# Where Docker engines find the authorities of private registries, by their names.
+"""The host name of the Docker Hub registry."""
+# Where Docker Engine looks for the CA certificates of private registries, by registry name.
 AUTHORITIES = Path("/etc/docker/certs.d")
 _PARAMETER = re.compile(r'\b([A-Za-z]{1,32})="([^"]*)"')
 
@@ -29,17 +28,17 @@ class _TokenResponse(msgspec.Struct, frozen=True):
 
 
 class Challenge(NamedTuple):
-    """A registry's question for a login: "basic", or "bearer" with the address of its tokens."""
+    """A registry's authentication challenge: "basic", or "bearer" with the token server's URL."""
 
     scheme: str
     parameters: Mapping[str, str]
 
 
 def challenge_of(header: str) -> Challenge:
-    """Read a header `WWW-Authenticate`."""
+    """Parse a `WWW-Authenticate` header."""
     scheme, _, rest = header.partition(" ")
-    found = {name.lower(): value for name, value in _PARAMETER.findall(rest)}
-    return Challenge(scheme.lower(), found)
+    parameters = {name.lower(): value for name, value in _PARAMETER.findall(rest)}
+    return Challenge(scheme.lower(), parameters)
 
 
 async def authorization(  # noqa: PLR0913 - a request has so many parts
@@ -50,21 +49,35 @@ async def authorization(  # noqa: PLR0913 - a request has so many parts
     login: tuple[str, str] | None,
     scope: str = "",
 ) -> str:
-    """The header `Authorization` that answers a registry's `question`, its `WWW-Authenticate` at
-    this address, for a user's name and password, or for anyone. "" if the registry refuses that.
-    `scope` is what it is for, such as "repository:team/web:pull". Raises ValueError for an answer
-    that can't be read, LimitExceeded for one that is too long, and HttpFailed."""
-    asked = challenge_of(question)
+    """Return the `Authorization` header that satisfies a registry's challenge.
+
+    Args:
+        http: The client used to request a bearer token.
+        route: Connection options for the token request.
+        url: The URL that returned the challenge.
+        www_authenticate: The `WWW-Authenticate` header of that response.
+        credentials: The username and password, or None for anonymous access.
+        scope: The requested access, such as "repository:team/web:pull".
+
+    Returns:
+        The header value, or "" if the registry denies access.
+
+    Raises:
+        ValueError: The token response is malformed.
+        LimitExceeded: The token response is too large.
+        HttpFailed: The token request failed.
+    """
+    challenge = challenge_of(question)
     basic = "" if login is None else base64.b64encode(":".join(login).encode()).decode()
-    if asked.scheme == "basic":
+    if challenge.scheme == "basic":
         return basic and f"Basic {basic}"
-    realm = urlsplit(asked.parameters.get("realm", ""))
-    # A password never travels less safely than to the registry itself.
-    if asked.scheme != "bearer" or realm.scheme not in ("https", urlsplit(url).scheme):
+    realm = urlsplit(challenge.parameters.get("realm", ""))
+    # Never send a password over a less secure scheme than the registry itself uses.
+    if challenge.scheme != "bearer" or realm.scheme not in ("https", urlsplit(url).scheme):
         return ""
     query = {"client_id": "docker"} | ({"account": login[0]} if login else {})
-    known = {"service": asked.parameters.get("service", ""), "scope": scope}
-    query |= {name: value for name, value in known.items() if value}
+    optional_params = {"service": challenge.parameters.get("service", ""), "scope": scope}
+    query |= {name: value for name, value in optional_params.items() if value}
     headers = {"Authorization": f"Basic {basic}"} if basic else {}
     async with http.request("GET", realm.geturl(), route, headers, query) as response:
         if response.status != 200:
@@ -80,12 +93,14 @@ async def authorization(  # noqa: PLR0913 - a request has so many parts
 
 
 def trusted(server: str) -> ssl.SSLContext:
-    """The machine's authorities, and those that its Docker engine has for this registry. Reads
-    files."""
-    found = ssl.create_default_context()
+    """Create a TLS context that trusts the system CAs and Docker's CAs for this registry.
+
+    This function does blocking file I/O.
+    """
+    context = ssl.create_default_context()
     for path in (AUTHORITIES / server).glob("*.crt"):
         try:
-            found.load_verify_locations(path)
+            context.load_verify_locations(path)
         except (OSError, ssl.SSLError):
             continue
-    return found
+    return context

@@ -1,8 +1,9 @@
-"""A registry as image engines see it: the distribution protocol over HTTP, on a loopback address.
+"""A loopback HTTP server that speaks the Distribution protocol to container engines.
 
-Agents give their engines images this way, and `skep` takes those that an engine pushes. Engines
-accept plain HTTP on loopback addresses, but try TLS first, and go on only if the answer to that is
-HTTP. Error texts reach users through them, if the status isn't 5xx, which they repeat for a minute.
+Agents use it to serve images to their engines, and the CLI uses it to receive the images that an
+engine pushes. Engines allow plain HTTP on loopback addresses, but they try TLS first and fall back
+only if they get an HTTP response. They show error messages to the user, except for 5xx responses,
+which they retry for a minute.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 USER = "skep"
-"""The user's name that belongs to the password of an endpoint."""
+"""The username that goes with an endpoint's password."""
 INDEX_TYPES = (
     "application/vnd.oci.image.index.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -39,13 +40,13 @@ INDEX_TYPES = (
 _MANIFEST_TYPE = "application/vnd.oci.image.manifest.v1+json"
 # Engines send a few kilobytes at a time.
 PIECE_BYTES = 256 * 1024
-# RFC 6838. It becomes a header.
+# RFC 6838. The value is validated because it is sent as a header.
 _MEDIA_TYPE = re.compile(r"[\w!#$&^.+-]{1,127}/[\w!#$&^.+-]{1,127}", re.ASCII)
 _PATH = re.compile(r"/v2/(?P<name>.+)/(?P<kind>manifests|blobs/uploads|blobs)/(?P<rest>[^/]*)")
 
 
 class RegistryError(Exception):
-    """The answer to a request that fails. `code` is the protocol's; the message is for users."""
+    """An error response. `code` is the protocol's error code, and the message is shown to users."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(message)
@@ -54,34 +55,37 @@ class RegistryError(Exception):
 
 
 class Registry(Protocol):
-    """The images behind an endpoint. Methods raise RegistryError. Digests are "sha256:..."."""
+    """The image storage behind an endpoint.
+
+    Methods raise RegistryError on failure. Digests have the form "sha256:...".
+    """
 
     async def manifest(self, name: str, reference: str) -> bytes | None:
-        """The manifest with this tag or digest."""
+        """Return the manifest with this tag or digest, or None if it does not exist."""
 
     async def size(self, name: str, digest: str) -> int | None:
-        """The size of a blob; None for one that isn't there, and has to be sent."""
+        """Return the size of a blob, or None if it does not exist and must be uploaded."""
 
     def read(self, name: str, digest: str, offset: int) -> AsyncIterator[bytes]:
-        """A blob's content from an offset on."""
+        """Yield the content of a blob, starting at `offset`."""
 
     async def write(self, name: str, upload: str, data: bytes) -> None:
-        """Take the next bytes of a blob."""
+        """Append data to a blob upload."""
 
     async def finish(self, name: str, upload: str, digest: str) -> None:
-        """Take the end of a blob with this digest."""
+        """Complete the upload of the blob with this digest."""
 
     async def put_manifest(self, name: str, reference: str, data: bytes) -> str:
-        """Take a manifest; returns its digest."""
+        """Store a manifest and return its digest."""
 
 
 def load_server() -> None:
-    """Load the module that endpoints need, which takes a while."""
+    """Preload the HTTP server module, which is slow to import."""
     import aiohttp.web  # noqa: F401
 
 
 class RegistryEndpoint:
-    """Serves a registry to those who have the `password`."""
+    """Serves a registry to clients that authenticate with `password`."""
 
     def __init__(self, ids: Ids, registry: Registry, password: str) -> None:
         self._ids = ids
@@ -93,7 +97,7 @@ class RegistryEndpoint:
         self._rejections = create_rejection_log(__name__)
 
     async def listen(self, sock: socket.socket) -> int:
-        """Serve on a bound socket; returns its port."""
+        """Start serving on a bound socket and return its port."""
         from aiohttp import web
         from aiohttp.http import HttpProcessingError
 
@@ -107,7 +111,7 @@ class RegistryEndpoint:
         return int(sock.getsockname()[1])
 
     async def close(self) -> None:
-        """Break all connections, and stop listening."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
         if self._runner is not None:
@@ -124,7 +128,7 @@ class RegistryEndpoint:
                 return web.json_response({}, headers={"Docker-Distribution-Api-Version": _VERSION})
             match = _PATH.fullmatch(request.path)
             if match is None:
-                raise RegistryError(404, "NOT_FOUND", f"{request.path} is no path of a registry")
+                raise RegistryError(404, "NOT_FOUND", f"unknown registry path {request.path}")
             name, rest = match["name"], match["rest"]
             if match["kind"] == "manifests":
                 return await self._manifest(request, name, rest)
@@ -132,22 +136,23 @@ class RegistryEndpoint:
                 return await self._blob(request, name, rest)
             return await self._upload(request, name, rest)
         except RegistryError as error:
-            # Any local user can connect; only those with the password get past the check.
+            # Any local user can connect, so rate-limit the log of authentication failures.
             logger = self._rejections if error.status == 401 else log
             logger.info("%s %s status=%d why=%s", request.method, request.path, error.status, error)
             headers = {"WWW-Authenticate": f'Basic realm="{USER}"'} if error.status == 401 else {}
             body = {"errors": [{"code": error.code, "message": str(error)}]}
             return web.json_response(body, status=error.status, headers=headers)
         except ConnectionError:
-            # The engine has given up, often after an error of another blob. It won't see this.
+            # The engine disconnected, often because another blob failed. It will not see this
+            # response.
             log.info("%s %s cut=yes", request.method, request.path)
             return web.Response(status=400)
 
     def _check(self, request: web.BaseRequest) -> None:
-        kind, _, given = request.headers.get("Authorization", "").partition(" ")
-        login = given.encode(errors="replace")
-        if kind.lower() != "basic" or not hmac.compare_digest(login, self._expected):
-            raise RegistryError(401, "UNAUTHORIZED", "only Skep may use this registry")
+        scheme, _, encoded = request.headers.get("Authorization", "").partition(" ")
+        credentials = encoded.encode(errors="replace")
+        if scheme.lower() != "basic" or not hmac.compare_digest(credentials, self._expected):
+            raise RegistryError(401, "UNAUTHORIZED", "this registry is reserved for Skep")
 
     async def _manifest(
         self, request: web.BaseRequest, name: str, reference: str
@@ -161,13 +166,13 @@ class RegistryEndpoint:
             headers = {"Location": location, "Docker-Content-Digest": digest}
             return web.Response(status=201, headers=headers)
         _only(request, "GET", "HEAD")
-        found = await self._registry.manifest(name, reference)
-        if found is None:
-            raise RegistryError(404, "MANIFEST_UNKNOWN", f"{name}:{reference} isn't there")
-        headers = {"Content-Type": media_type(found)}
+        manifest = await self._registry.manifest(name, reference)
+        if manifest is None:
+            raise RegistryError(404, "MANIFEST_UNKNOWN", f"manifest {name}:{reference} not found")
+        headers = {"Content-Type": media_type(manifest)}
         if is_digest(reference):
             headers["Docker-Content-Digest"] = reference
-        return web.Response(body=found, headers=headers)
+        return web.Response(body=manifest, headers=headers)
 
     async def _blob(self, request: web.BaseRequest, name: str, digest: str) -> web.StreamResponse:
         from aiohttp import web
@@ -175,41 +180,43 @@ class RegistryEndpoint:
         _only(request, "GET", "HEAD")
         size = await self._registry.size(name, digest) if is_digest(digest) else None
         if size is None:
-            raise RegistryError(404, "BLOB_UNKNOWN", f"{digest} isn't there")
+            raise RegistryError(404, "BLOB_UNKNOWN", f"blob {digest} not found")
         headers = {
             "Content-Type": "application/octet-stream",
             "Docker-Content-Digest": digest,
             "Accept-Ranges": "bytes",
         }
-        wanted = re.fullmatch(
+        byte_range = re.fullmatch(
             r"bytes=([0-9]{1,19})-([0-9]{0,19})", request.headers.get("Range", "")
         )
-        start = int(wanted[1]) if wanted is not None else 0
-        if start > size or (wanted is not None and wanted[2] and int(wanted[2]) != size - 1):
-            start, wanted = 0, None
-        if wanted is not None:
+        start = int(byte_range[1]) if byte_range is not None else 0
+        if start > size or (
+            byte_range is not None and byte_range[2] and int(byte_range[2]) != size - 1
+        ):
+            start, byte_range = 0, None
+        if byte_range is not None:
             headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
         headers["Content-Length"] = str(size - start)
-        response = web.StreamResponse(status=200 if wanted is None else 206, headers=headers)
+        response = web.StreamResponse(status=200 if byte_range is None else 206, headers=headers)
         await response.prepare(request)
         if request.method == "GET":
             try:
-                async with contextlib.aclosing(self._pieces(name, digest, start)) as pieces:
-                    async for data in pieces:
+                async with contextlib.aclosing(self._pieces(name, digest, start)) as chunks:
+                    async for data in chunks:
                         await response.write(data)
             except ConnectionError:
-                # The engine would wait for the rest.
+                # Close the connection, or the engine would wait for the rest of the body.
                 if request.transport is not None:
                     request.transport.close()
         return response
 
     async def _pieces(self, name: str, digest: str, start: int) -> Any:
-        """The content. If it can't go on, the connection breaks, and the engine comes again."""
+        """Yield a blob's content. On failure, reset the connection so that the engine retries."""
         try:
             async for data in self._registry.read(name, digest, start):
                 yield data
         except RegistryError as error:
-            log.warning("blob=%s ended early why=%s", digest, error)
+            log.warning("blob=%s transfer aborted why=%s", digest, error)
             raise ConnectionResetError(str(error)) from error
 
     async def _upload(self, request: web.BaseRequest, name: str, upload: str) -> web.StreamResponse:
@@ -217,11 +224,11 @@ class RegistryEndpoint:
 
         _only(request, "POST", "PATCH", "PUT")
         if request.method == "POST":
-            # Mounts from other repositories aren't needed: blobs are found under any name.
+            # Cross-repository mounts are unnecessary, because blobs are shared by all repositories.
             upload = self._ids.new_id()
             self._sizes[upload] = 0
         elif upload not in self._sizes:
-            raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", f"there is no upload {upload}")
+            raise RegistryError(404, "BLOB_UPLOAD_UNKNOWN", f"upload {upload} not found")
         async for data in _pieces_of(request):
             await self._registry.write(name, upload, data)
             self._sizes[upload] += len(data)
@@ -244,42 +251,42 @@ _VERSION = "registry/2.0"
 
 
 class _Typed(msgspec.Struct, frozen=True):
-    """Other fields are skipped: as Python objects, they could take many times their size."""
+    """The fields that determine a manifest's type. Decoding the rest could use far more memory."""
 
     media_type: str | None = msgspec.field(name="mediaType", default=None)
     manifests: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
 
 
 def media_type(manifest: bytes) -> str:
-    """The media type that a manifest says it has."""
+    """Return the media type that a manifest declares, or infer it if there is none."""
     with contextlib.suppress(ValueError, msgspec.DecodeError, RecursionError):
-        typed = msgspec.json.decode(manifest, type=_Typed)
-        if typed.media_type and _MEDIA_TYPE.fullmatch(typed.media_type):
-            return typed.media_type
-        if len(typed.manifests):
+        header = msgspec.json.decode(manifest, type=_Typed)
+        if header.media_type and _MEDIA_TYPE.fullmatch(header.media_type):
+            return header.media_type
+        if len(header.manifests):
             return INDEX_TYPES[0]
     return _MANIFEST_TYPE
 
 
 def _only(request: web.BaseRequest, *methods: str) -> None:
     if request.method not in methods:
-        raise RegistryError(405, "UNSUPPORTED", f"{request.method} isn't possible here")
+        raise RegistryError(405, "UNSUPPORTED", f"method {request.method} is not allowed")
 
 
 async def _whole(request: web.BaseRequest) -> bytes:
     data = bytearray()
-    async for piece in request.content.iter_any():
-        data += piece
+    async for chunk in request.content.iter_any():
+        data += chunk
         if len(data) > DOCUMENT_LIMIT_BYTES:
             raise RegistryError(413, "MANIFEST_INVALID", "the manifest is larger than 4 MiB")
     return bytes(data)
 
 
 async def _pieces_of(request: web.BaseRequest) -> AsyncIterator[bytes]:
-    """A request's body in larger pieces than it arrives in."""
+    """Yield a request's body, coalesced into larger chunks."""
     data = bytearray()
-    async for piece in request.content.iter_any():
-        data += piece
+    async for chunk in request.content.iter_any():
+        data += chunk
         if len(data) >= PIECE_BYTES:
             yield bytes(data)
             data.clear()

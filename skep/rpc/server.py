@@ -1,4 +1,4 @@
-"""The serving side of gRPC: who calls, whether that is allowed, and the handlers."""
+"""The gRPC server: authentication, authorization and dispatch to handlers."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from skep.rpc.errors import abort, grpc
 from skep.rpc.standard import StandardServices
 from skep.runtime.env import CallHandler, Listener, Meter, Service, Stream, StreamHandler
 
-# Above a chunk of an assignment set or a full stack file, below what would stall a loop.
+# Large enough for an assignment chunk or a full stack file, but too small to stall the event loop.
 MESSAGE_LIMIT_BYTES = 8 * 1024 * 1024
-# The parsers of these formats cannot be interrupted. The largest config fits, even in base64.
+# The protobuf and JSON parsers cannot be interrupted. The largest config fits, even in base64.
 FOREIGN_LIMIT_BYTES = 1536 * 1024
 # A small message is converted before authorization, so that a denial is logged with its subject.
 DESCRIBED_LIMIT_BYTES = 1024
@@ -27,7 +27,7 @@ STOP_GRACE_S = 0.5
 OPTIONS = (
     ("grpc.max_receive_message_length", MESSAGE_LIMIT_BYTES),
     ("grpc.max_send_message_length", MESSAGE_LIMIT_BYTES),
-    # A dead peer that sends no RST is noticed in seconds, not in TCP's hours.
+    # Detect a dead peer that sends no RST within seconds, rather than the hours that TCP takes.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
@@ -36,22 +36,22 @@ OPTIONS = (
 )
 _SERVER_OPTIONS = (
     *OPTIONS,
-    # By default two processes may share a port without a word, each getting half of the calls.
+    # By default, two processes can silently share a port and each receive half of the calls.
     ("grpc.so_reuseport", 0),
     ("grpc.http2.min_recv_ping_interval_without_data_ms", 4_000),
-    # Without it a client that says nothing keeps its connection for good.
+    # Without this, a client that sends nothing holds its connection forever.
     ("grpc.server_handshake_timeout_ms", 5_000),
-    # Without calls there are no pings, so nothing else shows that a client is gone.
+    # Idle connections are not pinged, so this is the only way to drop clients that have gone away.
     ("grpc.max_connection_idle_ms", 600_000),
 )
 
-# The metadata in which a manager names the caller of a forwarded call; gRPC wants the suffix for
-# bytes.
+# The metadata key for the original caller of a forwarded call. gRPC requires the "-bin" suffix for
+# binary values.
 CALLER = "skep-caller-bin"
-# The metadata of calls whose messages are msgpack. Others are protobuf. gRPC's own way to say so,
-# the suffix of the content type, can't be set in Python.
+# The metadata that marks a call as MessagePack; the default is protobuf. gRPC normally signals this
+# with a content type suffix, which cannot be set from Python.
 MSGPACK = ("skep-encoding", "msgpack")
-# The same for JSON, in calls without streams: for short commands, and for clients without protobuf.
+# Marks a unary call as JSON. Used by short-lived commands and by clients without protobuf.
 JSON = ("skep-encoding", "json")
 
 
@@ -61,7 +61,7 @@ async def listen(
     reflected: tuple[str, ...],
     credentials: Credentials | FixedCredentials | None,
 ) -> Listener:
-    """Serve at "host:port" or "unix:/path". Raises OSError when the address is taken."""
+    """Start a server on "host:port" or "unix:/path". Raise OSError if the address is in use."""
     gate = _Gate(service, is_open=credentials is None and service.authorize is None)
     server = grpc.aio.server(options=_SERVER_OPTIONS)
     server.add_generic_rpc_handlers(
@@ -73,7 +73,7 @@ async def listen(
         else:
             port = server.add_secure_port(address, _server_credentials(credentials))
     except RuntimeError as error:
-        raise OSError(f"can't listen on {address}: {error}") from None
+        raise OSError(f"cannot listen on {address}: {error}") from None
     await server.start()
     if not address.startswith("unix:"):
         address = f"{address.rpartition(':')[0]}:{port}"
@@ -81,26 +81,26 @@ async def listen(
 
 
 def _server_credentials(credentials: Credentials | FixedCredentials) -> grpc.ServerCredentials:
-    """Certificates for new connections are always the newest ones; older connections go on."""
-    used = credentials.version
+    """Return credentials that use the latest certificate for each new connection."""
+    loaded_version = credentials.version
 
     def configuration() -> Any:
         key, chain, roots = credentials.present
         return grpc.ssl_server_certificate_configuration([(key, chain)], roots)
 
-    # Called for each handshake, in a thread of gRPC.
+    # Called from a gRPC thread for every handshake.
     def fetch() -> Any:
-        nonlocal used
-        if used == credentials.version:
+        nonlocal loaded_version
+        if loaded_version == credentials.version:
             return None
-        used = credentials.version
+        loaded_version = credentials.version
         return configuration()
 
     return grpc.dynamic_ssl_server_credentials(configuration(), fetch, True)
 
 
 class _Gate:
-    """Finds out who calls, and has the service authorize each call, health checks included."""
+    """Authenticates and authorizes every call, including health checks."""
 
     def __init__(self, service: Service, *, is_open: bool) -> None:
         self._recognize = service.recognize
@@ -110,29 +110,29 @@ class _Gate:
         self.meter = service.meter
 
     async def check(self, method: str, context: Any, request: bytes = b"") -> None:
-        """Let a call pass, or end it with the reason."""
+        """Authenticate and authorize a call, and abort it if either fails."""
         if self._is_open:
             return
         try:
             await self.identify(method, context)
-            # Denials take time, too.
+            # Denied calls also use CPU time, so charge for them.
             await self.meter.charge(self.authorize(method, request), len(request))
         except (CallError, Rejected) as error:
             await abort(method, context, error)
 
     async def identify(self, method: str, context: Any) -> None:
-        """Set the current caller. Raises CallError, Rejected."""
+        """Set the current caller. Raise CallError or Rejected if authentication fails."""
         current_caller.set(_caller_of(method, context))
         if self._recognize is not None:
             await self._recognize()
 
     async def authorize(self, method: str, request: bytes = b"") -> None:
-        """Raise CallError unless the current caller may send this request."""
+        """Raise CallError unless the current caller is allowed to send this request."""
         if self._authorize is not None:
             self._authorize(method, request)
 
     def guarded(self, method: str, handler: Any) -> Any:
-        """A handler of a library that serves only calls which may pass, and charges for them."""
+        """Wrap a third-party handler so that its calls are authorized and metered."""
         kinds = (handler.request_streaming, handler.response_streaming)
         name = "_".join("stream" if is_stream else "unary" for is_stream in kinds)
         run = getattr(handler, name)
@@ -191,7 +191,7 @@ class _GrpcListener:
 
 
 class _Handler(grpc.GenericRpcHandler):
-    """Finds the handler of a method by its full name, and by how the messages are encoded."""
+    """Looks up the handler for a call by its full method name and message encoding."""
 
     def __init__(self, service: Service, gate: _Gate) -> None:
         self._service = service
@@ -207,23 +207,23 @@ class _Handler(grpc.GenericRpcHandler):
         }
 
     def service(self, handler_call_details: Any) -> Any:
-        found = self._handlers.get(handler_call_details.method)
-        if found is None or MSGPACK in handler_call_details.invocation_metadata:
-            return found
+        handler = self._handlers.get(handler_call_details.method)
+        if handler is None or MSGPACK in handler_call_details.invocation_metadata:
+            return handler
         from skep.api.methods import METHODS
 
         method = handler_call_details.method.removeprefix("/")
         if method not in METHODS:
-            return found  # Only managers forward calls, and they speak msgpack.
+            return handler  # Forwarded calls only come from managers, which use MessagePack.
         if method in self._service.calls:
             is_json = JSON in handler_call_details.invocation_metadata
             # Importing protobuf takes as long as starting Python.
-            form = importlib.import_module(
+            converter = importlib.import_module(
                 f"skep.rpc.{'jsoncalls' if is_json else 'protobuf_codec'}"
             )
             if not is_json:
-                form.prepare()
-            serve = _serve_foreign_call(method, self._service.calls[method], self._gate, form)
+                converter.prepare()
+            serve = _serve_foreign_call(method, self._service.calls[method], self._gate, converter)
             return grpc.unary_unary_rpc_method_handler(serve)
         from skep.rpc import protobuf_codec
 
@@ -272,7 +272,7 @@ def _serve_stream(
 def _serve_foreign_call(
     method: str, handler: CallHandler, gate: _Gate, form: Any
 ) -> Callable[[bytes, Any], Awaitable[bytes]]:
-    """A handler for messages that the module `form` converts."""
+    """Return a handler that converts requests and responses using the `converter` module."""
 
     async def handle(data: bytes) -> bytes:
         if len(data) > DESCRIBED_LIMIT_BYTES:
@@ -304,8 +304,8 @@ async def _convert_request(meter: Meter, convert: Callable[[bytes], bytes], data
     is_trusted = caller is None or caller.identity.role in (Role.ADMIN, Role.MANAGER)
     if not is_trusted and len(data) > FOREIGN_LIMIT_BYTES:
         raise BudgetExceeded(
-            f"the message has {len(data)} bytes, and the limit for protobuf and JSON is "
-            f"{FOREIGN_LIMIT_BYTES}; split it into smaller requests"
+            f"message size of {len(data)} bytes exceeds the limit of {FOREIGN_LIMIT_BYTES} for "
+            "protobuf and JSON; split it into smaller requests"
         )
     await meter.wait()
     return meter.run_limited(partial(convert, data))
@@ -331,4 +331,4 @@ class _ServerStream:
         return None if frame is grpc.aio.EOF else bytes(frame)
 
     async def close(self) -> None:
-        """The handler's return is what closes the stream."""
+        """Do nothing. The stream closes when the handler returns."""

@@ -1,7 +1,7 @@
-"""The services that every gRPC server has: health checks and reflection.
+"""The standard gRPC services: health checking and reflection.
 
-They are the only ones that need protobuf's own objects, whose import takes as long as starting
-Python. Few servers are ever asked, so it waits for the first such call.
+Only these services need protobuf objects, which take as long to import as Python takes to start.
+Most servers never receive such a call, so the import is deferred until the first one.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ _PREFIXES = ("/grpc.health.v1.", "/grpc.reflection.v1alpha.")
 
 
 class StandardServices(grpc.GenericRpcHandler):
-    """Health checks, and reflection of the proto services in `reflected`, if there are any.
-    `guarded` returns the handler of a method with a check of its callers."""
+    """Serves health checks, and reflection for the services in `reflected`, if any.
+
+    `wrap_handler` adds authorization to a method's handler.
+    """
 
     def __init__(self, reflected: tuple[str, ...], guarded: Callable[[str, Any], Any]) -> None:
         self._reflected = reflected
@@ -24,19 +26,19 @@ class StandardServices(grpc.GenericRpcHandler):
         self._handlers: list[grpc.GenericRpcHandler] | None = None
 
     def service(self, handler_call_details: Any) -> Any:
-        """The handler of a method; None for all methods of other services."""
+        """Return the handler for a method, or None if it belongs to another service."""
         method: str = handler_call_details.method
         if not method.startswith(_PREFIXES):
             return None
         if self._handlers is None:
             self._handlers = _load(self._reflected)
-        found = (handler.service(handler_call_details) for handler in self._handlers)
-        handler = next((handler for handler in found if handler is not None), None)
+        candidates = (handler.service(handler_call_details) for handler in self._handlers)
+        handler = next((handler for handler in candidates if handler is not None), None)
         return handler and self._guarded(method.removeprefix("/"), handler)
 
 
 class _Registry:
-    """Takes the place of a server, to which generated code adds its handlers."""
+    """A stand-in for a server that collects the handlers added by generated code."""
 
     def __init__(self) -> None:
         self.handlers: list[grpc.GenericRpcHandler] = []
@@ -45,19 +47,19 @@ class _Registry:
         self.handlers.extend(handlers)
 
     def add_registered_method_handlers(self, service: str, handlers: Any) -> None:
-        """The same handlers once more, for servers that look them up by name."""
+        """Ignore the duplicate registration meant for servers that look up handlers by name."""
 
 
 def _load(reflected: tuple[str, ...]) -> list[grpc.GenericRpcHandler]:
     from grpc_health.v1 import health, health_pb2_grpc
 
     registry: Any = _Registry()
-    # It says "serving" from the beginning.
+    # The servicer reports SERVING by default.
     health_pb2_grpc.add_HealthServicer_to_server(health.aio.HealthServicer(), registry)
     if reflected:
         _add_reflection((*reflected, health.SERVICE_NAME), registry)
-    found: list[grpc.GenericRpcHandler] = registry.handlers
-    return found
+    handlers: list[grpc.GenericRpcHandler] = registry.handlers
+    return handlers
 
 
 def _add_reflection(services: tuple[str, ...], registry: Any) -> None:

@@ -1,16 +1,16 @@
-"""Streams of frames over TCP or unix sockets: `env.Transport` without calls.
+"""Framed streams over TCP or Unix sockets: an `env.Transport` without unary calls.
 
-On the wire a frame is a length (4 bytes, big-endian), a kind (1 byte) and the data. The client's
-first frame names the method. The last frame ends the stream, with an error or without, which
-distinguishes a stream that was closed from one that broke.
+A frame consists of a length (4 bytes, big-endian), a kind (1 byte) and the data. The client's first
+frame names the method. A final frame, with or without an error, ends the stream, which
+distinguishes a closed stream from a broken one.
 
-Over TCP both ends show certificates, and only one role of the same cluster is accepted: managers
-among themselves, or workers. In TLS 1.3 a client is connected before the server has checked its
-certificate, so a refused client sees its stream break.
+TCP connections use mutual TLS and accept only peers with one role in the same cluster: either
+managers or workers. In TLS 1.3, the client finishes its handshake before the server has verified
+its certificate, so a rejected client sees a broken stream.
 
-Expired certificates are accepted between managers, and nowhere else: if all were off for too long,
-they need a majority before they can renew theirs. Former members are refused by name, and a member
-that has its key gets a new certificate at any time.
+Expired certificates are accepted only between managers. If all managers have been down for too
+long, they need a quorum before they can renew their certificates. Former members are rejected by
+name, and a member that still has its key can get a new certificate at any time.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from skep.runtime.rejections import create_rejection_log
 _HEAD = struct.Struct(">IB")
 _DATA, _OPEN, _GOODBYE, _ERROR = 0, 1, 2, 3
 
-# Received and not taken yet, per stream; with more, the socket isn't read, and the sender waits.
+# Maximum unread data per stream. Above this, reading pauses and the sender is blocked.
 RECEIVE_LIMIT_BYTES = 8 * 1024 * 1024
-# Written and not yet accepted by the kernel; with more, `send` waits.
+# Maximum data not yet accepted by the kernel. Above this, `send` blocks.
 SEND_LIMIT_BYTES = 1024 * 1024
 OPEN_DEADLINE_S = 5.0
-# A connection breaks when what was sent isn't acknowledged for so long: after an interruption, TCP
-# may wait for a minute before it tries again.
+# Drop a connection when sent data stays unacknowledged for this long. After an outage, TCP may
+# otherwise wait a minute before it retransmits.
 UNACKNOWLEDGED_MS = 15_000
 
 logger = logging.getLogger(__name__)
 
 
 class _Error(msgspec.Struct, frozen=True):
-    """Why the handler ended a stream."""
+    """The error with which a handler ended a stream."""
 
     code: Code
     message: str
@@ -56,7 +56,7 @@ class _Error(msgspec.Struct, frozen=True):
 
 
 class _TcpStream:
-    """One connection. Implements `env.Stream`."""
+    """An `env.Stream` over a single connection."""
 
     def __init__(
         self,
@@ -73,18 +73,20 @@ class _TcpStream:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS)
         name = writer.get_extra_info("peername") or writer.get_extra_info("sockname")
         self.peer = ":".join(map(str, name[:2])) if isinstance(name, tuple) else f"unix:{name}"
-        secured: ssl.SSLObject | None = writer.get_extra_info("ssl_object")
-        shown = None if secured is None else secured.getpeercert(binary_form=True)
-        self.certificate = b"" if shown is None else ssl.DER_cert_to_PEM_cert(shown).encode()
+        tls: ssl.SSLObject | None = writer.get_extra_info("ssl_object")
+        peer_certificate = None if tls is None else tls.getpeercert(binary_form=True)
+        self.certificate = (
+            b"" if peer_certificate is None else ssl.DER_cert_to_PEM_cert(peer_certificate).encode()
+        )
 
     def check_peer(self, own: Identity, role: Role) -> None:
-        """Raise StreamBroken unless the other end has this role in this cluster."""
+        """Raise StreamBroken unless the peer has the given role in this cluster."""
         try:
             peer = read_caller(self.certificate).identity
         except Rejected as error:
             raise StreamBroken(str(error)) from error
         if (peer.cluster_id, peer.role) != (own.cluster_id, role):
-            raise StreamBroken(f"{peer.uri} is no {role.value} of this cluster")
+            raise StreamBroken(f"{peer.uri} is not a {role.value} of this cluster")
 
     async def send(self, frame: bytes) -> None:
         await self.send_kind(_DATA, frame)
@@ -127,28 +129,28 @@ class _TcpStream:
         return None
 
     async def receive_kind(self) -> tuple[int, bytes]:
-        """The next frame. If this is cancelled, the stream can only be closed."""
+        """Return the kind and data of the next frame. If canceled, the stream must be closed."""
         try:
             length, kind = _HEAD.unpack(await self._reader.readexactly(_HEAD.size))
             if length > self._limit:
-                raise StreamBroken(f"a frame of {length} bytes; the limit is {self._limit}")
+                raise StreamBroken(f"frame of {length} bytes exceeds the limit of {self._limit}")
             return kind, await self._reader.readexactly(length)
         except (asyncio.IncompleteReadError, OSError) as error:
             self._writer.close()
-            raise StreamBroken(f"the connection broke: {error}") from error
+            raise StreamBroken(f"connection lost: {error}") from error
 
     async def close(self) -> None:
         self.end(_GOODBYE, b"")
 
     def end(self, kind: int, data: bytes) -> None:
-        """Close the stream with a last frame."""
+        """Send a final frame and close the stream."""
         if not self._writer.is_closing():
             self._writer.write(_HEAD.pack(len(data), kind) + data)
             self._writer.close()
 
 
 class _TcpListener:
-    """A served address. Implements `env.Listener`."""
+    """An `env.Listener` for a TCP or Unix socket."""
 
     def __init__(
         self, service: Service, frame_limit_bytes: int, own: Identity | None, peers: Role
@@ -165,7 +167,7 @@ class _TcpListener:
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve a new connection."""
         stream = _TcpStream(reader, writer, self._limit)
-        # Its own task: Python 3.11 logs an error for one of asyncio's that is cancelled.
+        # Use a separate task: Python 3.11 logs an error when asyncio's own task is canceled.
         task = asyncio.get_running_loop().create_task(self._serve(stream))
         self._streams[task] = stream
         task.add_done_callback(self._streams.pop)
@@ -178,7 +180,7 @@ class _TcpListener:
                 kind, method = await stream.receive_kind()
             handler = self._service.streams.get(method.decode(errors="replace"))
             if kind != _OPEN or handler is None:
-                raise CallError(Code.UNIMPLEMENTED, "no such stream is served here")
+                raise CallError(Code.UNIMPLEMENTED, "unknown stream method")
             await handler(stream)
         except CallError as error:
             reason = _Error(error.code, error.message, error.details)
@@ -202,7 +204,7 @@ class _TcpListener:
 
 
 class _TcpChannel:
-    """A way to one address. Implements `env.Channel`."""
+    """An `env.Channel` to a TCP or Unix socket address."""
 
     def __init__(
         self, address: str, frame_limit_bytes: int, contexts: Contexts | None, peers: Role
@@ -213,33 +215,33 @@ class _TcpChannel:
         self._peers = peers
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
-        """Not supported: this transport has streams only."""
-        raise CallError(Code.UNIMPLEMENTED, f"{method}: this transport carries streams only")
+        """Raise CallError, because this transport supports only streams."""
+        raise CallError(Code.UNIMPLEMENTED, f"{method}: this transport supports only streams")
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         contexts = self._contexts
-        secured: dict[str, Any] = {}
+        tls_options: dict[str, Any] = {}
         try:
             path, host, port = _parse(self._address)
             if path:
                 contexts = None
             elif contexts is not None:
-                secured = {"ssl": contexts.client(), "server_hostname": ""}
+                tls_options = {"ssl": contexts.client(), "server_hostname": ""}
                 if self._peers is Role.MANAGER:
-                    secured["server_hostname"] = manager_host(contexts.identity.cluster_id)
+                    tls_options["server_hostname"] = manager_host(contexts.identity.cluster_id)
                 else:
-                    # Only managers have a name besides their identity, which is checked below.
-                    secured["ssl"].check_hostname = False
+                    # Only manager certificates have a host name. The identity is checked below.
+                    tls_options["ssl"].check_hostname = False
             async with asyncio.timeout(deadline_s):
                 reader, writer = await (
                     asyncio.open_unix_connection(path, limit=RECEIVE_LIMIT_BYTES // 2)
                     if path
                     else asyncio.open_connection(
-                        host, port, limit=RECEIVE_LIMIT_BYTES // 2, **secured
+                        host, port, limit=RECEIVE_LIMIT_BYTES // 2, **tls_options
                     )
                 )
         except (OSError, ValueError, OverflowError, Rejected) as error:
-            # An invalid address or port is like one that can't be reached.
+            # Treat an invalid address or port as unreachable.
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {error}") from error
         stream = _TcpStream(reader, writer, self._limit)
         try:
@@ -252,12 +254,14 @@ class _TcpChannel:
         return stream
 
     async def close(self) -> None:
-        """See `env.Channel.close`. Streams are closed by their users."""
+        """Do nothing. Each stream is closed by its owner."""
 
 
 class TcpTransport:
-    """Streams over TCP, plain without `credentials`. Addresses are "host:port", "[::1]:port" or
-    "unix:/path". `peers` is the role of those at the other ends."""
+    """A transport for streams over TCP, unencrypted unless `credentials` are given.
+
+    Addresses are "host:port", "[::1]:port" or "unix:/path". Peers must have the role `peer_role`.
+    """
 
     def __init__(
         self,
@@ -272,21 +276,21 @@ class TcpTransport:
             self._contexts = Contexts(credentials, takes_expired=peers is Role.MANAGER)
 
     async def listen(self, address: str, service: Service) -> Listener:
-        assert not service.calls, "this transport carries streams only"
+        assert not service.calls, "this transport supports only streams"
         path, host, port = _parse(address)
         contexts = None if path else self._contexts
-        own = None if contexts is None else contexts.identity
-        listener = _TcpListener(service, self._limit, own, self._peers)
+        identity = None if contexts is None else contexts.identity
+        listener = _TcpListener(service, self._limit, identity, self._peers)
         limit = RECEIVE_LIMIT_BYTES // 2
         if path:
             listener.server = await asyncio.start_unix_server(listener.accept, path, limit=limit)
             listener.address = address
             return listener
-        secured: dict[str, Any] = {}
+        tls_options: dict[str, Any] = {}
         if contexts is not None:
-            secured = {"ssl": contexts.server(), "ssl_handshake_timeout": HANDSHAKE_DEADLINE_S}
+            tls_options = {"ssl": contexts.server(), "ssl_handshake_timeout": HANDSHAKE_DEADLINE_S}
         listener.server = await asyncio.start_server(
-            listener.accept, host, port, limit=limit, **secured
+            listener.accept, host, port, limit=limit, **tls_options
         )
         host, port = listener.server.sockets[0].getsockname()[:2]
         listener.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -297,10 +301,10 @@ class TcpTransport:
 
 
 def _parse(address: str) -> tuple[str, str, int]:
-    """The path of a unix socket, or an empty path, host and port. Raises Rejected."""
+    """Split an address into a Unix socket path, host and port. Raise Rejected if it is invalid."""
     if address.startswith("unix:"):
         return address.removeprefix("unix:"), "", 0
     host, _, port = address.rpartition(":")
     if not host or not port.isdigit():
-        raise Rejected(f"{address!r} is not an address: host:port or unix:/path is expected")
+        raise Rejected(f"invalid address {address!r}: must be host:port or unix:/path")
     return "", host.strip("[]"), int(port)

@@ -1,14 +1,14 @@
-"""The production `Transport` of `skep.runtime.env`: gRPC, by grpc.aio.
+"""The production implementation of `skep.runtime.env.Transport`, using grpc.aio.
 
-It carries bytes; callers and handlers encode and decode them, so that the simulator tests that too.
-Every server answers gRPC health checks and reflection.
+The transport carries raw bytes. Callers and handlers do the encoding, so that the simulator
+exercises it too. Every server supports gRPC health checks and reflection.
 
-Callers must know whether a failed call may have had an effect. An error that the handler raised is
-marked in the trailing metadata. Any other failure comes from the connection, and is UNAVAILABLE if
-the request was never sent, else UNKNOWN.
+Callers need to know whether a failed call may have taken effect. Errors raised by the handler are
+marked in the trailing metadata. Any other failure is a connection error: UNAVAILABLE if the request
+was never sent, and UNKNOWN otherwise.
 
-TCP connections use mutual TLS, and clients accept only managers. Unix sockets are plain; the
-permissions of their folder protect them.
+TCP connections use mutual TLS, and clients accept only managers. Unix sockets are unencrypted and
+are protected by the permissions of their directory.
 """
 
 from __future__ import annotations
@@ -33,23 +33,26 @@ from skep.runtime.env import Channel, Listener, Service, Stream
 
 _CHANNEL_OPTIONS = (
     *OPTIONS,
-    # A manager that comes back is used again within a second instead of gRPC's two minutes.
+    # Reconnect to a restarted manager within a second, instead of gRPC's default of two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # This is how long an attempt may take, and it needs three or four times as long as a packet to
-    # the other side of the world and back.
+    # Despite its name, this is the connect timeout. It must cover three or four intercontinental
+    # round trips.
     ("grpc.min_reconnect_backoff_ms", 2_000),
     ("grpc.max_reconnect_backoff_ms", 1_000),
 )
 
-# gRPC's messages for a certificate whose root isn't trusted.
+# gRPC's messages for a certificate with an untrusted root.
 _UNTRUSTED = ("self signed certificate in certificate chain", "unable to get local issuer")
-# And for one that isn't valid at the time that this machine's clock shows.
+# gRPC's messages for a certificate that is not valid according to the local clock.
 _UNTIMELY = ("certificate has expired", "certificate is not yet valid")
 
 
 class GrpcTransport:
-    """See `skep.runtime.env.Transport`. `services` names the proto services for reflection. Without
-    `credentials` connections are plain."""
+    """A `skep.runtime.env.Transport` over gRPC.
+
+    `services` lists the proto services to expose through reflection. Connections are unencrypted
+    unless `credentials` are given.
+    """
 
     def __init__(
         self,
@@ -60,12 +63,12 @@ class GrpcTransport:
         self._credentials = credentials
 
     async def listen(self, address: str, service: Service) -> Listener:
-        """Serve at "host:port" or "unix:/path". Raises OSError when the address is taken."""
+        """Start a server on "host:port" or "unix:/path". Raise OSError if the address is in use."""
         credentials = None if address.startswith("unix:") else self._credentials
         return await listen(address, service, self._services, credentials)
 
     def channel(self, address: str) -> Channel:
-        """A channel of its own to `address`."""
+        """Return a new channel to `address`."""
         return _GrpcChannel(address, None if address.startswith("unix:") else self._credentials)
 
 
@@ -79,16 +82,16 @@ class _GrpcChannel:
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
         try:
             rpc: Any = self._connected().unary_unary(f"/{method}")
-            answer = await rpc(request, timeout=deadline_s, metadata=_metadata(method))
+            response = await rpc(request, timeout=deadline_s, metadata=_metadata(method))
         except grpc.aio.AioRpcError as error:
             self._look_at_own_certificate(error)
             raise from_rpc_error(self._address, error) from None
         except grpc.aio.UsageError as error:
             raise CallError(Code.UNAVAILABLE, f"{self._address}: {error}") from None
-        if answer is None:
-            # A stream's method can end well without a word.
-            raise CallError(Code.UNKNOWN, f"{self._address}: {method} ended without an answer")
-        return bytes(answer)
+        if response is None:
+            # A streaming method can finish successfully without sending a message.
+            raise CallError(Code.UNKNOWN, f"{self._address}: {method} finished without a response")
+        return bytes(response)
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
         rpc: Any = self._connected().stream_stream(f"/{method}")(metadata=_metadata(method))
@@ -97,10 +100,10 @@ class _GrpcChannel:
                 await rpc.wait_for_connection()
         except TimeoutError:
             rpc.cancel()
-            raise CallError(Code.UNAVAILABLE, f"{self._address} does not answer") from None
+            raise CallError(Code.UNAVAILABLE, f"{self._address} is not responding") from None
         except grpc.aio.AioRpcError as error:
             self._look_at_own_certificate(error)
-            # Whatever became of the connection, nothing was asked yet.
+            # No request has been sent yet, so even a broken connection is safe to retry.
             raise from_rpc_error(self._address, error, broken=Code.UNAVAILABLE) from None
         return _ClientStream(self._address, rpc)
 
@@ -115,8 +118,8 @@ class _GrpcChannel:
                 self._channel = grpc.aio.insecure_channel(self._address, options=_CHANNEL_OPTIONS)
             return self._channel
         if self._channel is None or self._version != self._credentials.version:
-            # A channel keeps the certificate that it was made with. Streams of the older one hold
-            # what they need of it, and go on.
+            # A channel keeps the certificate it was created with. Open streams hold a reference to
+            # the old channel and keep working.
             self._version = self._credentials.version
             key, chain, roots = self._credentials.present
             host = manager_host(self._credentials.identity.cluster_id)
@@ -128,63 +131,71 @@ class _GrpcChannel:
         return self._channel
 
     def _look_at_own_certificate(self, error: grpc.aio.AioRpcError) -> None:
-        """A server refuses an expired certificate without a word. Raises CallError for a connection
-        that was refused. One that was there and broke is another matter: the call may be done."""
+        """Raise a descriptive CallError if a certificate problem prevented the connection.
+
+        Servers reject expired certificates without giving a reason. Connections that broke after
+        being established are ignored here, because the call may have taken effect.
+        """
         if not found_no_connection(error):
             return
-        if any(words in (error.details() or "") for words in _UNTRUSTED):
-            why = (
-                "its certificate is of a root that isn't trusted here: it is another cluster's, or "
-                "the cluster has replaced its root, and a new certificate is needed"
+        if any(text in (error.details() or "") for text in _UNTRUSTED):
+            reason = (
+                "the server's certificate is signed by an untrusted root: either it belongs to a "
+                "different cluster, or the cluster has rotated its root CA and you need a new "
+                "certificate"
             )
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {why}") from None
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
         now = datetime.datetime.now().astimezone().isoformat(" ", "minutes")
-        if any(words in (error.details() or "") for words in _UNTIMELY):
-            why = (
-                f"its certificate isn't valid at {now}, the time of this machine's clock: set the "
-                "clock if that is wrong ('timedatectl' shows whether it is synchronized)"
+        if any(text in (error.details() or "") for text in _UNTIMELY):
+            reason = (
+                f"the server's certificate is not valid at the local time {now}: check this "
+                "machine's clock ('timedatectl' shows whether it is synchronized)"
             )
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {why}") from None
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
         if self._credentials is None and "Socket closed" in (error.details() or ""):
-            why = (
-                "it asks for a certificate: give an identity's folder, or set $SKEP_IDENTITY to it"
+            reason = (
+                "the server requires a client certificate: specify an identity directory, or set "
+                "$SKEP_IDENTITY"
             )
             details = {NEEDS_IDENTITY: "true"}
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {why}", details) from None
-        note = None if self._credentials is None else self._credentials.note
-        if note is not None and (why := _why_refused(note, error.details() or "", now)):
-            raise CallError(Code.UNAVAILABLE, f"{self._address}: {why}") from None
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}", details) from None
+        metadata = None if self._credentials is None else self._credentials.note
+        if metadata is not None and (reason := _why_refused(metadata, error.details() or "", now)):
+            raise CallError(Code.UNAVAILABLE, f"{self._address}: {reason}") from None
 
 
 def _why_refused(note: IdentityNote, details: str, now: str) -> str:
-    """Why a server may have refused this identity's certificate, by gRPC's message; "" if nothing
-    points to that."""
-    whose = f"the certificate of {note.identity.role.value} {note.identity.name}"
+    """Return a likely reason why the server rejected our certificate, or "" if there is none."""
+    certificate = f"the certificate of {note.identity.role.value} {note.identity.name}"
     if note.expires_ns < time.time_ns():
-        return f"{whose} has expired, if this machine's clock is right: {now}"
+        return f"{certificate} has expired according to this machine's clock ({now})"
     if "Socket closed" in details:
-        return f"it closes connections; if that goes on, it may refuse {whose}: is its clock right?"
+        return (
+            "the server closed the connection; if this persists, it may be rejecting "
+            f"{certificate}: check the server's clock"
+        )
     return ""
 
 
 def _metadata(method: str) -> tuple[tuple[str, str | bytes], ...]:
-    """A call's metadata: how its messages are encoded, and whom it is forwarded for."""
+    """Return a call's metadata: its encoding and, if it is forwarded, the original caller."""
     original = original_caller(method)
     return (MSGPACK, (CALLER, original)) if original else (MSGPACK,)
 
 
 def _is_cancelled() -> bool:
-    """Whether this task is: gRPC says the same when a stream was cancelled and when its reader is.
+    """Return whether the current task is being canceled.
 
-    Callers must not keep the task in a variable. The task has the exception, which has the caller's
-    variables: the connection would stay open until the next full garbage collection.
+    gRPC raises the same exception for a canceled stream and a canceled reader. Callers must not
+    store the task in a variable: the task references the exception, which references the caller's
+    frame, so the connection would stay open until the next full garbage collection.
     """
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
 
 class _ClientStream:
-    # What is known is that it is a manager: the channel has asked for one.
+    # Not available on the client side. The channel has already verified that the peer is a manager.
     certificate = b""
 
     def __init__(self, peer: str, rpc: Any) -> None:
@@ -196,13 +207,13 @@ class _ClientStream:
         if self._rpc.done():
             raise await self._ended()
         if not self._takes_frames:
-            raise StreamBroken(f"{self.peer}: it has ended the stream")
+            raise StreamBroken(f"{self.peer}: the server closed the stream")
         try:
-            # When `write` meets the stream's end, it puts an error of its own in place of the last
-            # frames and the status: findings/grpcio-aio-late-write.sh.
+            # If the stream has ended, `write` replaces the remaining frames and the status with its
+            # own error; see findings/grpcio-aio-late-write.sh.
             await self._rpc._cython_call.send_serialized_message(frame)
         except grpc.aio.InternalError:
-            # This frame is lost like any that was on its way. `receive` returns the rest.
+            # This frame is lost, like any other in flight. `receive` still returns the rest.
             self._takes_frames = False
         except asyncio.CancelledError:
             self._rpc.cancel()
@@ -216,7 +227,7 @@ class _ClientStream:
         except asyncio.CancelledError:
             if _is_cancelled():
                 raise
-            raise StreamBroken(f"{self.peer}: closed here") from None
+            raise StreamBroken(f"{self.peer}: connection closed locally") from None
         return None if frame is grpc.aio.EOF else bytes(frame)
 
     async def close(self) -> None:
@@ -228,11 +239,11 @@ class _ClientStream:
         return StreamBroken(f"{self.peer}: {error.details()}")
 
     async def _ended(self) -> CallError | StreamBroken:
-        """Why a stream that can't be written to any more has ended."""
+        """Return the error that explains why a finished stream can no longer be written to."""
         if self._rpc.cancelled():
-            return StreamBroken(f"{self.peer}: closed here")
+            return StreamBroken(f"{self.peer}: connection closed locally")
         code, text = await self._rpc.code(), await self._rpc.details()
         metadata = await self._rpc.trailing_metadata()
         if is_from_handler(metadata):
             return handler_error(code, text, metadata)
-        return StreamBroken(f"{self.peer}: {text or 'ended'}")
+        return StreamBroken(f"{self.peer}: {text or 'stream closed'}")

@@ -1,1 +1,1 @@
-"""The base of every process: its environment, actors with their supervisor, its disk and log."""
+"""The runtime shared by all processes: the environment, actors, supervision, disk and logging."""

@@ -1,10 +1,10 @@
 """Actors: components that handle one message at a time from a bounded mailbox.
 
-The `Mailbox` outlives its `Actor`, so that a restart neither loses waiting messages nor repeats
-earlier ones. `skep.runtime.supervisor` restarts actors.
+A `Mailbox` outlives its `Actor`, so a restart neither loses queued messages nor repeats earlier
+ones. `skep.runtime.supervisor` restarts actors.
 
-A message whose handler raised counts as handled. It isn't delivered again, since part of its work
-may be done; the restarted actor continues from what is in the store.
+A message counts as handled even if its handler raised an exception. It is not redelivered, because
+it may have been partly processed. The restarted actor resumes from the state in the store.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ M = TypeVar("M")
 T = TypeVar("T")
 K = TypeVar("K", bound=Hashable)
 
-# Enough for a burst from a thousand nodes; more would only hide that the actor is too slow.
+# Enough for a burst from 1,000 nodes. A higher limit would only hide a slow actor.
 DEFAULT_INBOX_LIMIT = 4096
 
 
@@ -32,19 +32,19 @@ class InboxFull(Retryable):
 
 
 class Overflow(enum.Enum):
-    """The policy of a full mailbox."""
+    """What a mailbox does when it is full."""
 
     REFUSE = "refuse"  # `send` raises InboxFull
-    WAIT = "wait"  # `put` waits for room; `send` raises InboxFull
-    COALESCE = "coalesce"  # a waiting message of the same key is replaced, so it can't overflow
-    # by repetition; distinct keys beyond the limit are refused
+    WAIT = "wait"  # `put` waits for space; `send` raises InboxFull
+    COALESCE = "coalesce"  # replaces a queued message with the same key, so repeats cannot
+    # overflow the mailbox; new keys beyond the limit are rejected
 
 
 class Mailbox(Generic[M]):
-    """A bounded queue of messages.
+    """A bounded message queue.
 
-    With COALESCE, a message replaces the waiting one with the same `key`, in its place in the
-    queue. Urgent ones are taken first.
+    With COALESCE, a new message replaces the queued message with the same `key` and keeps its
+    position. Urgent messages are delivered first.
     """
 
     def __init__(
@@ -71,11 +71,11 @@ class Mailbox(Generic[M]):
         return len(self._waiting) + len(self._urgent)
 
     def send(self, message: M, *, is_urgent: bool = False) -> None:
-        """Add a message without waiting. Raises InboxFull."""
+        """Enqueue a message without waiting. Raise InboxFull if the mailbox is full."""
         key = self._key_of(message)
-        is_known = key in self._waiting or key in self._urgent
-        if not is_known and len(self) >= self.limit:
-            raise InboxFull(f"{self.name}: {self.limit} messages are waiting")
+        is_queued = key in self._waiting or key in self._urgent
+        if not is_queued and len(self) >= self.limit:
+            raise InboxFull(f"{self.name}: mailbox is full ({self.limit} messages)")
         if is_urgent or key in self._urgent:
             self._waiting.pop(key, None)
             self._urgent[key] = message
@@ -85,20 +85,20 @@ class Mailbox(Generic[M]):
         _wake_one(self._takers)
 
     async def put(self, message: M) -> None:
-        """Add a message, waiting for room. Only for the policy WAIT."""
+        """Enqueue a message, waiting for space if necessary. Requires the WAIT policy."""
         assert self._overflow is Overflow.WAIT, self.name
         while len(self) >= self.limit:
             await self._wait_in(self._givers)
         self.send(message)
 
     async def take(self) -> M:
-        """Take the oldest message, waiting for one. Cancelling this loses no message."""
+        """Wait for a message and dequeue it. Cancellation does not lose a message."""
         while not len(self):
             await self._wait_in(self._takers)
         return self._take_first()
 
     def take_waiting(self, limit: int) -> list[M]:
-        """Take up to `limit` messages that are there already, the oldest first."""
+        """Dequeue up to `limit` messages without waiting, oldest first."""
         return [self._take_first() for _ in range(min(limit, len(self)))]
 
     def _take_first(self) -> M:
@@ -121,7 +121,7 @@ class Mailbox(Generic[M]):
             if future in queue:
                 queue.remove(future)
             elif not future.cancelled():
-                # This waiter had been woken; wake the next one instead.
+                # This waiter was already woken, so pass the wakeup on to the next one.
                 _wake_one(queue)
             raise
 
@@ -135,8 +135,8 @@ def _wake_one(queue: deque[asyncio.Future[None]]) -> None:
 
 
 async def all_done(env: Env, name: str, works: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Do several things at the same time. Raises the first error; the others are cancelled then."""
-    tasks = [env.spawn(name, work) for work in works]
+    """Run coroutines concurrently. If one fails, cancel the rest and raise its error."""
+    tasks = [env.spawn(name, coroutine) for coroutine in works]
     try:
         await asyncio.gather(*tasks)
     finally:
@@ -145,31 +145,34 @@ async def all_done(env: Env, name: str, works: Iterable[Coroutine[Any, Any, None
 
 
 class Reply(Generic[T]):
-    """Receives the answer to an `ask`. Answers after the first have no effect."""
+    """The reply to an `ask`. Only the first result or error counts."""
 
     def __init__(self) -> None:
         self._future: asyncio.Future[T] = asyncio.Future()
 
     def set(self, answer: T) -> None:
-        """Answer."""
+        """Complete the reply with a result."""
         if not self._future.done():
             self._future.set_result(answer)
 
     def fail(self, error: BaseException) -> None:
-        """Answer with an error."""
+        """Complete the reply with an error."""
         if not self._future.done():
             self._future.set_exception(error)
 
     async def wait(self) -> T:
-        """The answer, or the error raised."""
+        """Wait for the reply and return its result or raise its error."""
         return await self._future
 
 
 async def ask(env: Env, mailbox: Mailbox[M], make: Callable[[Reply[T]], M], deadline_s: float) -> T:
-    """Send the message that `make` builds with a reply in it, and wait for the answer.
+    """Send the message built by `make_message` to an actor and wait for the reply.
 
-    Raises TimeoutError after `deadline_s` (the message may still be handled), InboxFull, or the
-    error that the actor answered with.
+    If the actor replies with an error, that error is raised.
+
+    Raises:
+        TimeoutError: No reply arrived within `deadline_s`. The message may still be handled.
+        InboxFull: The mailbox is full.
     """
     reply: Reply[T] = Reply()
     mailbox.send(make(reply))
@@ -185,9 +188,9 @@ class ActorStats:
 
 
 class Actor(Generic[M]):
-    """Handles one message at a time; subclasses define `handle`.
+    """A component that handles one message at a time. Subclasses implement `handle`.
 
-    An exception in `handle` ends the actor, and its supervisor restarts it.
+    An exception in `handle` stops the actor, and its supervisor restarts it.
     """
 
     def __init__(self, env: Env, mailbox: Mailbox[M]) -> None:
@@ -196,17 +199,17 @@ class Actor(Generic[M]):
         self.stats = ActorStats()
 
     async def started(self) -> None:
-        """Called before the first message, to load state from the store."""
+        """Load state from the store. Called before the first message."""
 
     async def stopped(self) -> None:
-        """Called at the end, also after an error, to cancel timers and close resources."""
+        """Cancel timers and release resources. Called on exit, even after an error."""
 
     async def handle(self, message: M) -> None:
         """Handle one message."""
-        raise AssertionError("handle must be defined")
+        raise AssertionError("subclasses must implement handle()")
 
     async def run(self) -> None:
-        """Handle messages until cancelled."""
+        """Handle messages until canceled."""
         try:
             await self.started()
             while True:
@@ -226,11 +229,11 @@ class _KeyState:
 
 @dataclass
 class KeyedQueue(Generic[K]):
-    """A work queue with one entry for each key.
+    """A work queue that deduplicates by key.
 
-    `work(key)` runs for each hinted key, for up to `width` keys at a time and never twice at once
-    for one key. A hint during the run makes it run again afterwards. Errors of `work` go to
-    `on_error`; another hint is needed for a retry.
+    `work(key)` runs for each hinted key, for up to `concurrency` keys at a time and never
+    concurrently for the same key. A key that is hinted while it is running runs again afterward.
+    Errors are passed to `on_error`, and the key is not retried until it is hinted again.
     """
 
     env: Env
@@ -247,7 +250,7 @@ class KeyedQueue(Generic[K]):
         return len(self._keys)
 
     def hint(self, key: K) -> None:
-        """Something about `key` may have changed."""
+        """Schedule `key` for processing, because its state may have changed."""
         state = self._keys.setdefault(key, _KeyState())
         if state.is_hinted or self._is_closed:
             return

@@ -1,7 +1,8 @@
-"""Walks a directory tree that tasks may change at the same time, without leaving it.
+"""Walks a directory tree that tasks can modify concurrently, without escaping from it.
 
 `os.walk` and `os.fwalk` check that an entry is a directory and then open it by name. If a task
-replaces it in between, they follow a symbolic link, and `os.fwalk` opens a device or a FIFO."""
+replaces it in between, they follow a symbolic link, and `os.fwalk` can open a device or a FIFO.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +21,10 @@ _UNREACHABLE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES)
 
 
 class Entry(NamedTuple):
-    """A directory entry. `parent_fd` is open until the next entry is requested, and `status` is
-    that of the entry itself, even if it is a link."""
+    """A directory entry.
+
+    `parent_fd` stays open until the next entry is requested. `status` is the result of `lstat`.
+    """
 
     parent_fd: int
     name: str
@@ -29,9 +32,17 @@ class Entry(NamedTuple):
 
 
 def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[Entry]:
-    """Yield everything below `root`, a path that tasks must not control, except its direct children
-    named in `excluded`. Opens only directories, follows no links, and skips entries that vanish or
-    may not be read. Blocks. Raises OSError for other errors, and beyond DEPTH_LIMIT levels."""
+    """Yield every entry under `root`, opening only directories and never following links.
+
+    Entries that disappear or are not readable are skipped. This function blocks.
+
+    Args:
+        root: The directory to walk. Tasks must not be able to control this path.
+        excluded: Names of direct children of `root` to skip.
+
+    Raises:
+        OSError: The tree is deeper than DEPTH_LIMIT, or another I/O error occurred.
+    """
     levels = [_open_level(os.fspath(root), _DIRECTORY, None)]
     try:
         while levels:
@@ -59,9 +70,14 @@ def walk_beneath(root: Path | str, excluded: Collection[str] = ()) -> Iterator[E
 
 @contextlib.contextmanager
 def open_beneath(root: Path | str, below: str) -> Iterator[str]:
-    """Open the directory at the relative path `below` in `root`, following links only in `root`.
-    Yields a path that leads this process to that directory, whatever is renamed meanwhile. Blocks.
-    Raises OSError, with ENOTDIR for a link."""
+    """Open the directory `relative_path` under `root`, following links only in `root` itself.
+
+    Yields a path that refers to the directory in this process even if it is renamed. This function
+    blocks.
+
+    Raises:
+        OSError: The directory cannot be opened. The code is ENOTDIR for a symbolic link.
+    """
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
     fd = os.open(root, flags)
     try:

@@ -1,4 +1,4 @@
-"""Streams of bytes in larger pieces: whatever their size, each costs a manager as much."""
+"""Coalesces byte streams into large chunks, because a manager's cost is per chunk, not per byte."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ PIECE_BYTES = 256 * 1024
 
 
 async def in_pieces(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """The same bytes, in pieces of about `PIECE_BYTES`."""
-    kept = bytearray()
+    """Yield the same data in chunks of about `CHUNK_BYTES`."""
+    buffer = bytearray()
     async for part in parts:
-        kept += part
-        if len(kept) >= PIECE_BYTES:
-            yield bytes(kept)
-            kept.clear()
-    if kept:
-        yield bytes(kept)
+        buffer += part
+        if len(buffer) >= PIECE_BYTES:
+            yield bytes(buffer)
+            buffer.clear()
+    if buffer:
+        yield bytes(buffer)

@@ -1,4 +1,4 @@
-"""The production `Disk` of `skep.runtime.env`: a folder locked by one process."""
+"""The production implementation of `skep.runtime.env.Disk`: a directory locked by one process."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from skep.runtime import diskwork, quarantine
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# The event loop itself waits for a sync only after so many in a row took less than this.
+# Sync on the event loop only after this many consecutive syncs were faster than this.
 QUICK_SYNCS, QUICK_SYNC_S = 8, 0.002
 
 
 class _DiskThread(concurrent.futures.ThreadPoolExecutor):
-    """A single thread, which keeps syncs in order."""
+    """A single-threaded executor, which keeps syncs in order."""
 
     def __init__(self) -> None:
         super().__init__(1, thread_name_prefix="disk")
@@ -37,13 +37,16 @@ class _DiskThread(concurrent.futures.ThreadPoolExecutor):
 
     @property
     def is_idle(self) -> bool:
-        # Work that was cancelled is done at once, also if other work is still ahead of it.
+        # A canceled future counts as done immediately, even if earlier work is still running.
         return self._last is None or (self._last.done() and not self._last.cancelled())
 
 
 class _File:
-    """A file of `RealDisk`. Syncing happens in the disk's own thread, except for lone writes to a
-    quick disk: to wake the thread, and then the loop, takes about as long as these."""
+    """A writable file on a `RealDisk`.
+
+    Syncs run in the disk thread, except for isolated writes to a fast disk, which take about as
+    long as waking the thread and then the event loop.
+    """
 
     def __init__(self, path: Path, executor: _DiskThread) -> None:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -67,9 +70,9 @@ class _File:
             await loop.run_in_executor(self._executor, self._write, self._fd, parts, is_alone)
 
     def _write(self, fd: int, parts: Iterable[bytes], is_padded: bool) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         diskwork.append(fd, parts, is_padded=is_padded)
-        is_quick = time.monotonic() - began < QUICK_SYNC_S
+        is_quick = time.monotonic() - started_at < QUICK_SYNC_S
         self._quick_syncs = self._quick_syncs + 1 if is_quick else 0
 
     def truncate(self, size: int) -> None:
@@ -80,14 +83,14 @@ class _File:
         return diskwork.position(self._fd)
 
     def close(self) -> None:
-        # In the disk's thread, since a cancelled write may still use the descriptor.
+        # Close in the disk thread, because a canceled write may still be using the descriptor.
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             self._executor.submit(os.close, fd)
 
 
 class _Reader:
-    """A file of `RealDisk` that is being read."""
+    """A read-only file on a `RealDisk`."""
 
     def __init__(self, path: Path, executor: concurrent.futures.Executor) -> None:
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -107,7 +110,7 @@ class _Reader:
 
 
 class RealDisk:
-    """The folder `root`, locked so that no second process uses it."""
+    """A data directory, locked against use by other processes."""
 
     def __init__(self, root: Path) -> None:
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -118,20 +121,22 @@ class RealDisk:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._lock_fd)
-            raise Rejected(f"{root} is in use by another process; stop that one first") from None
+            raise Rejected(
+                f"{root} is in use by another process; stop that process first"
+            ) from None
 
     @property
     def folder(self) -> str:
         return str(self._root)
 
     def open(self, path: str) -> _File:
-        full = self._root / path
-        if not full.exists():
-            diskwork.make_folder(full.parent)
-            file = _File(full, self._executor)
-            diskwork.sync_folder(full.parent)
+        full_path = self._root / path
+        if not full_path.exists():
+            diskwork.make_folder(full_path.parent)
+            file = _File(full_path, self._executor)
+            diskwork.sync_folder(full_path.parent)
             return file
-        return _File(full, self._executor)
+        return _File(full_path, self._executor)
 
     def read(self, path: str) -> bytes | None:
         try:
@@ -155,18 +160,18 @@ class RealDisk:
                 pass
             await self._in_thread(replacement.finish)
         except BaseException:
-            # If this was cancelled, the thread may still be writing.
+            # After a cancellation, the thread may still be writing.
             self._executor.submit(replacement.give_up)
             raise
 
     def remove(self, path: str) -> None:
-        full = self._root / path
-        if full.is_dir() and not full.is_symlink():
-            for child in full.iterdir():
+        full_path = self._root / path
+        if full_path.is_dir() and not full_path.is_symlink():
+            for child in full_path.iterdir():
                 self.remove(str(child.relative_to(self._root)))
-            full.rmdir()
+            full_path.rmdir()
         else:
-            full.unlink(missing_ok=True)
+            full_path.unlink(missing_ok=True)
 
     def set_aside(self, path: str, why: str) -> None:
         quarantine.set_aside(self._root, self._root / path, why)

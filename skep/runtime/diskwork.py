@@ -6,36 +6,39 @@ import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-# Written and synced at a time. Other work waits for these few milliseconds.
+# The amount written per sync. Other disk work is blocked for the few milliseconds that this takes.
 SLICE_BYTES = 1024 * 1024
-# A file that keeps its size and its blocks needs no metadata written: a sync of a small write then
-# takes two thirds as long on ext4. Blocks from fallocate(2) would each need it once.
+# A write that changes neither a file's size nor its blocks needs no metadata update, which makes a
+# small sync a third faster on ext4. Blocks from fallocate(2) would still need one update each.
 PADDING_BYTES = 64 * 1024
 
 
 def slices(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small parts into slices a little above SLICE_BYTES."""
-    gathered: list[bytes] = []
+    """Join small parts into slices slightly larger than SLICE_BYTES."""
+    pending: list[bytes] = []
     size = 0
     for part in parts:
-        gathered.append(part)
+        pending.append(part)
         size += len(part)
         if size >= SLICE_BYTES:
-            yield b"".join(gathered)
-            gathered, size = [], 0
-    yield b"".join(gathered)
+            yield b"".join(pending)
+            pending, size = [], 0
+    yield b"".join(pending)
 
 
 def write_all(fd: int, data: bytes) -> None:
-    """Write all of `data`. Raises OSError."""
+    """Write all of `data`, retrying short writes. Raise OSError on failure."""
     view = memoryview(data)
     while view:
         view = view[os.write(fd, view) :]
 
 
 def append(fd: int, parts: Iterable[bytes], *, is_padded: bool = False) -> None:
-    """Write these parts at the descriptor's offset, and sync the file. With `is_padded`, zeros
-    follow them if nothing else does. Raises OSError."""
+    """Write the parts at the current offset and sync the file.
+
+    With `pad`, add zero padding if the write reaches the end of the file. Raises OSError on
+    failure.
+    """
     for data in slices(parts):
         write_all(fd, data)
     if is_padded and not os.pread(fd, 1, end := position(fd)):
@@ -44,14 +47,14 @@ def append(fd: int, parts: Iterable[bytes], *, is_padded: bool = False) -> None:
 
 
 def position(fd: int) -> int:
-    """The descriptor's offset."""
+    """Return the current offset of a file descriptor."""
     return os.lseek(fd, 0, os.SEEK_CUR)
 
 
 class Replacement:
-    """Replaces the file at `path` atomically, by way of a temporary file beside it.
+    """Replaces a file atomically, using a temporary file in the same directory.
 
-    Only one at a time for each path, since the temporary file has a fixed name.
+    The temporary file has a fixed name, so each path can have only one writer at a time.
     """
 
     def __init__(self, path: Path, parts: Iterable[bytes]) -> None:
@@ -61,10 +64,10 @@ class Replacement:
         self._fd = -1
 
     def go_on(self) -> bool:
-        """Write and sync the next slice, so that no sync takes long; False if there is none."""
+        """Write and sync one slice, which keeps each sync short. Return False if none is left."""
         if self._fd < 0:
             make_folder(self._path.parent)
-            # It may be left from a crash, or be another user's symlink.
+            # An existing file may be left over from a crash, or be another user's symlink.
             self._temporary.unlink(missing_ok=True)
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             self._fd = os.open(self._temporary, flags, 0o600)
@@ -76,14 +79,14 @@ class Replacement:
         return True
 
     def finish(self) -> None:
-        """Rename the temporary file, and sync the folder."""
+        """Rename the temporary file into place and sync the directory."""
         os.rename(self._temporary, self._path)
         os.close(self._fd)
         self._fd = -1
         sync_folder(self._path.parent)
 
     def give_up(self) -> None:
-        """Remove the temporary file, since the disk may be full."""
+        """Remove the temporary file to free its disk space."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -91,7 +94,7 @@ class Replacement:
 
 
 def replace(path: Path, data: bytes) -> None:
-    """Replace a file at once. Raises OSError."""
+    """Replace a file atomically. Raise OSError on failure."""
     replacement = Replacement(path, (data,))
     try:
         while replacement.go_on():
@@ -103,7 +106,7 @@ def replace(path: Path, data: bytes) -> None:
 
 
 def make_folder(path: Path) -> None:
-    """Create a folder and its parents, and sync each parent."""
+    """Create a directory and any missing parents, syncing each parent."""
     if not path.is_dir():
         make_folder(path.parent)
         path.mkdir(exist_ok=True, mode=0o700)
@@ -111,7 +114,7 @@ def make_folder(path: Path) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Sync a folder, which makes the names in it durable."""
+    """Sync a directory, which makes its entries durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)
@@ -120,7 +123,7 @@ def sync_folder(path: Path) -> None:
 
 
 def read_at(fd: int, offset: int, size: int) -> bytes:
-    """`size` bytes, or fewer at the end of the file. Raises OSError."""
+    """Read `size` bytes at `offset`, or fewer at the end of the file. Raise OSError on failure."""
     parts = []
     while size > 0 and (part := os.pread(fd, size, offset)):
         parts.append(part)
@@ -130,11 +133,11 @@ def read_at(fd: int, offset: int, size: int) -> bytes:
 
 
 def free_bytes(path: Path) -> int:
-    """The space available to this user on the disk of `path`."""
+    """Return the bytes available to this user on the file system that contains `path`."""
     space = os.statvfs(path)
     return space.f_bavail * space.f_frsize
 
 
 def is_private(name: str) -> bool:
-    """Whether this is the lock file or a temporary file."""
+    """Return whether `name` is the lock file or a temporary file."""
     return name == ".lock" or (name.startswith(".") and name.endswith(".new"))

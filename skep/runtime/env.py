@@ -1,9 +1,10 @@
-"""The runtime of a process: its clock, random numbers, tasks, network and disk.
+"""The runtime environment of a process: clock, randomness, tasks, network and disk.
 
-Actors get an `Env` in their constructor, so that the same actor runs on a real loop in production
-and, in tests, on a simulated one under virtual time. Each part is a `Protocol` with its production
-implementation beside it; the `Transport` needs gRPC and is in `skep.rpc`, as are the `Datagrams`,
-the `Disk` in `skep.runtime.disk`. Cores don't import this module, except for `Random` and `Ids`.
+Actors receive an `Env` in their constructor, so the same actor runs on a real event loop in
+production and on a simulated one with virtual time in tests. Each part is a `Protocol`, and most
+have their production implementation here. `Transport` and `Datagrams` are implemented in
+`skep.rpc`, and `Disk` in `skep.runtime.disk`. Core modules import only `Random` and `Ids` from this
+module.
 """
 
 from __future__ import annotations
@@ -19,18 +20,22 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Monotonic = NewType("Monotonic", float)
-"""Seconds on this process's monotonic clock. Never stored or sent: other processes have others."""
+"""Seconds on this process's monotonic clock. Only meaningful locally; never store or send it."""
 
 WallNs = NewType("WallNs", int)
-"""Nanoseconds since the Unix epoch. May jump, so it is only for storing and showing."""
+"""Nanoseconds since the Unix epoch. The wall clock can jump, so use it only to store and
+display.
+"""
 
 Random = random.Random
-"""A random number generator. Each component has its own, so that one more draw in a component
-doesn't change what the others get."""
+"""A random number generator.
+
+Each component gets a separate one, so that an extra draw in one does not affect the others.
+"""
 
 ID_ALPHABET = "0123456789abcdefghijklmnopqrstuvwxyz"
 ID_LENGTH = 25
-# The character of each byte. A few are slightly more frequent: 25 of them have 129.2 random bits.
+# Maps each byte to an ID character. The slight bias leaves 129.2 random bits in 25 characters.
 _CHARACTERS = bytes(ord(ID_ALPHABET[byte % len(ID_ALPHABET)]) for byte in range(256))
 
 
@@ -41,18 +46,18 @@ class Timer(Protocol):
     """A scheduled callback."""
 
     def cancel(self) -> None:
-        """Cancel the callback, if it hasn't run; idempotent."""
+        """Cancel the callback if it has not run yet. This is idempotent."""
 
 
 class Clock(Protocol):
-    """Time, timers and timeouts: those of the running loop, unless a class has its own."""
+    """Time, timers and timeouts. The default methods use the running event loop."""
 
     def now(self) -> Monotonic:
-        """Seconds on this process's monotonic clock."""
+        """Return the monotonic time in seconds."""
         return Monotonic(asyncio.get_running_loop().time())
 
     def wall(self) -> WallNs:
-        """The time of day, in nanoseconds since the epoch."""
+        """Return the wall-clock time in nanoseconds since the Unix epoch."""
         return WallNs(time.time_ns())
 
     def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
@@ -64,30 +69,30 @@ class Clock(Protocol):
         await asyncio.sleep(delay_s)
 
     async def within(self, deadline_s: float, awaitable: Awaitable[T]) -> T:
-        """The awaitable's result; raises TimeoutError after `deadline_s` and cancels it."""
+        """Await a result. After `deadline_s`, cancel the awaitable and raise TimeoutError."""
         async with asyncio.timeout(deadline_s):
             return await awaitable
 
 
 class LoopClock(Clock):
-    """The running loop's clock; virtual time on a simulated loop."""
+    """The clock of the running event loop, which is virtual in the simulator."""
 
 
 # ---------------------------------------------------------------------------------------- ids
 
 
 class Ids(Protocol):
-    """Unique ids for new objects."""
+    """A generator of unique IDs for new objects."""
 
     def new_id(self) -> str:
-        """25 lower-case characters with 129 random bits."""
+        """Return a new ID of 25 lowercase letters and digits, with 129 random bits."""
 
     def new_raft_id(self) -> int:
-        """A random positive integer below 2**63, never reused."""
+        """Return a new random Raft ID, a positive integer below 2**63."""
 
 
 class RandomIds:
-    """Ids drawn from `rng`: seeded in the simulator, the system's own source in production."""
+    """Generates IDs from `rng`, which is seeded in the simulator and from the OS in production."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -103,47 +108,57 @@ class RandomIds:
 
 
 class Stream(Protocol):
-    """Frames in both directions, in order and each at most once. It may break at any time."""
+    """A bidirectional stream of frames, delivered in order and at most once.
+
+    It can break at any time.
+    """
 
     @property
     def peer(self) -> str:
-        """The other side's address, for logs."""
+        """The peer's address, for logging."""
 
     @property
     def certificate(self) -> bytes:
-        """The other side's certificate (PEM), or b"" if it wasn't requested."""
+        """The peer's PEM certificate, or b"" if none was requested."""
 
     async def send(self, frame: bytes) -> None:
-        """Send one frame, waiting while the other side is slow. Raises as `receive`, which may
-        still have frames, and a better reason."""
+        """Send a frame, waiting if the peer is slow to read.
+
+        Raises the same errors as `receive`. After a failure, `receive` may still return frames and
+        a more specific error.
+        """
 
     async def receive(self) -> bytes | None:
-        """The next frame, or None once the other side has closed.
+        """Return the next frame, or None once the peer has closed the stream.
 
-        Raises CallError if the server gave an error for ending the stream, else StreamBroken.
+        Raises:
+            CallError: The server ended the stream with an error.
+            StreamBroken: The connection was lost.
         """
 
     async def close(self) -> None:
-        """Close both directions; idempotent."""
+        """Close the stream in both directions. This is idempotent."""
 
 
 CallHandler = Callable[[bytes], Awaitable[bytes]]
-"""Answers one request. The caller gets CallError, Rejected and Retryable as CallError."""
+"""Handles one request. CallError, Rejected and Retryable all reach the caller as CallError."""
 
 StreamHandler = Callable[[Stream], Awaitable[None]]
-"""Serves one stream until it returns. The caller gets its CallError."""
+"""Serves one stream until it returns. A CallError that it raises is sent to the caller."""
 
 
 class Authorize(Protocol):
-    """Checks calls before they are served."""
+    """A callback that authorizes a call before it is served."""
 
     def __call__(self, method: str, request: bytes = b"", /) -> None:
-        """Raises CallError to refuse a call. `request` is empty for streams."""
+        """Raise CallError to deny the call. `request` is empty for streams."""
 
 
 class Meter(Protocol):
-    """Charges a server's work to `skep.domain.identity.current_caller`. The methods here charge
-    nothing and set no limits."""
+    """Accounts a server's work to `skep.domain.identity.current_caller`.
+
+    The default methods charge nothing and enforce no limits.
+    """
 
     async def charge(self, work: Awaitable[T], size: int | None = None) -> T:
         """Wait for the caller's turn, then run `work` and charge the time that it takes.
@@ -158,11 +173,13 @@ class Meter(Protocol):
         return await work
 
     async def wait(self) -> None:
-        """Wait until the caller has paid for its earlier work. Call it before expensive work that
-        follows an `await`, and never while holding a lock that other callers need.
+        """Wait until the caller is back within its budget.
+
+        Call this before expensive work that follows an `await`, and never while holding a lock that
+        other callers need.
 
         Raises:
-            CallError: RESOURCE_EXHAUSTED if that takes too long.
+            CallError: RESOURCE_EXHAUSTED if the wait takes too long.
         """
         return None
 
@@ -178,7 +195,7 @@ class Meter(Protocol):
         return None
 
     def hold_response_in_task(self, size: int) -> None:
-        """Like `hold_response`, for servers that send each response in a task of its request."""
+        """Call `hold_response`, and release the response when the current task finishes."""
         if (release := self.hold_response(size)) and (task := asyncio.current_task()):
             task.add_done_callback(lambda _: release())
 
@@ -187,175 +204,186 @@ class Meter(Protocol):
         return function()
 
     async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
-        """Wait for the caller's turn in the sandbox; see `Sandbox.run_isolated`."""
+        """Wait for the caller's turn, then run a function with `Sandbox.run_isolated`."""
         return function(*arguments)
 
 
 class Unmetered(Meter):
-    """The meter of a server whose callers are all trusted."""
+    """A meter without limits, for servers that only have trusted callers."""
 
 
 @dataclass(frozen=True)
 class Service:
-    """The handlers of a server by full method name, such as "skep.v1.Control/GetNode".
-
-    `authorize` is called with the method's name before each call and stream, including health
-    checks; `skep.domain.identity.current_caller` has the caller. It raises CallError to refuse.
-    None allows everything, for sockets in private folders. `recognize` is awaited before: it gets
-    the service's news if it doesn't know the caller, and raises CallError if it can't. `guard`
-    wraps the streams that the server itself adds, such as those of health checks. `meter` is for
-    the work that the server does around a handler, such as converting messages.
-    """
+    """The handlers and access control hooks of a server."""
 
     calls: Mapping[str, CallHandler] = field(default_factory=dict)
+    """Unary handlers by full method name, such as "skep.v1.Control/GetNode"."""
     streams: Mapping[str, StreamHandler] = field(default_factory=dict)
+    """Stream handlers by full method name."""
     authorize: Authorize | None = None
+    """Called before every call and stream, including health checks. Raises CallError to deny it.
+
+    The caller is in `skep.domain.identity.current_caller`. None allows everything, which is meant
+    for sockets in private directories.
+    """
     recognize: Callable[[], Awaitable[None]] | None = None
+    """Awaited before `authorize`.
+
+    Refreshes the service's state if the caller is unknown, and raises CallError if that fails.
+    """
     guard: Callable[[StreamHandler], StreamHandler] | None = None
+    """Wraps the streams that the server itself provides, such as health checks."""
     meter: Meter = field(default_factory=Unmetered)
+    """Accounts for the server's work outside the handlers, such as message conversion."""
 
 
 class Listener(Protocol):
-    """A server that is listening."""
+    """A listening server."""
 
     @property
     def address(self) -> str:
-        """The address that was bound: "127.0.0.1:40123" or "unix:/run/x.sock"."""
+        """The bound address, such as "127.0.0.1:40123" or "unix:/run/x.sock"."""
 
     async def close(self) -> None:
-        """Stop listening and break open connections."""
+        """Stop listening and drop all open connections."""
 
 
 class Channel(Protocol):
-    """A client connection to one address, made by the first call."""
+    """A client connection to one address, established on the first call."""
 
     async def call(self, method: str, request: bytes, *, deadline_s: float) -> bytes:
-        """One request, one answer. Raises CallError."""
+        """Send a request and return the response. Raise CallError on failure."""
 
     async def open(self, method: str, *, deadline_s: float) -> Stream:
-        """A new stream; `deadline_s` bounds the connecting only. Raises CallError."""
+        """Open a stream. `deadline_s` applies only to connecting. Raise CallError on failure."""
 
     async def close(self) -> None:
-        """Close the connection; idempotent."""
+        """Close the connection. This is idempotent."""
 
 
 class Transport(Protocol):
-    """Calls and streams between processes."""
+    """A transport for calls and streams between processes."""
 
     async def listen(self, address: str, service: Service) -> Listener:
-        """Serve `service` at `address`; port 0 picks a free one. Raises OSError."""
+        """Serve `service` on `address`. Port 0 picks a free port. Raise OSError on failure."""
 
     def channel(self, address: str) -> Channel:
-        """A channel to `address`."""
+        """Return a channel to `address`."""
 
 
 Answer = Callable[[bytes], None]
-"""Sends a datagram back to where one came from."""
+"""Sends a reply to the sender of a datagram."""
 
 
 class DatagramSocket(Protocol):
-    """An open socket for datagrams."""
+    """An open datagram socket."""
 
     def send(self, data: bytes) -> None:
-        """Send to the other side. Only for one that is connected."""
+        """Send a datagram to the peer. The socket must be connected."""
 
     def close(self) -> None:
-        """Receive nothing more; idempotent."""
+        """Stop receiving and close the socket. This is idempotent."""
 
 
 class Datagrams(Protocol):
-    """Small messages between processes. They may get lost, be repeated, and overtake others, and
-    may be from anyone."""
+    """Small, unauthenticated messages that can be lost, duplicated or reordered."""
 
     def listen(self, address: str, receive: Callable[[bytes, Answer], None]) -> DatagramSocket:
-        """Receive at "host:port" what anyone sends. Raises OSError when the address is taken."""
+        """Receive datagrams on "host:port". Raise OSError if the address is in use."""
 
     async def connect(self, address: str, receive: Callable[[bytes], None]) -> DatagramSocket:
-        """A socket that sends to `address`, and receives from there. Raises OSError."""
+        """Return a socket connected to `address`. Raise OSError on failure."""
 
 
 # --------------------------------------------------------------------------------------- disk
 
 
 class File(Protocol):
-    """One append-only file."""
+    """An append-only file."""
 
     def append(self, data: bytes) -> None:
-        """Add bytes at the end. Not durable before `sync` has returned. Raises OSError."""
+        """Append data, which is not durable until `sync` returns. Raise OSError on failure."""
 
     async def sync(self) -> None:
-        """Make everything appended so far durable. After an OSError the file must not be used."""
+        """Make all appended data durable. After an OSError, the file must not be used again."""
 
     async def write(self, parts: Iterable[bytes], *, is_alone: bool = False) -> None:
-        """Append and sync in the disk's thread, which also runs the iterator. After an OSError the
-        file must not be used.
+        """Append and sync in the disk thread, which also consumes the iterator.
 
-        `is_alone` says that the parts are small, and that the process likely has nothing else to do
-        meanwhile. A quick disk is then waited for in the caller's thread. The file may also get
-        padding: zeros after its end, which readers see, and which later writes replace.
+        After an OSError, the file must not be used again.
+
+        Args:
+            parts: The data to append.
+            low_latency: The write is small and the process is probably otherwise idle. On a fast
+                disk, it then runs in the calling thread. The file may also be padded with zeros,
+                which readers can see and later writes overwrite.
         """
 
     def truncate(self, size: int) -> None:
-        """Cut the file down to `size` bytes, without padding; durable after the next `sync`."""
+        """Truncate the file to `size` bytes, removing any padding. Durable after the next
+        `sync`.
+        """
 
     def size(self) -> int:
-        """The size in bytes, durable or not, without padding."""
+        """Return the size in bytes, including unsynced data and excluding padding."""
 
     def close(self) -> None:
-        """Idempotent; does not sync."""
+        """Close the file without syncing it. This is idempotent."""
 
 
 class Reader(Protocol):
-    """A file as it was when opened, even if it is replaced or removed later."""
+    """An open file that stays readable even if it is later replaced or removed."""
 
     def size(self) -> int:
-        """Bytes in the file."""
+        """Return the size of the file in bytes."""
 
     async def read(self, offset: int, size: int) -> bytes:
-        """`size` bytes from `offset` on, or fewer at the end. Raises OSError."""
+        """Read `size` bytes at `offset`, or fewer at the end. Raise OSError on failure."""
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the file. This is idempotent."""
 
 
 class Disk(Protocol):
-    """The folder of one process. Paths are relative to it."""
+    """The data directory of a process. All paths are relative to it."""
 
     @property
     def folder(self) -> str:
-        """Its path, for messages."""
+        """The path of the directory, for use in messages."""
 
     def open(self, path: str) -> File:
-        """Open for appending, creating the file and its folders if necessary."""
+        """Open a file for appending, creating it and its parent directories if necessary."""
 
     def read(self, path: str) -> bytes | None:
-        """The whole file; None if there is none."""
+        """Return the content of a file, or None if it does not exist."""
 
     def reader(self, path: str) -> Reader | None:
-        """Open a big file for reading in pieces; None if there is none."""
+        """Open a large file for reading in chunks. Return None if it does not exist."""
 
     async def replace(self, path: str, data: bytes) -> None:
-        """Durably replace a whole file: a crash leaves the old one or the new one."""
+        """Replace a file atomically and durably."""
 
     async def write(self, path: str, parts: Iterable[bytes]) -> None:
-        """Replace a big file. The disk's thread runs the iterator, with other work between the
-        parts. If the iterator raises, the old file stays."""
+        """Replace a large file atomically.
+
+        The disk thread consumes the iterator, interleaved with other work. If the iterator raises
+        an exception, the old file is left in place.
+        """
 
     def remove(self, path: str) -> None:
-        """Remove a file, or a folder with its content, if it exists."""
+        """Remove a file or directory tree, if it exists."""
 
     def set_aside(self, path: str, why: str) -> None:
-        """Move a file that can't be read out of the way, and log it; see
-        `skep.runtime.quarantine`."""
+        """Quarantine an unreadable file and log the reason. See `skep.runtime.quarantine`."""
 
     async def discard(self, path: str) -> None:
-        """Remove a big file in the disk's thread, if it exists."""
+        """Remove a large file in the disk thread, if it exists."""
 
     def list(self, path: str) -> tuple[str, ...]:
-        """The sorted names in a folder; empty if it doesn't exist."""
+        """Return the sorted entries of a directory, or () if it does not exist."""
 
     async def free_bytes(self) -> int:
-        """The free space. Raises OSError."""
+        """Return the free disk space in bytes. Raise OSError on failure."""
 
 
 # ------------------------------------------------------------------------------------ spawning
@@ -385,8 +413,11 @@ class LoopSpawn:
 
 
 class Sandbox(Protocol):
-    """Bounds work on untrusted input. The methods here set no limits, as in the simulator; see
-    `skep.runtime.sandbox` for production."""
+    """Limits the resources spent on untrusted input.
+
+    The default methods enforce no limits, as in the simulator. See `skep.runtime.sandbox` for the
+    production implementation.
+    """
 
     def run_limited(self, limit_s: float, function: Callable[[], T]) -> T:
         """Call a function in this process, and interrupt it after `limit_s` seconds.
@@ -423,20 +454,15 @@ def _uptime() -> float:
 
 
 async def _no_turn() -> None:
-    """Production doesn't delay actors."""
+    """Return immediately. Actors are only delayed in the simulator."""
 
 
 @dataclass(frozen=True)
 class Env:
-    """The runtime of one process.
-
-    `node` is the node's name, for logs. Every actor awaits `turn` before each message; the
-    simulator delays a node there, as garbage collection or a busy machine would. `uptime` is the
-    machine's, in seconds including sleep: the same clock for all of its processes. Without
-    `datagrams`, everything is sent by `transport`.
-    """
+    """The runtime environment of a process."""
 
     node: str
+    """The node's name, for logging."""
     clock: Clock
     rng: Random
     ids: Ids
@@ -444,22 +470,30 @@ class Env:
     transport: Transport
     disk: Disk
     turn: Callable[[], Awaitable[None]] = _no_turn
+    """Awaited by every actor before each message.
+
+    The simulator uses it to pause a node, as garbage collection or a busy machine would.
+    """
     uptime: Callable[[], float] = _uptime
+    """Returns the machine's uptime in seconds, including suspend. All local processes share it."""
     datagrams: Datagrams | None = None
+    """Datagram sockets. If None, everything is sent over `transport`."""
     sandbox: Sandbox = field(default_factory=NoSandbox)
 
     def now(self) -> Monotonic:
-        """Monotonic seconds of this process."""
+        """Return the monotonic time in seconds."""
         return self.clock.now()
 
     def until_tick(self, period_s: float) -> float:
-        """The seconds until `now` is the next multiple of a period. Regular checks that wait this
-        long wake the process together, and waking up is most of what they cost."""
-        # A timer may be a little early, and is then at its tick, not before it.
+        """Return the number of seconds until `now` is the next multiple of `period_s`.
+
+        Periodic checks that sleep this long share one wakeup, which is most of their cost.
+        """
+        # A timer can fire slightly early. Treat that as being on the tick, not just before it.
         return period_s - (self.now() + _EARLY_S) % period_s + _EARLY_S
 
     def wall(self) -> WallNs:
-        """Nanoseconds since the epoch."""
+        """Return the wall-clock time in nanoseconds since the Unix epoch."""
         return self.clock.wall()
 
     def spawn(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -467,14 +501,14 @@ class Env:
         return self.tasks.spawn(name, work)
 
     def fork_rng(self, component: str) -> Random:
-        """A generator for one component, seeded from this one."""
+        """Return a random number generator for one component, seeded from `rng`."""
         return random.Random(f"{component}:{self.rng.getrandbits(64)}")
 
 
 def real_env(
     node: str, transport: Transport, disk: Disk, datagrams: Datagrams | None = None
 ) -> Env:
-    """The production runtime of one process."""
+    """Create the production environment for a process."""
     rng = random.SystemRandom()
     return Env(
         node=node,

@@ -1,4 +1,4 @@
-"""uvloop, and the clock that a process on it needs."""
+"""A uvloop runner, and a precise clock to use with it."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ _TICKS_PER_S = 1000
 
 
 def runner() -> asyncio.Runner:
-    """Runs coroutines on uvloop.
+    """Return an `asyncio.Runner` that uses uvloop.
 
-    Its transports are no instances of asyncio's classes, and raise RuntimeError for a write after
-    they have closed, which may be before `connection_lost`: ask `is_closing` first.
+    uvloop's transports do not subclass asyncio's. They raise RuntimeError on a write after closing,
+    which can happen before `connection_lost` is called, so check `is_closing` first.
     """
     return asyncio.Runner(loop_factory=_new_loop)
 
@@ -31,17 +31,20 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """uvloop's own TLS runs into that RuntimeError when a peer resets a busy connection. The stream
-    then breaks as it should, which is no error of this process."""
+    """Report a loop exception, unless it is a write to a closed transport.
+
+    uvloop's TLS layer hits that error when a peer resets a busy connection. The stream then breaks
+    normally, so there is nothing to report.
+    """
     transport, error = context.get("transport"), context.get("exception")
     if not (transport and transport.is_closing() and "the handler is closed" in str(error)):
         loop.default_exception_handler(context)
 
 
 class PreciseClock(Clock):
-    """The system's monotonic clock, with timers that are never early by it.
+    """The system's monotonic clock, with timers that never fire early.
 
-    uvloop counts whole milliseconds, and rounds: a sync would seem to take no time, and a timer
+    uvloop rounds time to whole milliseconds, so a sync would appear to take no time, and a timer
     could fire more than a millisecond before its deadline.
     """
 

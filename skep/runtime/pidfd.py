@@ -1,18 +1,20 @@
-"""Opens processes by their ids, which come from records and listings that may be old."""
+"""Opens pidfds for PIDs that come from possibly stale records and listings."""
 
 from __future__ import annotations
 
 import errno
 import os
 
-# No process has the id any more, or a thread of another process has it: newer kernels answer
-# ENOENT then, older ones EINVAL.
+# The PID is unused, or now belongs to a thread of another process. For a thread, newer kernels
+# return ENOENT and older kernels EINVAL.
 _GONE = (errno.ESRCH, errno.ENOENT, errno.EINVAL)
 
 
 def open_process(pid: int) -> int | None:
-    """A pidfd of the process with this id; None if there is none. The caller checks that it is
-    still the wanted process, and closes the pidfd."""
+    """Return a pidfd for a process, or None if it does not exist.
+
+    The caller must verify that it is still the expected process, and close the pidfd.
+    """
     try:
         return os.pidfd_open(pid)
     except OSError as error:
@@ -20,5 +22,5 @@ def open_process(pid: int) -> int | None:
             raise
         return None
     except OverflowError:
-        # A damaged record.
+        # The PID came from a corrupt record.
         return None

@@ -1,4 +1,4 @@
-"""The log format that all processes of Skep share."""
+"""The log format shared by all Skep processes."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ TIME = "at=%(asctime)s.%(msecs)03dZ "
 
 
 def write_log(handler: logging.Handler | None = None, marks: str = "") -> None:
-    """Set up logging to `handler`, by default stderr. Every line contains `marks`, and the time
-    unless systemd's journal records it.
+    """Configure logging to `handler`, or to stderr by default.
 
-    If the interpreter crashes, the stacks of all threads go to stderr.
+    Every line contains `prefix`, and a timestamp unless the systemd journal adds one. If the
+    interpreter crashes, the stacks of all threads are written to stderr.
     """
     faulthandler.enable()
     line = LINE.format(marks=f"{marks} " if marks else "")
@@ -31,7 +31,7 @@ def write_log(handler: logging.Handler | None = None, marks: str = "") -> None:
 
 
 def _has_journal() -> bool:
-    """Whether stderr leads to systemd's journal; see systemd.exec(5)."""
+    """Return whether stderr is connected to the systemd journal. See systemd.exec(5)."""
     try:
         stream = os.fstat(2)
     except OSError:
@@ -40,8 +40,7 @@ def _has_journal() -> bool:
 
 
 class _JournalFormatter(logging.Formatter):
-    """Begins each line with its priority, by which `journalctl -p warning` selects; see
-    sd-daemon(3)."""
+    """Prefixes each line with its priority, for `journalctl -p`. See sd-daemon(3)."""
 
     def format(self, record: logging.LogRecord) -> str:
         priority = f"<{_priority(record.levelno)}>"
@@ -49,6 +48,6 @@ class _JournalFormatter(logging.Formatter):
 
 
 def _priority(level: int) -> int:
-    """The priority in syslog's numbers, of which the least is the most urgent."""
+    """Return the syslog priority for a log level. Lower numbers are more severe."""
     priorities = {logging.CRITICAL: 2, logging.ERROR: 3, logging.WARNING: 4, logging.INFO: 6}
-    return next((number for least, number in priorities.items() if level >= least), 7)
+    return next((number for threshold, number in priorities.items() if level >= threshold), 7)

@@ -1,7 +1,7 @@
-"""Records that can't be read. None of them may end a program that others depend on.
+"""Quarantine for unreadable records, which must never crash a daemon.
 
-They are moved to a folder `.unreadable`, where people can look at them. Programs show how many are
-there in their metrics, and nodes in their notes.
+They are moved to an `.unreadable` directory, where an operator can inspect them. Their number is
+reported in metrics and in node attributes.
 """
 
 from __future__ import annotations
@@ -22,13 +22,16 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 FOLDER = ".unreadable"
-# Errors of a machine that lacks something, and not of the file.
+# Errors that indicate a resource shortage rather than a problem with the file.
 _PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.EINTR)
 
 
 def load(disk: Disk, path: str, decode: Callable[[bytes], T]) -> T | None:
-    """The content of a saved file; None if there is none, or it can't be read and is set aside.
-    Raises OSError for a machine that lacks memory or open files."""
+    """Read and decode a file. Return None if it is missing, or if it had to be quarantined.
+
+    Raises:
+        OSError: The error is transient, such as a lack of memory or file descriptors.
+    """
     try:
         data = disk.read(path)
         return None if data is None else decode(data)
@@ -39,22 +42,24 @@ def load(disk: Disk, path: str, decode: Callable[[bytes], T]) -> T | None:
 
 
 def raise_passing(error: Exception) -> None:
-    """Raise the error again if it says nothing about the file: it can be read later."""
+    """Re-raise the error if it is transient, meaning that the file may be readable later."""
     if isinstance(error, OSError) and error.errno in _PASSING:
         raise error
 
 
 def set_aside(root: Path, path: Path, why: object) -> None:
-    """Move a file or folder below `root` to `root/.unreadable`, and log it. One that can't be moved
-    stays."""
-    folder = root / FOLDER
+    """Move a file or directory under `root` to `root/.unreadable` and log the reason.
+
+    If it cannot be moved, it is left in place.
+    """
+    directory = root / FOLDER
     name = ".".join(path.relative_to(root).parts)
-    target, number = folder / name, 1
+    target, number = directory / name, 1
     try:
-        folder.mkdir(mode=0o700, exist_ok=True)
+        directory.mkdir(mode=0o700, exist_ok=True)
         while os.path.lexists(target):
             number += 1
-            target = folder / f"{name}.{number}"
+            target = directory / f"{name}.{number}"
         path.rename(target)
     except OSError as error:
         log.error("record=%s unreadable why=%r moved=no: %s", path, str(why), error)
@@ -63,22 +68,27 @@ def set_aside(root: Path, path: Path, why: object) -> None:
 
 
 def make_way(path: Path) -> None:
-    """Set aside a folder that lies where a file or socket has to be."""
+    """Quarantine a directory that occupies the path of a file or socket."""
     if path.is_dir() and not path.is_symlink():
-        set_aside(path.parent, path, "it is a folder")
+        set_aside(path.parent, path, "is a directory")
 
 
 def count(roots: Iterable[Path]) -> int:
-    """How many records lie aside in these folders."""
+    """Return the number of quarantined records under these directories."""
     return sum(len(_names(root)) for root in roots)
 
 
 def notes(name: str, roots: Iterable[Path]) -> tuple[tuple[str, str], ...]:
-    """A node's note of this name about the records that lie aside in these folders; () for none."""
-    found = [f"{len(names)} in {root / FOLDER}" for root in roots if (names := _names(root))]
-    if not found:
+    """Return a node attribute that summarizes the quarantined records, or () if there are none."""
+    summaries = [f"{len(names)} in {root / FOLDER}" for root in roots if (names := _names(root))]
+    if not summaries:
         return ()
-    return ((name, f"{', '.join(found)}; the log says why. Delete them when you are done"),)
+    return (
+        (
+            name,
+            f"{', '.join(summaries)}; see the log for the cause, and delete them after inspection",
+        ),
+    )
 
 
 def _names(root: Path) -> list[str]:

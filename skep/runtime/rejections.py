@@ -1,4 +1,4 @@
-"""Logs rejected input at a limited rate, since its sender decides how much of it there is."""
+"""Rate-limited logging of rejected input, so that senders cannot flood the log."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ LINE_LIMIT = 500
 
 
 class RejectionFilter(logging.Filter):
-    """Passes `LINES_LIMIT` records per `PERIOD_S`, each as one short, printable line. The next
-    record that passes says how many were suppressed.
+    """Allows `LINES_LIMIT` records per `PERIOD_S`, each as one short, printable line.
 
-    An exception of a `malformed` type is reduced to the type's name, since its text may quote
-    secrets. Any other exception is a bug, and keeps its stack trace.
+    The next record that is allowed reports how many were suppressed. An exception of a `malformed`
+    type is reduced to its type name, because its message may contain secrets. Any other exception
+    is a bug and keeps its stack trace.
     """
 
     def __init__(self, malformed: tuple[type[BaseException], ...] = ()) -> None:
@@ -25,7 +25,7 @@ class RejectionFilter(logging.Filter):
         self._suppressed = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Return whether to log the record, which is rewritten if so."""
+        """Return whether to log the record, and sanitize it if so."""
         if not 0 <= record.created - self._started_s < PERIOD_S:
             self._started_s, self._passed = record.created, 0
         if self._passed >= LINES_LIMIT:
@@ -45,7 +45,7 @@ class RejectionFilter(logging.Filter):
 
 
 def create_rejection_log(name: str, *malformed: type[BaseException]) -> logging.Logger:
-    """Return a logger with its own `RejectionFilter`, which writes through the logger `name`."""
+    """Return a logger with a separate `RejectionFilter` that writes to the logger `name`."""
     logger = logging.Logger(name)
     logger.parent = logging.getLogger(name)
     logger.addFilter(RejectionFilter(malformed))

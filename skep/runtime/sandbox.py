@@ -1,7 +1,7 @@
-"""Limits on the CPU time and memory that a function may spend on untrusted input.
+"""Limits on the CPU time and memory that a function can spend on untrusted input.
 
-Work that needs the process's state runs in place, under a timer that interrupts it. Everything else
-can run in a child process, which this module also implements (`python -m`).
+Work that needs the process's state runs in-process, under a timer that interrupts it. Everything
+else can run in a child process, which this module also implements (`python -m`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from skep.errors import BudgetExceeded
 
 T = TypeVar("T")
 
-# A stack file of the largest allowed size needs less than half of each.
+# The largest allowed stack file needs less than half of each limit.
 CPU_LIMIT_S = 5
 MEMORY_LIMIT_BYTES = 384 * 1024**2
 # The parent decodes the result in its event loop.
@@ -32,8 +32,8 @@ RESULT_LIMIT_BYTES = 8 * 1024**2
 # The child has a lower priority, so a busy machine may give it only a fraction of a CPU.
 DEADLINE_S = 30.0
 NICENESS = 10
-# A function gets this share of its time limit as CPU time, so that a busy or suspended machine does
-# not make cheap work fail.
+# A function is guaranteed this fraction of its time limit as CPU time, so that cheap work does not
+# fail on a busy or suspended machine.
 GUARANTEED_SHARE = 0.4
 # The timer repeats, because it may fire early, or in a finalizer, which ignores exceptions.
 _RECHECK_S = 0.01
@@ -53,15 +53,15 @@ class ProcessSandbox:
 
     def __init__(self, child_cpu_s: int = CPU_LIMIT_S) -> None:
         self._child_cpu_s = child_cpu_s
-        # By the monotonic clock, and by the thread's CPU time.
+        # Deadlines in monotonic time and in the thread's CPU time.
         self._deadlines: tuple[float, float] | None = None
-        # Small servers have no memory for several children.
+        # Small servers do not have enough memory for several child processes.
         self._child = asyncio.Lock()
         signal.signal(signal.SIGVTALRM, self._interrupt)
         signal.siginterrupt(signal.SIGVTALRM, False)
 
     def run_limited(self, limit_s: float, function: Callable[[], T]) -> T:
-        """See `Sandbox.run_limited`."""
+        """Call a function in this process, and interrupt it after `limit_s` seconds."""
         assert self._deadlines is None, "time limits cannot be nested"
         cpu_s = limit_s * GUARANTEED_SHARE
         # Not a context manager: the interrupt could escape from its `__exit__`.
@@ -90,7 +90,7 @@ class ProcessSandbox:
             raise _Interrupted
 
     async def run_isolated(self, function: Callable[..., T], *arguments: object) -> T:
-        """See `Sandbox.run_isolated`."""
+        """Call a function in a child process with limited CPU time and memory."""
         async with self._child:
             output, exit_code = await _run_child(
                 pickle.dumps((function, arguments)), self._child_cpu_s
@@ -124,7 +124,7 @@ async def _run_child(job: bytes, cpu_limit_s: int) -> tuple[bytes, int]:
 
 
 def _serve_job(cpu_limit_s: int) -> int:
-    """Run the job on stdin, and write its result or exception to stdout. Returns the exit code."""
+    """Run the job from stdin, write its result or exception to stdout, and return the exit code."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_CPU, (cpu_limit_s, cpu_limit_s + 1))
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_LIMIT_BYTES, MEMORY_LIMIT_BYTES))

@@ -1,8 +1,8 @@
-"""Restarts failed actors, one for one and with back-off.
+"""One-for-one supervision of actors, with exponential backoff.
 
 A failed actor is replaced by a new one with the same mailbox. After more than `RESTART_LIMIT`
-failures within `RESTART_WINDOW_S`, the supervisor escalates the last error instead; a leader then
-gives up leadership.
+failures within `RESTART_WINDOW_S`, the supervisor escalates the last error instead, which makes a
+leader step down.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ RESTART_WINDOW_S = 60.0
 FIRST_BACKOFF_S = 0.05
 # Long enough for another component to recover; five restarts still fit in the window.
 LONGEST_BACKOFF_S = 5.0
-# An actor that takes longer to end after cancellation has a bug, which is logged.
+# An actor that takes longer than this to stop after cancellation has a bug, which is logged.
 STOP_DEADLINE_S = 5.0
 
 
 @dataclass(frozen=True)
 class Child:
-    """A supervised actor: its name, its mailbox, and the factory that makes it."""
+    """A supervised actor's name, mailbox and factory."""
 
     name: str
     mailbox: Mailbox[Any]
@@ -58,7 +58,7 @@ class Supervisor:
 
     @property
     def mailboxes(self) -> tuple[Mailbox[Any], ...]:
-        """Every child's inbox, for metrics."""
+        """The mailboxes of all children, for metrics."""
         return tuple(child.mailbox for child in self._children)
 
     def start(self) -> None:
@@ -70,14 +70,14 @@ class Supervisor:
             )
 
     async def stop(self) -> None:
-        """Stop every child, the last one first, one after another. Idempotent."""
+        """Stop the children one at a time, in reverse order. This is idempotent."""
         self._is_stopping = True
         for name in reversed(tuple(self._tasks)):
             task = self._tasks.pop(name)
             task.cancel()
-            _, late = await asyncio.wait((task,), timeout=STOP_DEADLINE_S)
-            if late:
-                log.error("supervisor=%s child=%s does not stop", self._name, name)
+            _, pending = await asyncio.wait((task,), timeout=STOP_DEADLINE_S)
+            if pending:
+                log.error("supervisor=%s child=%s did not stop in time", self._name, name)
 
     async def _keep_up(self, child: Child) -> None:
         failures: list[Monotonic] = []
@@ -86,7 +86,8 @@ class Supervisor:
                 await child.make().run()
                 return
             except asyncio.CancelledError as error:
-                # The actor awaited something that was cancelled; this task itself goes on.
+                # Unless this task was canceled, the actor awaited a canceled future, which is a
+                # failure.
                 if self._is_stopping or _is_cancelled():
                     raise
                 failure: BaseException = error
@@ -96,7 +97,9 @@ class Supervisor:
                     return
                 failure = error
             now = self._env.now()
-            failures = [at for at in failures if now - at < RESTART_WINDOW_S] + [now]
+            failures = [
+                failed_at for failed_at in failures if now - failed_at < RESTART_WINDOW_S
+            ] + [now]
             log.error(
                 "actor=%s/%s failed failures=%d",
                 self._name,
@@ -114,6 +117,6 @@ class Supervisor:
 
 
 def _is_cancelled() -> bool:
-    """Whether the running task itself is being cancelled."""
+    """Return whether the current task is being canceled."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

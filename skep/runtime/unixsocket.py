@@ -1,4 +1,4 @@
-"""Unix sockets with long paths, for this process's user alone."""
+"""Unix sockets that support long paths and are private to the current user."""
 
 from __future__ import annotations
 
@@ -10,32 +10,39 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-# For asyncio's servers. Python 3.13 and newer would remove the path by which the socket was bound:
-# a short one, which is valid no more.
+# Options for asyncio servers. Python 3.13 and later would otherwise remove the path that the socket
+# was bound with, which is a short alias that is no longer valid.
 KEEP_PATH: dict[str, Any] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 
 
 def bind(path: Path) -> socket.socket:
-    """A socket at this path, instead of an old one. Only this process's user, and root, can connect
-    to it. Raises OSError."""
+    """Bind a Unix socket to `path`, replacing any existing socket.
+
+    Only the current user and root can connect to it. Raises OSError on failure.
+    """
     path.unlink(missing_ok=True)
-    bound = socket.socket(socket.AF_UNIX)
+    sock = socket.socket(socket.AF_UNIX)
     try:
         with short_path(path) as short:
-            bound.bind(short)
+            sock.bind(short)
             os.chmod(short, 0o600)
     except OSError:
-        bound.close()
+        sock.close()
         raise
-    return bound
+    return sock
 
 
 @contextlib.contextmanager
 def short_path(path: Path) -> Iterator[str]:
-    """Another path of a socket, to bind or connect it by: Linux takes no more than 107 bytes. It is
-    valid in this process, until the end of the `with` block. Raises OSError without the folder."""
-    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    """Yield a short alias for a socket path, because Linux limits these paths to 107 bytes.
+
+    The alias is valid only in this process and inside the `with` block.
+
+    Raises:
+        OSError: The parent directory does not exist.
+    """
+    directory_fd = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        yield f"/proc/self/fd/{folder}/{path.name}"
+        yield f"/proc/self/fd/{directory_fd}/{path.name}"
     finally:
-        os.close(folder)
+        os.close(directory_fd)

@@ -1,7 +1,7 @@
-"""Stack files (Compose files as Docker Swarm reads them) to `StackSpec`, and back.
+"""Converts stack files (Compose files, as Docker Swarm reads them) to and from `StackSpec`.
 
-Nothing here touches a disk or the environment: the caller passes the texts and the variables. Every
-error is a `StackFileError`, which knows the file, the line and the column.
+This package never accesses the file system or the environment; the caller provides the file
+contents and variables. Every error is a `StackFileError` with a file, line and column.
 """
 
 from skep.stackfile.build import ImageBuild, build_values, with_builds

@@ -1,7 +1,7 @@
-"""`build:` of a service: how its image is built on the machine where the stack is deployed.
+"""Parses a service's `build:` section. Images are built on the machine that deploys the stack.
 
-The image becomes one of the cluster's own. Its name there begins with the stack's, by which rights
-are given: skep.internal/STACK/SERVICE.
+The image is stored in the built-in registry as skep.internal/STACK/SERVICE. Permissions are granted
+by stack name.
 """
 
 from __future__ import annotations
@@ -22,47 +22,52 @@ from skep.stackfile.writer import tree_values, without_variables
 IMAGE = "task.run.image"
 PULL_POLICY = "task.run.container.pull_policy"
 _PART = re.compile("[a-z0-9]+(?:(?:_|__|-+)[a-z0-9]+)*")
-# What Docker takes from a server instead of a folder.
+# Build contexts that Docker does not read from a local directory.
 _REMOTE = re.compile(r"[a-z0-9+-]+://|git@|github\.com/|docker-image:|target:|service:")
 
 
 class BuildSecret(NamedTuple):
-    """A secret for the build, which the image doesn't get."""
+    """A secret that is available during the build but is not stored in the image."""
 
     origin: Origin
     data: bytes
 
 
 class ImageBuild(NamedTuple):
-    """How the image of a service is built.
-
-    `service` is its full name, and `key` the one in the file. `options` are Compose's keys under
-    `build`, with absolute paths. `image` is the name that the file gives the image, if it does;
-    in the cluster it is `repository` with `tag`. `platform` is the service's own, such as
-    "linux/arm64". `secrets` are those of the file that the build may read, and `place` is where the
-    file says all this. Unless `tags_image` is set, the build machine does not tag the result as
-    `image`. With `hides_git`, the builder must not get any `.git` in its contexts.
-    """
+    """The instructions for building a service's image."""
 
     service: str
+    """Full name of the service."""
     key: str
+    """Key of the service in the stack file."""
     options: Mapping[str, object]
+    """The Compose keys under `build`, with paths made absolute."""
     repository: str
+    """Repository of the image in the built-in registry."""
     place: str
+    """Location of the `build` section, as file:line:column."""
     image: str = ""
+    """The service's `image` value, if it has one."""
     tag: str = DEFAULT_TAG
+    """Tag of the image in the built-in registry."""
     platform: str = ""
+    """The service's platform, such as "linux/arm64"."""
     secrets: Mapping[str, BuildSecret] = {}
+    """The secrets that the build can read, by their key in the stack file."""
     tags_image: bool = True
+    """Whether the build machine tags the result as `image`."""
     hides_git: bool = False
+    """Whether `.git` must be excluded from all build contexts."""
 
     @property
     def own_image(self) -> str:
-        """The name in the cluster, without the digest that it gets there."""
+        """The image reference in the built-in registry, without a digest."""
         return f"{OWN_SERVER}/{self.repository}:{self.tag}"
 
     def called(self, place: Place) -> ImageBuild:
-        """The same with the image's name at this place. Raises StackFileError."""
+        """Return a copy that uses the given `image` value. Raise StackFileError if it is
+        invalid.
+        """
         text = place.text().strip()
         try:
             tag = parse_image(text).tag if text else ""
@@ -72,67 +77,80 @@ class ImageBuild(NamedTuple):
 
 
 def read_build(place: Place, service: str, stack: str, secrets: Files) -> ImageBuild:
-    """Read the section of a service with this full name. Raises StackFileError."""
+    """Parse the `build` section of the service with this full name.
+
+    Raises:
+        StackFileError: The section is invalid, or the stack name is not valid in an image name.
+    """
     key = service.removeprefix(f"{stack}_")
     fields = Place(as_build(place.node), place.path, place.source, place.engine).fields(keys.BUILD)
-    options = {name: _READERS.get(name, _plain)(at) for name, at in fields.found.items()}
+    options = {name: _READERS.get(name, _plain)(child) for name, child in fields.found.items()}
     if "context" not in options:
         options["context"] = path_of(place, ".")
     if not _PART.fullmatch(stack):
         raise place.deploy_error(
-            f"stack '{stack[:60]}' can't have images of its own, since their names begin with the "
-            "stack's and are in small letters, with single - and _ between them; rename the stack"
+            f"cannot build images for stack '{stack[:60]}': the stack name is part of the image "
+            "name, so it must be lowercase letters and digits, optionally separated by '-' or "
+            "'_'; rename the stack"
         )
-    used = {}
+    build_secrets = {}
     if "secrets" in fields:
         for use in fields["secrets"].items():
             name = use.text() if use.is_scalar else use.fields(keys.BUILD_SECRET)["source"].text()
-            found = secrets.by_key.get(name)
-            if found is None or found.origin is None:
-                raise use.deploy_error(f"secret '{name[:60]}' has no content under 'secrets:'")
-            used[name] = BuildSecret(found.origin, found.data)
-    part = key if _PART.fullmatch(key) else re.sub("[^a-z0-9]+", "-", key.lower()).strip("-")
+            secret = secrets.by_key.get(name)
+            if secret is None or secret.origin is None:
+                raise use.deploy_error(
+                    f"build secret '{name[:60]}' is undefined or external; define its content in "
+                    "the top-level 'secrets:' section"
+                )
+            build_secrets[name] = BuildSecret(secret.origin, secret.data)
+    component = key if _PART.fullmatch(key) else re.sub("[^a-z0-9]+", "-", key.lower()).strip("-")
     return ImageBuild(
         service=service,
         key=key,
         options=options,
-        repository=f"{stack}/{part}",
+        repository=f"{stack}/{component}",
         place=place.where(),
-        secrets=used,
+        secrets=build_secrets,
     )
 
 
 def build_values(builds: Iterable[ImageBuild]) -> dict[str, Any]:
-    """The parts of a stack file that describe these builds: `services`, and `secrets` if they have
-    any."""
+    """Return the `services` and `secrets` sections of a stack file that describe these builds."""
     services: dict[str, Any] = {}
     secrets: dict[str, Any] = {}
     for build in builds:
-        said = {"image": build.image, "platform": build.platform, "build": dict(build.options)}
-        services[build.key] = {key: value for key, value in said.items() if value}
-        secrets |= {key: {at.origin.key: at.origin.value} for key, at in build.secrets.items()}
-    found = {"services": services} | ({"secrets": secrets} if secrets else {})
-    return {key: without_variables(value) for key, value in found.items()}
+        service_values = {
+            "image": build.image,
+            "platform": build.platform,
+            "build": dict(build.options),
+        }
+        services[build.key] = {key: value for key, value in service_values.items() if value}
+        secrets |= {
+            key: {secret.origin.key: secret.origin.value} for key, secret in build.secrets.items()
+        }
+    sections = {"services": services} | ({"secrets": secrets} if secrets else {})
+    return {key: without_variables(value) for key, value in sections.items()}
 
 
 def with_builds(values: dict[str, Any], builds: Iterable[ImageBuild]) -> dict[str, Any]:
-    """The values of a whole stack file, with how its images are built."""
-    found = build_values(builds)
+    """Return the values of a stack file with the `build` sections added."""
+    sections = build_values(builds)
     services = dict(values["services"])
-    for key, said in found["services"].items():
+    for key, build_keys in sections["services"].items():
         rest = {name: value for name, value in services[key].items() if name != "image"}
-        services[key] = {**said, **rest}
-    secrets = {**found.get("secrets", {}), **values.get("secrets", {})}
+        services[key] = {**build_keys, **rest}
+    secrets = {**sections.get("secrets", {}), **values.get("secrets", {})}
     return {**values, "services": services} | ({"secrets": secrets} if secrets else {})
 
 
 def is_remote(context: str) -> bool:
-    """Whether a build's context isn't a folder of this machine."""
+    """Return whether a build context is something other than a local directory."""
     return _REMOTE.match(context) is not None
 
 
 def _plain(place: Place) -> Any:
-    """Any value as it stands, with its variables replaced."""
+    """Read a value of any type as plain data, with variables interpolated."""
     if place.is_list:
         return [_plain(item) for item in place.items()]
     if not place.is_scalar:
@@ -143,24 +161,24 @@ def _plain(place: Place) -> Any:
 
 
 def _context(place: Place) -> str:
-    """The folder, as an absolute path, or what a server has."""
+    """Read a build context: a local directory, made absolute, or a remote reference."""
     text = place.text().strip()
     return text if is_remote(text) else path_of(place, text)
 
 
 def _contexts(place: Place) -> dict[str, str]:
-    found = place.variables({})
+    contexts = place.variables({})
     return {
         name: text if is_remote(text) else path_of(place, text)
-        for name, text in found.items()
+        for name, text in contexts.items()
         if text is not None
     }
 
 
 def _variables(place: Place) -> dict[str, str]:
-    """Variables with their values; one without a value that isn't set either is left out."""
-    found = place.variables(place.source.environ)
-    return {name: value for name, value in found.items() if value is not None}
+    """Read build arguments, omitting any that have no value and are not set in the environment."""
+    variables = place.variables(place.source.environ)
+    return {name: value for name, value in variables.items() if value is not None}
 
 
 _READERS: Mapping[str, Callable[[Place], Any]] = {

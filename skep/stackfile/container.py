@@ -1,6 +1,7 @@
-"""Keys of a service that configure its containers.
+"""Parses the service keys that configure containers.
 
-Most are read by their types in `skep.domain.options.container`; this module has the rest.
+Most are read generically from their types in `skep.domain.options.container`. This module handles
+the rest.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from skep.stackfile.paths import path_of
 from skep.stackfile.reader import Fields, Place, Readers
 
 _PATH = "task.run.container."
-# The policy of images that are built.
+# The pull policy of images that are built locally.
 BUILD = "build"
 _GPU = "gpu"
 _SECCOMP = re.compile(r"seccomp[=:](?P<file>.+)")
@@ -41,34 +42,36 @@ _OLD_SIGN = re.compile(r"(apparmor|label|seccomp|systempaths|no-new-privileges):
 
 
 def container_values(fields: Fields, read: Mapping[str, Any]) -> dict[str, Any]:
-    """Read settings that depend on several keys, by their fields in the spec. `read` has the
-    values of single keys."""
+    """Read the container settings that depend on several keys, keyed by spec field.
+
+    `parsed` holds the values that were already read from single keys.
+    """
     no_requests: tuple[DeviceRequest, ...] = ()
     requests = f"{_PATH}device_requests"
     gpus = fields.read("gpus", read_gpus, no_requests)
-    found: dict[str, Any] = {requests: (*gpus, *read.get(requests, ()))}
+    settings: dict[str, Any] = {requests: (*gpus, *read.get(requests, ()))}
     if "cgroupns_mode" in fields:
         # Docker's name for this key.
-        found |= Fields({"cgroup": fields["cgroupns_mode"]}).values(SERVICE)
+        settings |= Fields({"cgroup": fields["cgroupns_mode"]}).values(SERVICE)
     block_io = fields.section("blkio_config", keys.BLKIO)
-    weight = block_io.read("weight", lambda at: at.value(amount(10, 1000)), None)
-    found[f"{_PATH}block_weight"] = weight
+    weight = block_io.read("weight", lambda child: child.value(amount(10, 1000)), None)
+    settings[f"{_PATH}block_weight"] = weight
     # Labels in the stack file override those of label files.
     from_files: dict[str, str] = fields.read("label_file", read_env_files, {})
     labels: Pairs = fields.read("labels", Place.labels, ())
-    found[f"{_PATH}labels"] = tuple(sorted((from_files | dict(labels)).items()))
-    return found
+    settings[f"{_PATH}labels"] = tuple(sorted((from_files | dict(labels)).items()))
+    return settings
 
 
 def _hosts(place: Place) -> tuple[str, ...]:
-    """Read hosts as "name:address"."""
+    """Read `extra_hosts` as "name:address" strings."""
     rows: list[str] = []
     if place.is_list:
         for item in place.items():
             rows += item.several(_named_host)
         return tuple(dict.fromkeys(rows))
-    for key, at in place.entries():
-        for item in at.items() if at.is_list else [at]:
+    for key, child in place.entries():
+        for item in child.items() if child.is_list else [child]:
             rows += item.several(functools.partial(_address, key.text))
     return tuple(dict.fromkeys(rows))
 
@@ -79,13 +82,13 @@ def _address(name: str, place: Place) -> list[str]:
 
 def _named_host(place: Place) -> list[str]:
     text = place.text().strip()
-    found = re.match(r"(?P<name>[^=:]+)[=:](?P<address>.+)", text)
-    if not found:
+    match = re.match(r"(?P<name>[^=:]+)[=:](?P<address>.+)", text)
+    if not match:
         place.refuse_deploy(
-            f"'{text[:60]}' is not a host with an address; write one like 'db=10.1.2.3'"
+            f"invalid extra host '{text[:60]}': must be HOST=ADDRESS, such as 'db=10.1.2.3'"
         )
         return [text]
-    return [_host(found["name"], found["address"])]
+    return [_host(match["name"], match["address"])]
 
 
 def _host(name: str, address: str) -> str:
@@ -100,26 +103,27 @@ def _security(place: Place) -> tuple[str, ...]:
 
 
 def _security_option(place: Place) -> str:
-    """Read a security option. As in Docker's client, the name of a profile is replaced with its
-    content."""
-    text = _OLD_SIGN.sub(lambda found: f"{found[1]}=", place.text().strip(), count=1)
-    found = _SECCOMP.fullmatch(text)
-    if not found or found["file"] in _SECCOMP_WORDS or found["file"].startswith("{"):
+    """Read a security option. Like the Docker CLI, replace a seccomp profile's path with its
+    JSON.
+    """
+    text = _OLD_SIGN.sub(lambda match: f"{match[1]}=", place.text().strip(), count=1)
+    match = _SECCOMP.fullmatch(text)
+    if not match or match["file"] in _SECCOMP_WORDS or match["file"].startswith("{"):
         return text
-    path = path_of(place, found["file"])
+    path = path_of(place, match["file"])
     try:
         profile = json.loads(place.file(path))
     except ValueError:
-        raise place.error(f"{path}: not JSON, as a profile for seccomp is") from None
+        raise place.error(f"invalid seccomp profile {path}: not valid JSON") from None
     return f"seccomp={json.dumps(profile, separators=(',', ':'))}"
 
 
 def _ulimits(place: Place) -> tuple[Ulimit, ...]:
-    """Limits by name: one number, or a soft and a hard one."""
-    found: list[Ulimit] = []
-    for key, at in place.entries():
-        found += at.several(functools.partial(_ulimit, key.text))
-    return tuple(found)
+    """Read `ulimits`. Each is a single number, or a soft and a hard limit."""
+    ulimits: list[Ulimit] = []
+    for key, child in place.entries():
+        ulimits += child.several(functools.partial(_ulimit, key.text))
+    return tuple(ulimits)
 
 
 def _ulimit(name: str, place: Place) -> list[Ulimit]:
@@ -128,41 +132,45 @@ def _ulimit(name: str, place: Place) -> list[Ulimit]:
         return [Ulimit(name=name, soft=both, hard=both)]
     fields = place.fields(keys.ULIMIT)
     if "soft" not in fields or "hard" not in fields:
-        raise place.error(f"limit '{name[:40]}' needs 'soft' and 'hard', or one number for both")
+        raise place.error(
+            f"ulimit '{name[:40]}' must be a single number, or have both 'soft' and 'hard'"
+        )
     soft, hard = (
-        fields.read(key, lambda at: at.value(ULIMIT_SIZE), -1) for key in ("soft", "hard")
+        fields.read(key, lambda child: child.value(ULIMIT_SIZE), -1) for key in ("soft", "hard")
     )
     return [Ulimit(name=name, soft=soft, hard=hard)]
 
 
 def read_gpus(place: Place) -> tuple[DeviceRequest, ...]:
-    """Read `gpus`: "all", or device reservations to which the capability "gpu" is added."""
+    """Read `gpus`, which is "all" or a list of device requests, and add the "gpu" capability."""
     if place.is_scalar:
         if place.text().strip() != "all":
             raise place.error("gpus must be 'all' or a list")
         return (DeviceRequest(count=ALL_DEVICES, capabilities=(_GPU,)),)
     return tuple(
-        replace(each, capabilities=tuple(dict.fromkeys((*each.capabilities, _GPU))))
-        for each in read_requests(place, GPUS)
+        replace(request, capabilities=tuple(dict.fromkeys((*request.capabilities, _GPU))))
+        for request in read_requests(place, GPUS)
     )
 
 
 def read_requests(place: Place, of: Type = REQUESTS) -> tuple[DeviceRequest, ...]:
-    """Read device reservations. One without a count or ids requests all devices."""
+    """Read device requests. A request without a count or IDs asks for all devices."""
     return tuple(
-        each if each.device_ids or each.count is not None else replace(each, count=ALL_DEVICES)
+        request
+        if request.device_ids or request.count is not None
+        else replace(request, count=ALL_DEVICES)
         for item in place.items()
-        for each in item.several(lambda at: at.item(of))
+        for request in item.several(lambda child: child.item(of))
     )
 
 
 def _block_limits(place: Place) -> tuple[BlockLimit, ...]:
     fields = place.fields(keys.BLKIO)
-    found: list[BlockLimit] = []
+    limits: list[BlockLimit] = []
     for kind in (BLOCK_WEIGHT, *BLOCK_RATES):
         for item in fields[kind].several(Place.items) if kind in fields else ():
-            found += item.several(functools.partial(_block_limit, kind))
-    return tuple(found)
+            limits += item.several(functools.partial(_block_limit, kind))
+    return tuple(limits)
 
 
 def _block_limit(kind: str, place: Place) -> list[BlockLimit]:
@@ -170,15 +178,15 @@ def _block_limit(kind: str, place: Place) -> list[BlockLimit]:
     name = "weight" if is_weight else "rate"
     fields = place.fields(keys.Section(kind, frozenset(("path", name))))
     if "path" not in fields or name not in fields:
-        raise place.error(f"{kind} needs 'path' and '{name}'")
+        raise place.error(f"{kind} requires 'path' and '{name}'")
     parse = (lambda text: values.integer(text, 10, 1000)) if is_weight else values.size_bytes
-    rate = fields.read(name, lambda at: at.parsed(parse), None)
+    rate = fields.read(name, lambda child: child.parsed(parse), None)
     path = fields.read("path", Place.text, "")
     return [] if rate is None else [BlockLimit(kind=kind, path=path, rate=rate)]
 
 
 def _pull_policy(place: Place) -> PullPolicy | None:
-    """Read a policy. An image that is built here has none."""
+    """Read `pull_policy`. Return None for an image that is built locally."""
     is_built = place.source.can_build and place.text().strip() == BUILD
     return None if is_built else place.value(PULL_POLICY)
 

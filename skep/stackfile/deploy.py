@@ -1,4 +1,4 @@
-"""`deploy:` of a service, and older keys with the same meaning."""
+"""Parses a service's `deploy:` section and the legacy keys that are equivalent to it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from skep.stackfile.container import read_requests
 from skep.stackfile.reader import Fields, Place, Readers
 
 _OPTIONS = {option.field: option for option in SERVICE}
-# Older keys of Compose, and the fields that they set.
+# Legacy Compose keys and the spec fields that they set.
 _OLDER = {
     "cpus": "task.limits.cpu_nano",
     "mem_limit": "task.limits.memory_bytes",
@@ -37,38 +37,40 @@ _ONLY_VARIANTS = {("arm64", "v8"), ("aarch64", "v8"), ("amd64", "v1"), ("x86_64"
 
 
 def deploy_values(fields: Fields, deployed: Fields) -> dict[str, Any]:
-    """Read these keys, by their fields in the spec."""
-    found = _values(deployed, "deploy")
+    """Read the `deploy` section and its legacy equivalents, keyed by spec field."""
+    settings = _values(deployed, "deploy")
     for key, field in _OLDER.items():
-        _add_older(fields, found, key, field)
+        _add_older(fields, settings, key, field)
     if "restart" in fields and "restart_policy" in deployed:
-        fields["restart"].warn("'restart' changes nothing beside deploy.restart_policy; remove it")
+        fields["restart"].warn(
+            "'restart' is ignored because deploy.restart_policy is set; remove it"
+        )
     else:
-        found |= fields.several("restart", _restart)
-    found["task.placement.platforms"] = fields.read("platform", _platforms, None)
-    found["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deployed)
+        settings |= fields.several("restart", _restart)
+    settings["task.placement.platforms"] = fields.read("platform", _platforms, None)
+    settings["task.stop_after_disconnect_ns"] = _stop_after_disconnect_ns(fields, deployed)
     is_set = any("x-on-disconnect" in section for section in (fields, deployed))
-    if is_set and found["task.stop_after_disconnect_ns"] is None:
-        found["fencing"] = Fencing.KEEP
-    return found
+    if is_set and settings["task.stop_after_disconnect_ns"] is None:
+        settings["fencing"] = Fencing.KEEP
+    return settings
 
 
 def _values(fields: Fields, path: str) -> dict[str, Any]:
-    """The values of a section, and of those within it."""
-    found = fields.values(SERVICE, _READERS, f"{path}.")
+    """Read the values of a section and its subsections."""
+    settings = fields.values(SERVICE, _READERS, f"{path}.")
     for inner, section in keys.SECTIONS.items():
         outer, _, name = inner.rpartition(".")
         if outer == path:
-            found |= _values(fields.section(name, section), inner)
-    return found
+            settings |= _values(fields.section(name, section), inner)
+    return settings
 
 
 def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> None:
-    """Add an amount that has an older key as well. What is said twice must be the same."""
+    """Apply a legacy key. If its `deploy` equivalent is also set, the values must match."""
     option = _OPTIONS[field]
 
     def read(place: Place) -> Any:
-        # As in Docker, -1 is no limit of processes.
+        # As in Docker, -1 means an unlimited number of processes.
         is_unlimited = key == "pids_limit" and place.text().strip() == "-1"
         return None if is_unlimited else place.value(option.type)
 
@@ -76,7 +78,9 @@ def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> N
     if value is None:
         return
     if found.get(field, value) != value:
-        problem = fields[key].error(f"{option.key} has a different value; remove one")
+        problem = fields[key].error(
+            f"conflicts with {option.key}, which has a different value; remove one of them"
+        )
         fields[key].source.problems.add(problem)
     if problem_text := option.type.problem(value):
         fields[key].refuse_deploy(f"{key}: {problem_text}")
@@ -84,15 +88,20 @@ def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> N
 
 
 def check_replicas(fields: Fields, deployed: Fields, mode: ServiceMode) -> bool:
-    """Whether a service says how many tasks it has; refuse that where there is one on each node."""
-    said = [at for at in (deployed.get("replicas"), fields.get("scale")) if at is not None]
-    for place in said if not mode.is_counted else ():
+    """Validate `replicas` against the mode, and return whether the file determines the task count.
+
+    Global services run one task per node, so they cannot set `replicas`.
+    """
+    explicit = [
+        child for child in (deployed.get("replicas"), fields.get("scale")) if child is not None
+    ]
+    for place in explicit if not mode.is_counted else ():
         place.refuse_deploy(f"{place.name}: {NO_REPLICAS}")
-    return bool(said) or not mode.is_counted
+    return bool(explicit) or not mode.is_counted
 
 
 def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
-    """`x-on-disconnect`, which may be a key of the service or of `deploy`."""
+    """Read `x-on-disconnect`, which can be set on the service or under `deploy`."""
 
     def read(place: Place) -> int | None:
         return place.parsed(values.on_disconnect)
@@ -100,12 +109,14 @@ def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
     key = "x-on-disconnect"
     if key not in deployed:
         return fields.read(key, read, None)
-    found = deployed.read(key, read, None)
-    if key in fields and fields.read(key, read, None) != found:
+    timeout_ns = deployed.read(key, read, None)
+    if key in fields and fields.read(key, read, None) != timeout_ns:
         fields[key].source.problems.add(
-            fields[key].error(f"deploy.{key} has a different value; remove one")
+            fields[key].error(
+                f"conflicts with deploy.{key}, which has a different value; remove one of them"
+            )
         )
-    return found
+    return timeout_ns
 
 
 def _restart(place: Place) -> dict[str, Any]:
@@ -114,71 +125,75 @@ def _restart(place: Place) -> dict[str, Any]:
     is_counted = condition is RestartCondition.ON_FAILURE and bool(colon)
     if condition is None or (colon and not is_counted):
         raise place.error(
-            f"restart must be 'no', 'always', 'unless-stopped', 'on-failure' or 'on-failure:3', "
-            f"but this is '{place.text()[:40]}'"
+            "restart must be 'no', 'always', 'unless-stopped', 'on-failure' or 'on-failure:N', "
+            f"got '{place.text()[:40]}'"
         )
     attempts = place.parsed(lambda _: values.integer(count, 0, COUNT_LIMIT)) if is_counted else None
     return {"task.restart.condition": condition, "task.restart.max_attempts": attempts}
 
 
 def _condition(place: Place) -> RestartCondition:
-    """Read a condition of `restart_policy`. The words of `restart` are accepted, too."""
+    """Read `restart_policy.condition`. The values of `restart` are also accepted."""
     word = place.text().strip().lower().replace("_", "-")
-    found: RestartCondition = _CONDITIONS.get(word) or place.value(
+    condition: RestartCondition = _CONDITIONS.get(word) or place.value(
         _OPTIONS["task.restart.condition"].type
     )
-    return found
+    return condition
 
 
 def _rollback_action(place: Place) -> FailureAction:
-    """Read the failure action of a rollback. As in Swarm, "rollback" means "pause" there."""
-    action = place.choice({each.value: each for each in FailureAction})
+    """Read a rollback's failure action. As in Swarm, "rollback" is treated as "pause"."""
+    action = place.choice({member.value: member for member in FailureAction})
     if action is not FailureAction.ROLLBACK:
         return action
-    place.warn("a failed rollback can't be rolled back, so it is paused")
+    place.warn("a failed rollback cannot be rolled back; using 'pause' instead")
     return FailureAction.PAUSE
 
 
 def _labels(place: Place) -> Pairs:
-    """Read the labels of a service. As in Swarm, "name: value" in a list is a label with that
-    whole text as its name."""
-    found = place.labels()
-    for name, _ in found:
+    """Read service labels, dropping invalid names with a warning.
+
+    As in Swarm, a list item "name: value" is treated as a label name in its entirety.
+    """
+    labels = place.labels()
+    for name, _ in labels:
         if not LABEL_KEY.fullmatch(name):
-            hint = f"; write {name.replace(': ', '=', 1)[:60]}" if ": " in name else ""
-            place.warn(f"'{name[:60]}' is not a valid label name, and is ignored{hint}")
-    return tuple(pair for pair in found if LABEL_KEY.fullmatch(pair[0]))
+            hint = f"; use {name.replace(': ', '=', 1)[:60]}" if ": " in name else ""
+            place.warn(f"ignoring invalid label name '{name[:60]}'{hint}")
+    return tuple(pair for pair in labels if LABEL_KEY.fullmatch(pair[0]))
 
 
 def _constraints(place: Place) -> tuple[str, ...]:
-    """As they are, also those that stand there twice."""
-    found: list[str] = []
+    """Read placement constraints, preserving duplicates."""
+    constraints: list[str] = []
     for item in place.items():
-        found += item.several(lambda at: at.item(CONSTRAINTS))
-    return tuple(found)
+        constraints += item.several(lambda child: child.item(CONSTRAINTS))
+    return tuple(constraints)
 
 
 def _preferences(place: Place) -> tuple[str, ...]:
-    found: list[str] = []
+    preferences: list[str] = []
     for item in place.items():
-        found += item.several(_preference)
-    return tuple(found)
+        preferences += item.several(_preference)
+    return tuple(preferences)
 
 
 def _preference(place: Place) -> list[str]:
-    before = place.source.problems.count
+    error_count = place.source.problems.count
     spread = place.fields(keys.PREFERENCE).get("spread")
     if spread is None:
-        if place.source.problems.count > before:
+        if place.source.problems.count > error_count:
             return []
-        raise place.error("a preference needs 'spread', as in 'spread: node.labels.zone'")
+        raise place.error(
+            "a placement preference requires 'spread', such as 'spread: node.labels.zone'"
+        )
     text = spread.text().strip()
     if text.lower() == "node.id":
-        spread.warn("tasks are spread over nodes anyway; remove this")
+        spread.warn("tasks are spread across nodes by default; remove this preference")
         return []
     if not PREFERENCE.fullmatch(text):
         spread.warn(
-            f"'{text[:40]}' is not a node label and has no effect here; write node.labels.NAME"
+            f"'{text[:40]}' is ignored because it is not a node label; use node.labels.NAME"
         )
         return []
     return [text]
@@ -187,7 +202,9 @@ def _preference(place: Place) -> list[str]:
 def _platforms(place: Place) -> tuple[Platform, ...]:
     system, arch, variant = place.parsed(values.platform)
     if variant and (arch, variant) not in _ONLY_VARIANTS:
-        place.warn(f"variant '{variant[:40]}' is ignored: any {arch} node may run this")
+        place.warn(
+            f"platform variant '{variant[:40]}' is ignored: tasks can run on any {arch} node"
+        )
     return (Platform(os=system, arch=arch),)
 
 
@@ -196,13 +213,13 @@ def warn_of_unwatched(fields: Fields) -> None:
     order, monitor = fields.get("order"), fields.get("monitor")
     if order and order.text().strip().lower() == "start-first":
         order.warn(
-            "start-first without a healthcheck: a new task counts as ready once its process runs, "
-            "so requests may fail during an update; add 'healthcheck'"
+            "start-first without a healthcheck: a new task is considered ready as soon as it "
+            "starts, so requests may fail during an update; add 'healthcheck'"
         )
     if monitor and monitor.parsed(values.duration_ns) > 0:
         monitor.warn(
-            "monitor without a healthcheck sees only tasks that end, not those that fail to serve; "
-            "add 'healthcheck'"
+            "monitor without a healthcheck only detects tasks that exit, not tasks that are "
+            "unhealthy; add 'healthcheck'"
         )
 
 

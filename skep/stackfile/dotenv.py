@@ -1,9 +1,9 @@
-"""Files of variables (`.env`), as Compose reads them.
+"""Parses environment files (`.env`) the way Compose does.
 
-`NAME=value` lines, perhaps after `export`; `#` begins a comment at a line's start or after a value
-and a space. In single quotes a value is taken as it is, but for an escaped quote; in double quotes
-it may have escapes; quoted values may go over several lines, and another variable may follow one.
-Variables are put in but for single quotes.
+Each line is `NAME=value`, optionally preceded by `export`. A `#` starts a comment at the start of a
+line or after a space. Single-quoted values are literal, except for an escaped quote. Double-quoted
+values support escape sequences. Quoted values can span lines and can be followed by another
+variable. Variables are interpolated everywhere except in single quotes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _START = re.compile(r"[ \t]*(?:export[ \t]+)?(?P<name>[A-Za-z0-9_.\[\]-]+)[ \t]*
 _BLANK = re.compile(r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)")
 _SINGLE = re.compile(r"'(?P<value>(?:[^'\\]|\\.)*)'", re.DOTALL)
 _DOUBLE = re.compile(r'"(?P<value>(?:[^"\\]|\\.)*)"', re.DOTALL)
-# A backslash before anything else is one.
+# A backslash before any other character is literal.
 _ESCAPE = re.compile(r"\\([abfnrtv$\"\\])")
 _ESCAPES = {
     **{"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"},
@@ -41,22 +41,34 @@ def read_dotenv(
     warn: Callable[[str], None],
     skips_odd_lines: bool = False,
 ) -> dict[str, str]:
-    """The variables of a file. Values may name those of `environ`, which win, and earlier ones.
-    A name without "=" has the environment's value, and is left out where that has none. Raises
-    StackFileError; with `skips_odd_lines`, a line that can't be read is left out with a warning."""
-    run = _Run(text.replace("\r\n", "\n"), file, environ, warn)
+    """Parse an environment file and return its variables.
+
+    Args:
+        text: The content of the file.
+        file: The file name to use in messages.
+        environ: Variables that values can reference. They take precedence over earlier variables in
+            the file. A name without "=" takes its value from here, and is omitted if it is not set.
+        warn: Receives warnings.
+        skip_invalid_lines: Warn about invalid lines instead of raising an error.
+
+    Raises:
+        StackFileError: The file is too large or contains an invalid line.
+    """
+    parser = _Run(text.replace("\r\n", "\n"), file, environ, warn)
     if len(text) > STACK_FILE_LIMIT_BYTES:
-        raise run.error(0, f"more than {STACK_FILE_LIMIT_BYTES} characters; use fewer variables")
+        raise parser.error(
+            0, f"file exceeds the limit of {STACK_FILE_LIMIT_BYTES} characters; use fewer variables"
+        )
     position = 0
-    while position < len(run.text):
+    while position < len(parser.text):
         try:
-            position = run.variable(position)
+            position = parser.variable(position)
         except StackFileError as error:
             if not skips_odd_lines:
                 raise
-            warn(f"{error}; the line is left out")
-            position = run.next_line(position)
-    return run.found
+            warn(f"{error}; skipping this line")
+            position = parser.next_line(position)
+    return parser.found
 
 
 class _Run:
@@ -69,7 +81,7 @@ class _Run:
         self._budget = Budget()
         self._environ = environ
         self._known = ChainMap(dict(environ), self.found)
-        self._breaks = [found.start() for found in re.finditer("\n", self.text)]
+        self._breaks = [match.start() for match in re.finditer("\n", self.text)]
         self._warn = warn
         self._told: set[str] = set()
 
@@ -81,18 +93,18 @@ class _Run:
         return Mark(line + 1, position - (self._breaks[line - 1] if line else -1), self._file)
 
     def next_line(self, position: int) -> int:
-        """Where the line after that of a position begins."""
+        """Return the offset of the line after the one that contains `position`."""
         end = self.text.find("\n", position)
         return len(self.text) if end < 0 else end + 1
 
     def variable(self, position: int) -> int:
-        """Read one variable, or a line without any; returns where the text goes on."""
+        """Parse one variable, blank line or comment, and return the offset that follows it."""
         blank = _BLANK.match(self.text, position)
         if blank:
             return blank.end()
         start = _START.match(self.text, position)
         if start is None:
-            raise self.error(position, "no variable; write NAME=value, or '#' before a comment")
+            raise self.error(position, "invalid line; use NAME=value, or start a comment with '#'")
         position = start.end()
         if self.text[position : position + 1] not in ("=", ":"):
             blank = _BLANK.match(self.text, position)
@@ -100,7 +112,7 @@ class _Run:
                 if start["name"] in self._environ:
                     self.found[start["name"]] = self._environ[start["name"]]
                 return blank.end()
-            raise self.error(position, f"'=' is missing after '{start['name'][:60]}'")
+            raise self.error(position, f"missing '=' after '{start['name'][:60]}'")
         position += 1
         while self.text[position : position + 1] in (" ", "\t"):
             position += 1
@@ -115,13 +127,13 @@ class _Run:
             end = self.next_line(position)
             raw = text[position:end].partition(" #")[0].rstrip()
             return self._interpolated(raw, position), end
-        found = (_SINGLE if quote == "'" else _DOUBLE).match(text, position)
-        if found is None:
-            raise self.error(position, f"the quote {quote} is never closed; add another")
+        match = (_SINGLE if quote == "'" else _DOUBLE).match(text, position)
+        if match is None:
+            raise self.error(position, f"unterminated quoted value; add a closing {quote}")
         if quote == "'":
-            return found["value"].replace("\\'", "'"), found.end()
-        raw = _ESCAPE.sub(lambda escape: _ESCAPES[escape[1]], found["value"])
-        return self._interpolated(raw, position), found.end()
+            return match["value"].replace("\\'", "'"), match.end()
+        raw = _ESCAPE.sub(lambda escape: _ESCAPES[escape[1]], match["value"])
+        return self._interpolated(raw, position), match.end()
 
     def _interpolated(self, raw: str, position: int) -> str:
         if "$" not in raw:
@@ -134,7 +146,7 @@ class _Run:
             if name not in self._told:
                 self._told.add(name)
                 where = at(self._mark(position))
-                self._warn(f"{where}: variable '{name}' is not set; it becomes empty")
+                self._warn(f"{where}: variable '{name}' is not set; defaulting to an empty string")
         return value
 
 
@@ -142,12 +154,12 @@ _RAW = "raw"
 
 
 def read_env_files(place: Place) -> dict[str, str]:
-    """The variables of one or several files; later ones win."""
-    found: dict[str, str] = {}
+    """Read the variables from one or more files. Later files take precedence."""
+    variables: dict[str, str] = {}
     for item in place.items() if place.is_list else [place]:
-        nothing: dict[str, str] = {}
-        found |= item.attempt(functools.partial(_file, dict(found)), nothing)
-    return found
+        empty: dict[str, str] = {}
+        variables |= item.attempt(functools.partial(_file, dict(variables)), empty)
+    return variables
 
 
 def _file(before: dict[str, str], place: Place) -> dict[str, str]:
@@ -155,15 +167,15 @@ def _file(before: dict[str, str], place: Place) -> dict[str, str]:
         return _read(place, place.text(), before, is_raw=False)
     fields = place.fields(keys.ENV_FILE)
     if "path" not in fields:
-        raise place.error("a file of variables needs 'path'")
+        raise place.error("an env file entry requires 'path'")
     is_required = fields.read("required", Place.truth, True)
-    form = fields.read("format", Place.text, "")
-    if form not in ("", _RAW):
-        raise fields["format"].error(f"format must be 'raw', but this is '{form[:40]}'")
+    file_format = fields.read("format", Place.text, "")
+    if file_format not in ("", _RAW):
+        raise fields["format"].error(f"format must be 'raw', got '{file_format[:40]}'")
     path = fields["path"]
     if not is_required and _is_missing(path, path_of(path, path.text())):
         return {}
-    return _read(path, path.text(), before, is_raw=form == _RAW)
+    return _read(path, path.text(), before, is_raw=file_format == _RAW)
 
 
 def _is_missing(place: Place, path: str) -> bool:
@@ -181,28 +193,31 @@ def _read(place: Place, name: str, before: dict[str, str], *, is_raw: bool) -> d
     try:
         text = place.file(path).decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise place.error(f"{path}: not UTF-8 text") from None
+        raise place.error(f"{path}: not valid UTF-8") from None
     if is_raw:
         return read_raw(text, place.source.environ)
     try:
-        known = {**before, **place.source.environ}
-        return read_dotenv(text, file=name, environ=known, warn=place.source.warn)
+        scope = {**before, **place.source.environ}
+        return read_dotenv(text, file=name, environ=scope, warn=place.source.warn)
     except StackFileError as error:
-        # The place in that file is in the text; this one's is where the reader looks first.
+        # Report the location in the stack file first. The message has the one in the env file.
         raise place.error(str(error)) from None
 
 
 def read_raw(text: str, environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables of a file for `docker run --env-file`: a line is NAME=VALUE as it stands, with
-    no quotes or escapes; a name alone is passed on from the environment, if it is set there."""
-    found: dict[str, str] = {}
+    """Parse a file in the format of `docker run --env-file`.
+
+    Each line is a literal NAME=VALUE, without quoting or escapes. A bare name takes its value from
+    `environ`, if it is set there.
+    """
+    variables: dict[str, str] = {}
     for line in text.splitlines():
-        name, sign, value = line.lstrip().partition("=")
+        name, separator, value = line.lstrip().partition("=")
         name = name.strip()
         if not name or name.startswith("#"):
             continue
-        if sign:
-            found[name] = value
+        if separator:
+            variables[name] = value
         elif name in environ:
-            found[name] = environ[name]
-    return found
+            variables[name] = environ[name]
+    return variables

@@ -1,4 +1,4 @@
-"""The one error of this package, and how several of them become one."""
+"""Stack file errors, and a collector that reports several of them at once."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from skep.errors import Rejected
 
 T = TypeVar("T")
 
-# Enough to fix a file in one go, and few enough to read.
+# Enough to fix a file in one pass, but few enough to read.
 SHOWN_LIMIT = 10
 # Aliases can repeat an error many times, so the number of stored errors is limited.
 KEPT_LIMIT = 1000
 
 
 class Mark(NamedTuple):
-    """A place in a file; line and column count from 1."""
+    """A position in a file. Lines and columns start at 1."""
 
     line: int
     column: int
@@ -24,9 +24,11 @@ class Mark(NamedTuple):
 
 
 class StackFileError(Rejected):
-    """The stack file is invalid. The text names the place and how to fix it; `others` are
-    further errors, in the files' order. An error that `is_readable` prevents only a deployment:
-    the stack can still be shown."""
+    """The stack file is invalid. The message gives the location and explains how to fix it.
+
+    `additional_errors` holds any further errors, in file order. If `is_deploy_only` is set, the
+    error prevents deployment but the stack can still be displayed.
+    """
 
     def __init__(
         self,
@@ -46,18 +48,18 @@ class StackFileError(Rejected):
 
 
 class NeedsContainerError(StackFileError):
-    """A service without containers uses a key that needs them."""
+    """A service that runs as a plain process uses a key that requires a container engine."""
 
 
 def at(mark: Mark) -> str:
-    """The place in the form that editors and terminals recognize: file:line:column."""
+    """Format a position as file:line:column, which editors and terminals recognize."""
     return f"{mark.file}:{mark.line}:{mark.column}"
 
 
 def error_at(
     mark: Mark, text: str, *, field: str = "", is_readable: bool = False
 ) -> StackFileError:
-    """An error that begins with its place."""
+    """Return an error with its location prepended to the message."""
     return StackFileError(f"{at(mark)}: {text}", mark=mark, field=field, is_readable=is_readable)
 
 
@@ -75,11 +77,11 @@ class Problems:
             self._found.append(error)
 
     def since(self, count: int) -> StackFileError | None:
-        """The first error after so many that leaves it open what is meant."""
+        """Return the first error after the initial `count` that is not deploy-only, if any."""
         return next((error for error in self._found[count:] if not error.is_readable), None)
 
     def attempt(self, how: Callable[[], T], default: T) -> T:
-        """The result of `how`; `default` if it raises an error, which is recorded."""
+        """Call `function`. If it raises StackFileError, record the error and return `default`."""
         try:
             return how()
         except StackFileError as error:
@@ -87,20 +89,20 @@ class Problems:
             return default
 
     def check(self, files: Sequence[str]) -> None:
-        """Raise StackFileError if there are any: the first in the files' order, with the others
-        behind it."""
+        """Raise the first recorded error in file order, if any, with the rest attached to it."""
         self._raise(self._sorted(self._found, files))
 
     def check_readable(self, files: Sequence[str]) -> tuple[str, ...]:
-        """The errors that prevent only a deployment, in the files' order. Raises StackFileError if
-        there are others."""
-        self._raise(self._sorted((at for at in self._found if not at.is_readable), files))
+        """Return the deploy-only errors in file order. Raise StackFileError if there are others."""
+        self._raise(
+            self._sorted((stored for stored in self._found if not stored.is_readable), files)
+        )
         return tuple(str(error) for error in self._sorted(self._found, files))
 
     def _sorted(
         self, errors: Iterable[StackFileError], files: Sequence[str]
     ) -> list[StackFileError]:
-        """The errors in the files' order, each text once."""
+        """Return the errors in file order, without duplicates."""
         ranks = {file: rank for rank, file in enumerate(files)}
 
         def rank(error: StackFileError) -> tuple[int, int, int]:
@@ -115,6 +117,6 @@ class Problems:
         others = [str(error) for error in rest[: SHOWN_LIMIT - 1]]
         if len(rest) >= SHOWN_LIMIT:
             hidden = len(rest) - SHOWN_LIMIT + 1
-            others.append(f"{hidden} more; fix these first")
+            others.append(f"{hidden} more not shown; fix the errors above first")
         first.others = tuple(others)
         raise first

@@ -1,7 +1,7 @@
-"""`configs:` and `secrets:`, at the top of a file and in its services.
+"""Parses `configs:` and `secrets:`, both at the top level and in services.
 
-Those with content in the file are created before the stack is deployed, with the stack's name as a
-prefix, as in Swarm. By default a service finds a config at /KEY and a secret at /run/secrets/KEY.
+Configs and secrets that have content are created before the stack is deployed, prefixed with the
+stack name as in Swarm. By default, a config is mounted at /KEY and a secret at /run/secrets/KEY.
 """
 
 from __future__ import annotations
@@ -41,22 +41,24 @@ KEY_LIMIT = 32
 EXECUTABLE = 0o111
 _SECRETS = "/run/secrets/"
 _SOURCES = ("file", "content", "environment")
-# Replaces content that couldn't be read, so that the error is reported once.
+# A placeholder for unreadable content, so that the error is reported only once.
 UNKNOWN = b"?"
 
 
 class Origin(NamedTuple):
-    """Where content comes from: a key such as "file", with its value, absolute if it is a path; and
-    the labels it gets. One that `is_template` is filled in for each task."""
+    """The source of a config's or secret's content."""
 
     key: str
+    """The kind of source: "file", "content" or "environment"."""
     value: str
+    """The value of that key. Paths are absolute."""
     labels: Pairs = ()
     is_template: bool = False
+    """Whether the content is a template that is expanded for each task."""
 
 
 class ReadFile(NamedTuple):
-    """A config or a secret by its full name. Without `origin` it is external."""
+    """A config or secret, identified by its full name. It is external if `origin` is None."""
 
     name: str
     place: Place
@@ -67,7 +69,7 @@ class ReadFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Files:
-    """The configs, or the secrets, that services of a stack may use, by their keys in the file."""
+    """The configs or the secrets available to a stack's services, by their key in the file."""
 
     kind: str
     stack_name: str
@@ -75,67 +77,80 @@ class Files:
 
     @property
     def _folder(self) -> str:
-        """Where targets count from, so that one within it is the same with and without it."""
+        """The base directory of targets. It is stripped so that absolute and relative forms
+        match.
+        """
         return _SECRETS if self.kind == "secret" else ""
 
     def uses(self, place: Place) -> tuple[FileReference, ...]:
-        """Those of one service."""
-        found: list[FileReference] = []
+        """Read a service's list of configs or secrets."""
+        references: list[FileReference] = []
         for item in place.items():
-            found += item.several(self._use)
-        return tuple(found)
+            references += item.several(self._use)
+        return tuple(references)
 
     def _use(self, place: Place) -> list[FileReference]:
         if place.is_scalar:
             key = place.text().strip()
             return [FileReference(name=self._named(place, key).name, target=key)]
-        fields, found = place.parts(CONFIGS)
+        fields, settings = place.parts(CONFIGS)
         if "source" not in fields:
-            raise place.error(f"'source' is missing: the {self.kind}'s key under '{self.kind}s:'")
+            raise place.error(
+                f"'source' is required: it names a {self.kind} in the top-level '{self.kind}s:' "
+                "section"
+            )
         key = fields["source"].text().strip()
-        found["name"] = self._named(fields["source"], key).name
-        found["target"] = found.get("target", key).removeprefix(self._folder)
-        return [place.made(CONFIGS, found)]
+        settings["name"] = self._named(fields["source"], key).name
+        settings["target"] = settings.get("target", key).removeprefix(self._folder)
+        return [place.made(CONFIGS, settings)]
 
     def _named(self, place: Place, key: str) -> ReadFile:
-        found = self.by_key.get(key)
-        if found is None:
+        file = self.by_key.get(key)
+        if file is None:
             hint = keys.did_you_mean(key, self.by_key) or "; add it there"
             place.refuse_deploy(
-                f"{self.kind} '{key[:60]}' is not under '{self.kind}s:' of the file{hint}"
+                f"{self.kind} '{key[:60]}' is not defined in the top-level '{self.kind}s:' "
+                f"section{hint}"
             )
-            found = ReadFile(f"{self.stack_name}_{key}", place)
-        return found
+            file = ReadFile(f"{self.stack_name}_{key}", place)
+        return file
 
     def add(self, place: Place, path: str, data: bytes) -> str:
-        """Add the file at a path of the machine where the stack file is read; returns its name."""
+        """Add a local file as a config or secret, and return its full name."""
         origin = Origin("file", path)
-        shown = posixpath.relpath(path, place.folder) if place.folder else path
-        plain = re.sub("[^A-Za-z0-9_.-]+", "-", shown)[-KEY_LIMIT:].strip("-_.") or self.kind
-        key, number = plain, 1
+        relative_path = posixpath.relpath(path, place.folder) if place.folder else path
+        base_key = (
+            re.sub("[^A-Za-z0-9_.-]+", "-", relative_path)[-KEY_LIMIT:].strip("-_.") or self.kind
+        )
+        key, number = base_key, 1
         while key in self.by_key and self.by_key[key].origin != origin:
             number += 1
-            key = f"{plain}_{number}"
+            key = f"{base_key}_{number}"
         return self.by_key.setdefault(
             key, ReadFile(f"{self.stack_name}_{key}", place, data, (), origin)
         ).name
 
     def used(self, names: Set[str], elsewhere: Set[str] = frozenset()) -> list[ReadFile]:
-        """The ones that services use, sorted by name. Warns about unused ones, unless their keys
-        are used `elsewhere`."""
-        found = []
+        """Return the configs or secrets in `names`, sorted by name.
+
+        Warns about the unused ones, except for those in `other_used_keys`.
+        """
+        files = []
         for key, file in self.by_key.items():
             if file.name in names:
-                found.append(file)
+                files.append(file)
             elif file.origin and key not in elsewhere:
-                file.place.warn(f"no service uses this {self.kind}, so it isn't created")
-        return sorted(found, key=lambda file: file.name)
+                file.place.warn(
+                    f"this {self.kind} is not used by any service and will not be created"
+                )
+        return sorted(files, key=lambda file: file.name)
 
 
 class SentFiles:
-    """The files that a service mounts read-only from the machine where the stack file is read. They
-    become configs, or secrets if other users of that machine can't read them, since nodes don't
-    have them."""
+    """Local files that a service bind-mounts read-only, which must be uploaded to the nodes.
+
+    World-readable files become configs, and all other files become secrets.
+    """
 
     def __init__(self, configs: Files, secrets: Files) -> None:
         self._configs, self._secrets = configs, secrets
@@ -143,7 +158,9 @@ class SentFiles:
         self.secrets: list[FileReference] = []
 
     def take(self, place: Place, path: str, target: str) -> bool:
-        """Send the file at `path`. False if there is no file, or one that is empty or too large."""
+        """Add the file at `path` to the upload. Return False if it is missing, empty or too
+        large.
+        """
         mode = place.source.file_mode(path)
         if not mode:
             return False
@@ -155,30 +172,36 @@ class SentFiles:
         limit = CONFIG_LIMIT_BYTES if is_public else SECRET_LIMIT_BYTES
         if not 0 < len(data) <= limit:
             return False
-        files, uses = (self._configs, self.configs) if is_public else (self._secrets, self.secrets)
+        files, references = (
+            (self._configs, self.configs) if is_public else (self._secrets, self.secrets)
+        )
         name = files.add(place, path, data)
-        # The user of the program must be able to read it, as the owner was.
-        uses.append(FileReference(name=name, target=target, mode=FILE_MODE | (mode & EXECUTABLE)))
+        # The file must be readable by whichever user the task runs as.
+        references.append(
+            FileReference(name=name, target=target, mode=FILE_MODE | (mode & EXECUTABLE))
+        )
         return True
 
 
 def specs_of(kind: type[F], files: Iterable[ReadFile]) -> tuple[F, ...]:
-    """The configs or secrets to create: those with content in the file."""
+    """Return the specs of the configs or secrets to create, omitting external ones."""
     return tuple(
-        kind(name=at.name, data=at.data, labels=at.labels, is_template=at.origin.is_template)
-        for at in files
-        if at.origin
+        kind(
+            name=file.name, data=file.data, labels=file.labels, is_template=file.origin.is_template
+        )
+        for file in files
+        if file.origin
     )
 
 
 def read_configs(place: Place | None, stack_name: str) -> Files:
-    """Read the configs at the top of a file. Errors are recorded."""
+    """Read the top-level `configs` section, recording any errors."""
     read = functools.partial(_file, keys.CONFIG, CONFIG_LIMIT_BYTES)
     return Files("config", stack_name, _read(place, stack_name, read))
 
 
 def read_secrets(place: Place | None, stack_name: str) -> Files:
-    """Read the secrets at the top of a file. Errors are recorded."""
+    """Read the top-level `secrets` section, recording any errors."""
     read = functools.partial(_file, keys.SECRET, SECRET_LIMIT_BYTES)
     return Files("secret", stack_name, _read(place, stack_name, read))
 
@@ -186,14 +209,14 @@ def read_secrets(place: Place | None, stack_name: str) -> Files:
 def _read(
     place: Place | None, stack_name: str, read: Callable[[ReadFile, str, Place], ReadFile]
 ) -> dict[str, ReadFile]:
-    found: dict[str, ReadFile] = {}
+    files: dict[str, ReadFile] = {}
     for key, value in place.several(Place.entries) if place else []:
-        at = Place(key, value.path, value.source, value.engine)
-        plain = ReadFile(f"{stack_name}_{key.text}", at)
-        file = value.attempt(functools.partial(read, plain, key.text), plain)
-        at.attempt(functools.partial(_check_name, file.name), None)
-        found[key.text] = file
-    return found
+        key_cursor = Place(key, value.path, value.source, value.engine)
+        default = ReadFile(f"{stack_name}_{key.text}", key_cursor)
+        file = value.attempt(functools.partial(read, default, key.text), default)
+        key_cursor.attempt(functools.partial(_check_name, file.name), None)
+        files[key.text] = file
+    return files
 
 
 def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, place: Place) -> ReadFile:
@@ -203,32 +226,34 @@ def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, place: P
     if is_external:
         warn_beside_external(fields, section.name.removeprefix("a "))
         return ReadFile(name or key, plain.place)
-    said = [source for source in _SOURCES if source in fields]
-    if len(said) != 1:
-        what = "one of 'file', 'content' and 'environment', or 'external: true'"
-        raise place.error(f"'{key[:60]}' needs {what}" + (", and only one" if said else ""))
-    at = fields[said[0]]
-    wrong: tuple[Origin | None, bytes] = (None, UNKNOWN)
-    origin, data = at.attempt(functools.partial(_content, said[0]), wrong)
+    sources = [source for source in _SOURCES if source in fields]
+    if len(sources) != 1:
+        choices = "one of 'file', 'content', 'environment' or 'external: true'"
+        raise place.error(
+            f"'{key[:60]}' requires {choices}" + (", but has more than one" if sources else "")
+        )
+    source_cursor = fields[sources[0]]
+    fallback: tuple[Origin | None, bytes] = (None, UNKNOWN)
+    origin, data = source_cursor.attempt(functools.partial(_content, sources[0]), fallback)
     if not data:
-        at.refuse_deploy(f"'{key[:60]}' is empty")
+        source_cursor.refuse_deploy(f"'{key[:60]}' is empty")
     if len(data) > limit:
-        at.refuse_deploy(
-            f"'{key[:60]}' has {len(data)} bytes, but {section.name} may have no more than {limit} "
+        source_cursor.refuse_deploy(
+            f"'{key[:60]}' is {len(data)} bytes, but {section.name} is limited to {limit} bytes "
             f"({limit // 1024} KiB)"
         )
-    none: Pairs = ()
-    labels = fields.read("labels", Place.labels, none)
+    no_labels: Pairs = ()
+    labels = fields.read("labels", Place.labels, no_labels)
     is_template = fields.read("template_driver", _template_driver, False)
     if is_template:
-        at.attempt(functools.partial(_check_template, section, data), None)
+        source_cursor.attempt(functools.partial(_check_template, section, data), None)
     if origin is not None:
         origin = origin._replace(labels=labels, is_template=is_template)
     return ReadFile(name or plain.name, plain.place, data, labels, origin)
 
 
 def _template_driver(place: Place) -> bool:
-    """Whether the content is a template, by the name of the only language there is for them."""
+    """Read `template_driver` and return True. "golang" is the only supported driver."""
     return place.choice({TEMPLATE_DRIVER: True})
 
 
@@ -253,15 +278,14 @@ def _content(source: str, place: Place) -> tuple[Origin | None, bytes]:
     value = place.source.environ.get(variable)
     if value is None:
         place.refuse_deploy(
-            f"variable '{variable[:60]}' is not set; set it in the environment or an --env-file"
+            f"variable '{variable[:60]}' is not set; set it in the environment or with --env-file"
         )
         return Origin(source, variable), UNKNOWN
     return Origin(source, variable), value.encode("utf-8", "surrogateescape")
 
 
 def _file_content(place: Place, path: str) -> bytes:
-    """Read a file's content. An unreadable file prevents only a deployment: the stack can still
-    be shown."""
+    """Read a file's content. A read error prevents deployment, but not displaying the stack."""
     try:
         return place.file(path)
     except StackFileError as error:
@@ -273,6 +297,6 @@ def _file_content(place: Place, path: str) -> bytes:
 def _check_name(name: str, place: Place) -> None:
     if len(name) > NAME_LIMIT or not values.FILE_NAME.fullmatch(name):
         raise place.error(
-            f"'{name[:80]}' can't be a name; use up to {NAME_LIMIT} letters, digits, '-', '_' and "
-            "'.', with a letter or digit at both ends"
+            f"invalid name '{name[:80]}': use up to {NAME_LIMIT} letters, digits, '-', '_' and "
+            "'.', starting and ending with a letter or digit"
         )

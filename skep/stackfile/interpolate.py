@@ -1,8 +1,8 @@
-"""Variables in scalars: `$VAR`, `${VAR}` with defaults and demands, `$$` for a dollar.
+"""Variable interpolation: `$VAR`, `${VAR}` with default or required values, and `$$`.
 
-The grammar is Compose's (compose-spec, 12-interpolation): a dollar sign that begins no name is one,
-and a default may hold pairs of braces. Only the branch that is taken can fail: `${A:-${B:?}}` asks
-for B only when A is empty.
+The grammar is Compose's (compose-spec, 12-interpolation). A dollar sign that does not start a name
+is literal, and a default can contain balanced braces. Only the branch that is taken can fail:
+`${A:-${B:?}}` requires B only if A is empty.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-# Deep enough for every real default inside a default; recursion stays small.
+# Deep enough for any realistic nesting of defaults, while keeping recursion shallow.
 DEPTH_LIMIT = 16
 # Variables may refer to each other, so a short file could expand to gigabytes. This is four times
 # the size limit of a stack file.
@@ -24,7 +24,7 @@ _OPERATORS = (":-", ":?", ":+", "-", "?", "+")
 
 
 class BadVariable(ValueError):
-    """The text can't be interpolated; says what to do. `position` is that of the dollar sign."""
+    """Interpolation failed. `position` is the offset of the dollar sign."""
 
     def __init__(self, message: str, position: int) -> None:
         super().__init__(message)
@@ -32,8 +32,11 @@ class BadVariable(ValueError):
 
 
 class Interpolated(NamedTuple):
-    """A text with its variables put in. `unset` are the names of those that were not set and have
-    no default (they become empty, as in Compose), with the positions of their dollar signs."""
+    """The result of interpolation.
+
+    `unset` maps each variable that has neither a value nor a default to the offset of its dollar
+    sign. As in Compose, such variables expand to an empty string.
+    """
 
     text: str
     unset: Mapping[str, int]
@@ -41,7 +44,7 @@ class Interpolated(NamedTuple):
 
 @dataclass
 class Budget:
-    """The number of characters that the variables of a file may still expand to."""
+    """The remaining number of characters that a file's variables can expand to."""
 
     remaining: int = EXPANSION_LIMIT
 
@@ -49,22 +52,27 @@ class Budget:
 def interpolate(
     text: str, environ: Mapping[str, str], budget: Budget | None = None
 ) -> Interpolated:
-    """Put variables into a text. Raises BadVariable, also if their values exceed the `budget`."""
-    run = _Run(text, environ, budget or Budget())
-    result, _ = run.expand(0, depth=0, is_taken=True)
-    return Interpolated(result, run.unset)
+    """Replace the variables in `text` with their values.
+
+    Raises:
+        InterpolationError: The syntax is invalid, a required variable is not set, or the values
+            exceed `budget`.
+    """
+    interpolator = _Run(text, environ, budget or Budget())
+    result, _ = interpolator.expand(0, depth=0, is_taken=True)
+    return Interpolated(result, interpolator.unset)
 
 
 def _closing_braces(text: str) -> dict[int, int]:
-    """Where each pair of braces ends, by where it begins."""
-    found: dict[int, int] = {}
+    """Map the offset of each opening brace to that of its closing brace."""
+    closing: dict[int, int] = {}
     opened: list[int] = []
     for brace in _BRACE.finditer(text):
         if brace.group() == "{":
             opened.append(brace.start())
         elif opened:
-            found[opened.pop()] = brace.start()
-    return found
+            closing[opened.pop()] = brace.start()
+    return closing
 
 
 class _Run:
@@ -83,7 +91,7 @@ class _Run:
         self.budget.remaining -= len(value)
         if self.budget.remaining < 0:
             raise self._bad(
-                f"variables expand to more than {EXPANSION_LIMIT >> 20} MiB; put large values into "
+                f"variables expand to more than {EXPANSION_LIMIT >> 20} MiB; move large values to "
                 "configs or secrets"
             )
         return value
@@ -91,10 +99,13 @@ class _Run:
     def expand(
         self, position: int, *, depth: int, is_taken: bool, end: int | None = None
     ) -> tuple[str, int]:
-        """Text from `position` to the end, or at depth > 0 to the brace that closes it: the one at
-        `end`, or the next one if the braces between don't go in pairs."""
+        """Expand the text from `position`, and return the result and the offset where it stopped.
+
+        At depth 0, this stops at the end of the text. When nested, it stops at the closing brace at
+        `end`, or at the next one if the braces are unbalanced.
+        """
         if depth > DEPTH_LIMIT:
-            raise self._bad(f"variables are nested more than {DEPTH_LIMIT} deep")
+            raise self._bad(f"variables are nested more than {DEPTH_LIMIT} levels deep")
         out: list[str] = []
         start = self.dollar
         text = self.text
@@ -112,27 +123,29 @@ class _Run:
                 self.dollar = position
                 value, position = self._braced(position + 2, depth, is_taken)
                 out.append(self._spend(value))
-            elif found := _NAME.match(text, position + 1):
+            elif match := _NAME.match(text, position + 1):
                 self.dollar = position
-                value = self._value(found.group(), is_taken, position)
+                value = self._value(match.group(), is_taken, position)
                 out.append(self._spend(value))
-                position = found.end()
+                position = match.end()
             else:
                 out.append(char)
                 position += 1
         if depth:
-            raise self._bad("'${' is never closed; add '}', or write '$$' for a dollar sign", start)
+            raise self._bad(
+                "unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign", start
+            )
         return "".join(out), position
 
     def _braced(self, position: int, depth: int, is_taken: bool) -> tuple[str, int]:
         dollar = self.dollar
         closing = self.closing.get(position - 1)
-        found = _NAME.match(self.text, position)
-        if not found:
+        match = _NAME.match(self.text, position)
+        if not match:
             raise self._bad(
-                "'${' is not followed by a variable's name; write '$$' for a dollar sign"
+                "'${' must be followed by a variable name; use '$$' for a literal dollar sign"
             )
-        name, position = found.group(), found.end()
+        name, position = match.group(), match.end()
         operator = next((o for o in _OPERATORS if self.text.startswith(o, position)), "")
         value = self.environ.get(name)
         if operator.startswith(":"):
@@ -147,8 +160,8 @@ class _Run:
         )
         if not kind and end != position:
             raise self._bad(
-                f"'${{{name}' is followed by {self.text[position]!r}; "
-                "write '${NAME}', '${NAME:-default}' or '${NAME:?message}'",
+                f"unexpected {self.text[position]!r} after '${{{name}'; use '${{NAME}}', "
+                "'${NAME:-default}' or '${NAME:?message}'",
                 dollar,
             )
         if not kind:
@@ -160,8 +173,8 @@ class _Run:
         if kind == "?" and is_taken:
             reason = f": {word}" if word else ""
             raise self._bad(
-                f"variable '{name}' must be set{reason}; "
-                "set it in the environment or an --env-file",
+                f"variable '{name}' must be set{reason}; set it in the environment or with "
+                "--env-file",
                 dollar,
             )
         return word, end + 1

@@ -1,8 +1,8 @@
-"""The keys of stack files, section by section, and the messages for those that Skep can't use.
+"""The keys allowed in each section of a stack file, and the messages for unsupported keys.
 
-No key is silently ignored: it is supported, needs a container engine, has no effect in a cluster (a
-warning), is unsupported, or is unknown and perhaps misspelt. Keys of options come from
-`skep.domain.options`; the names here are those of compose-spec.json and of Docker's
+No key is silently ignored. Each one is supported, requires a container engine, is ignored with a
+warning, is unsupported, or is unknown and possibly misspelled. Option keys come from
+`skep.domain.options`. The other names come from compose-spec.json and Docker's
 config_schema_v3.13.json.
 """
 
@@ -19,23 +19,25 @@ from skep.domain.options.service import SERVICE as OPTIONS
 
 @dataclass(frozen=True)
 class Section:
-    """The keys of one kind of map. `container` are keys that need a container engine.
-    `unsupported` keys are refused, with advice on what to do instead ("" for none); `ignored` ones
-    cause a warning that says why they have no effect."""
+    """The keys allowed in one kind of mapping."""
 
     name: str
+    """Name of the section in error messages."""
     supported: frozenset[str]
     container: frozenset[str] = frozenset()
+    """Keys that require a container engine."""
     unsupported: Mapping[str, str] = field(default_factory=dict)
+    """Keys that are rejected, with a suggested alternative or ""."""
     ignored: Mapping[str, str] = field(default_factory=dict)
+    """Keys that only cause a warning, with the reason why they have no effect."""
 
     def known(self) -> frozenset[str]:
-        """Every key of this section that is not a misspelling."""
+        """Return every key that this section recognizes, whether or not it is supported."""
         return self.supported | self.container | self.unsupported.keys() | self.ignored.keys()
 
     @property
     def extensions(self) -> frozenset[str]:
-        """Keys that only Skep has."""
+        """The Skep-specific extension keys."""
         return frozenset(key for key in self.supported if key.startswith("x-"))
 
 
@@ -48,34 +50,37 @@ def _unsupported(text: str) -> dict[str, str]:
 
 
 def _options(path: str, also: str = "", container: str = "", **more: Mapping[str, str]) -> Section:
-    """The section of a service at `path`. `also` are further keys that are read there."""
+    """Build the section of a service at `path` from its options, plus `extra_keys`."""
     prefix = f"{path}." if path else ""
-    plain, own = set(also.split()), set(container.split())
+    supported, container_only = set(also.split()), set(container.split())
     for option in OPTIONS:
         if option.key.startswith(prefix):
             key = option.key.removeprefix(prefix).partition(".")[0]
-            (own if option.field.startswith(ONLY_CONTAINERS) else plain).add(key)
+            (container_only if option.field.startswith(ONLY_CONTAINERS) else supported).add(key)
     name = path.rpartition(".")[2] or "a service"
-    return Section(name, frozenset(plain - {""}), frozenset(own - plain), **more)
+    return Section(name, frozenset(supported - {""}), frozenset(container_only - supported), **more)
 
 
 def of_items(name: str, of: Type, path: str = "") -> Section:
-    """The section at `path` of an item of a list, such as a mount."""
+    """Build the section at `path` within a list item, such as a mount."""
 
-    def below(known: Mapping[str, str]) -> dict[str, str]:
+    def direct_children(known: Mapping[str, str]) -> dict[str, str]:
         return {
             key.removeprefix(path): text
             for key, text in known.items()
             if key.startswith(path) and "." not in key.removeprefix(path)
         }
 
-    found = {
+    supported = {
         option.key.removeprefix(path).partition(".")[0]
         for option in of.options
         if option.key.startswith(path)
     }
     return Section(
-        name, frozenset(found - {""}), unsupported=below(of.unsupported), ignored=below(of.ignored)
+        name,
+        frozenset(supported - {""}),
+        unsupported=direct_children(of.unsupported),
+        ignored=direct_children(of.ignored),
     )
 
 
@@ -85,11 +90,11 @@ TOP = Section(
     unsupported=_unsupported("models"),
 )
 PREVIEWS = Section("x-previews", supported=_set("allow"))
-# These two are replaced by what they name before the file is read.
+# `include` and `extends` are resolved before the rest of the file is read.
 INCLUDE = Section("an included file", supported=_set("path project_directory env_file"))
 EXTENDS = Section("extends", supported=_set("service file"))
 
-_NAMES = "tasks reach other services by their names, whatever node they are on"
+_NAMES = "tasks reach other services by name, on any node"
 SERVICE = _options(
     "",
     "depends_on env_file labels cpus mem_limit mem_reservation pids_limit scale restart profiles "
@@ -97,22 +102,22 @@ SERVICE = _options(
     "build cgroupns_mode gpus label_file tmpfs",
     unsupported=_unsupported("models provider")
     | {
-        "credential_spec": "nodes run Linux, and this is for Windows",
+        "credential_spec": "it is specific to Windows, and nodes run Linux",
         "cpu_count": "use deploy.resources.limits.cpus",
         "cpu_percent": "use deploy.resources.limits.cpus",
         "pull_refresh_after": "use pull_policy: always",
         "use_api_socket": "mount /var/run/docker.sock under 'volumes'",
-        "volumes_from": "name a volume under 'volumes' of both services",
+        "volumes_from": "list a named volume under 'volumes' in both services",
     },
     ignored={
-        "attach": "output is read with 'skep service logs'",
-        "container_name": "a service may have several containers, which can't share a name",
-        "develop": "it is for a single machine",
+        "attach": "use 'skep service logs' to view logs",
+        "container_name": "a service can have several containers, which cannot share a name",
+        "develop": "it only applies to single-host Compose",
         "external_links": _NAMES,
         "links": _NAMES,
     },
 )
-# Of processes whose `volumes` are nothing but named ones.
+# For process services, which can use `volumes` if it lists only named volumes.
 SERVICE_WITH_VOLUMES = replace(
     SERVICE,
     supported=SERVICE.supported | {"volumes"},
@@ -130,7 +135,7 @@ BUILD = Section(
 BUILD_SECRET = Section("a secret", supported=_set("source target uid gid mode"))
 BACKUP = Section("x-backup", supported=_set("before after"))
 DEPLOY = _options("deploy", "x-on-disconnect")
-# Sections of a service whose options are read by their types alone, by path.
+# The sections of a service that are read generically from their option types, by path.
 SECTIONS = {
     path: _options(path)
     for path in (
@@ -147,22 +152,24 @@ SECTIONS["deploy.resources.reservations"] = Section(
     supported=_set("cpus memory"),
     container=_set("devices"),
     ignored={
-        "generic_resources": "nodes say nothing of such resources; name the nodes that have them "
-        "by a constraint, and GPUs under 'devices'"
+        "generic_resources": (
+            "nodes do not advertise generic resources; use a placement constraint to select "
+            "nodes, and 'devices' to request GPUs"
+        )
     },
 )
 HEALTHCHECK = _options("healthcheck", "disable")
 SCHEDULE = _options("x-schedule")
 LOGGING = Section("logging", supported=_set("driver options"))
 LOG_OPTIONS = Section("options", supported=_set("max-size max-file"))
-# Other options of Docker's drivers for local files. Skep has no use for them.
+# The other options of Docker's file-based log drivers, which Skep ignores.
 LOG_NOTES = _set("compress env env-regex labels labels-regex max-buffer-size mode tag")
 BLKIO = _options(
     "blkio_config",
     "weight_device device_read_bps device_read_iops device_write_bps device_write_iops weight",
 )
-ENV_FILE = Section("a file of variables", supported=_set("path required format"))
-ULIMIT = Section("a limit", supported=_set("soft hard"))
+ENV_FILE = Section("an env file entry", supported=_set("path required format"))
+ULIMIT = Section("a ulimit", supported=_set("soft hard"))
 PREFERENCE = Section("a preference", supported=_set("spread"))
 VOLUME = Section("a volume", supported=_set("name driver driver_opts external labels x-movable"))
 CONFIG = Section(
@@ -183,19 +190,17 @@ IPAM = Section("ipam", supported=_set("driver config"), unsupported=_unsupported
 SUBNET = Section(
     "a subnet",
     supported=_set("subnet gateway"),
-    unsupported=dict.fromkeys(
-        ("ip_range", "aux_addresses"), "give the network a subnet of its own"
-    ),
+    unsupported=dict.fromkeys(("ip_range", "aux_addresses"), "give the network a dedicated subnet"),
 )
 
-# An empty text, such as that of a variable without a value, means "not set" here, as in Compose.
-# Empty numbers, sizes and durations are refused.
+# As in Compose, an empty string for these keys, such as from an unset variable, means "not set".
+# Empty numbers, sizes and durations are rejected.
 UNSET_IF_EMPTY = _set(
     "platform restart stop_signal network_mode dns dns_search mode endpoint_mode condition "
     "failure_action published protocol"
 )
 
-# Variables are only replaced in Skep's own extension fields; others belong to other programs.
+# Variables are interpolated only in Skep's extension fields, not in those of other tools.
 EXTENSIONS = (
     SERVICE.extensions
     | VOLUME.extensions
@@ -204,6 +209,6 @@ EXTENSIONS = (
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
-    """ "; did you mean 'x'?", or "" if no known word is similar."""
-    near = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=0.7)
-    return f"; did you mean '{near[0]}'?" if near else ""
+    """Return a hint such as "; did you mean 'x'?", or "" if no candidate is similar."""
+    matches = difflib.get_close_matches(word.lower(), sorted(known), n=1, cutoff=0.7)
+    return f"; did you mean '{matches[0]}'?" if matches else ""

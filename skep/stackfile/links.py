@@ -1,8 +1,8 @@
-"""`include` and `extends`: parts of a stack that are in other files, or in another service.
+"""Resolves `include` and `extends`, following the behavior of Compose 5.5.
 
-As in Compose 5.5: what includes a file is merged over it, and earlier files over later ones. An
-included file has its own folder for relative paths, and its own variables for what the including
-one doesn't set. A service is merged over the one that it extends.
+The including file overrides included files, and earlier includes override later ones. An included
+file resolves relative paths against its own directory, and uses its own variables for anything that
+the including file does not set. A service overrides the service that it extends.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ from skep.stackfile.reader import Fields, Place
 from skep.stackfile.source import Source
 from skep.stackfile.variables import Variables
 
-# Files that include others twice could otherwise ask for any number of them.
+# Without a limit, files that include each other repeatedly could load any number of files.
 LOADED_LIMIT = 500
 _NOT_INCLUDED = ("name", "version")
 NONE = nodes.Mapping(Mark(1, 1, ""), (), 1)
 
 Chain = tuple[str, ...]
-"""The files or services that led to one; it must not be among them."""
+"""The files or services visited so far, for cycle detection."""
 
 
 class Links:
-    """Puts trees together with what they include and extend. `shown_folder` is the source's folder,
-    as messages name it."""
+    """Merges trees with the files that they include and the services that they extend.
+
+    `display_dir` is the stack's directory as it appears in messages.
+    """
 
     def __init__(self, source: Source, shown_folder: str) -> None:
         self._source = source
@@ -39,17 +41,19 @@ class Links:
         self._loaded = 0
 
     def resolved(self, tree: nodes.Node, variables: Variables, chain: Chain = ()) -> nodes.Node:
-        """A file's tree with variables replaced, and all that it names put in."""
+        """Return a file's tree with variables interpolated, and `include` and `extends`
+        resolved.
+        """
         tree = variables.put_in(tree)
         if not isinstance(tree, nodes.Mapping):
             return tree
-        found = {key.text: value for key, value in tree.entries}
-        if "include" in found:
-            place = Place(found["include"], "include", self._source)
+        sections = {key.text: value for key, value in tree.entries}
+        if "include" in sections:
+            place = Place(sections["include"], "include", self._source)
             tree = _without(tree, "include")
-            for each in [] if place.is_null else place.items():
-                # An error ends the reading, since what isn't there would be missed in many places.
-                base = self._included(each, variables, chain)
+            for include in [] if place.is_null else place.items():
+                # Stop at the first error, because a missing include would cause many more.
+                base = self._included(include, variables, chain)
                 tree = merged(base, tree, self._source.problems)
         return self._extended(tree, variables)
 
@@ -59,36 +63,40 @@ class Links:
         fields = Fields({"path": place}) if place.is_scalar else place.fields(keys.INCLUDE)
         paths = _items(fields.get("path"))
         if not paths:
-            raise place.error("an included file needs 'path'")
-        folder = posixpath.dirname(path_of(paths[0], paths[0].text()))
-        folder = fields.read("project_directory", lambda at: path_of(at, at.text()), folder)
-        own = variables.beside(self._variables(place, folder, _items(fields.get("env_file"))))
-        found: nodes.Node | None = None
-        for at in paths:
-            path = path_of(at, at.text())
+            raise place.error("an include entry requires 'path'")
+        directory = posixpath.dirname(path_of(paths[0], paths[0].text()))
+        directory = fields.read(
+            "project_directory", lambda child: path_of(child, child.text()), directory
+        )
+        scope = variables.beside(self._variables(place, directory, _items(fields.get("env_file"))))
+        combined: nodes.Node | None = None
+        for child in paths:
+            path = path_of(child, child.text())
             if path in chain:
-                raise at.error(f"{path} includes itself; remove one 'include'")
-            tree = self.resolved(self._tree(at, path, folder), own, (*chain, path))
-            found = settled(tree) if found is None else merged(found, tree, self._source.problems)
-        assert found is not None
-        return _without(found, *_NOT_INCLUDED)
+                raise child.error(f"circular include: {path} includes itself; remove one 'include'")
+            tree = self.resolved(self._tree(child, path, directory), scope, (*chain, path))
+            combined = (
+                settled(tree) if combined is None else merged(combined, tree, self._source.problems)
+            )
+        assert combined is not None
+        return _without(combined, *_NOT_INCLUDED)
 
     def _variables(self, place: Place, folder: str, env_files: list[Place]) -> Mapping[str, str]:
-        """The variables of these files, or of `.env` in an included file's folder."""
-        found: dict[str, str] = {}
-        for at in env_files:
-            path = path_of(at, at.text())
-            text = at.file(path).decode("utf-8-sig", "replace")
-            found |= self._read_variables(text, path)
+        """Read the variables from `env_files`, or from `.env` in the included file's directory."""
+        variables: dict[str, str] = {}
+        for env_file in env_files:
+            path = path_of(env_file, env_file.text())
+            text = env_file.file(path).decode("utf-8-sig", "replace")
+            variables |= self._read_variables(text, path)
         if not env_files:
             path = posixpath.join(folder, ".env")
             try:
                 text = place.file(path).decode("utf-8-sig", "replace")
             except StackFileError:
-                # It needn't be there.
-                return found
-            found = self._read_variables(text, path)
-        return found
+                # The .env file is optional.
+                return variables
+            variables = self._read_variables(text, path)
+        return variables
 
     def _read_variables(self, text: str, path: str) -> dict[str, str]:
         return read_dotenv(
@@ -102,18 +110,23 @@ class Links:
     # ------------------------------------------------------------------------------ extends
 
     def _extended(self, tree: nodes.Node, variables: Variables) -> nodes.Node:
-        """The tree with each service over the one that it extends."""
+        """Return the tree with each service merged over the service that it extends."""
         services = _services(tree)
         if services is None or not any(_is_extended(service) for _, service in services.entries):
             return tree
         assert isinstance(tree, nodes.Mapping)
         entries = []
         for key, value in services.entries:
-            how = functools.partial(self._service, services=services, variables=variables)
-            entries.append((key, self._place(key, value).attempt(how, _without(value, "extends"))))
-        whole = with_entries(services, tuple(entries))
+            resolve = functools.partial(self._service, services=services, variables=variables)
+            entries.append(
+                (key, self._place(key, value).attempt(resolve, _without(value, "extends")))
+            )
+        resolved = with_entries(services, tuple(entries))
         return with_entries(
-            tree, tuple((key, whole if at is services else at) for key, at in tree.entries)
+            tree,
+            tuple(
+                (key, resolved if section is services else section) for key, section in tree.entries
+            ),
         )
 
     def _place(self, name: nodes.Scalar, service: nodes.Node) -> Place:
@@ -122,54 +135,63 @@ class Links:
     def _service(
         self, place: Place, services: nodes.Mapping, variables: Variables, chain: Chain = ()
     ) -> nodes.Node:
-        """A service over the one that it extends, if it does."""
+        """Return a service merged over the service that it extends, if any."""
         if not _is_extended(place.node):
             return place.node
-        at = next(value for key, value in place.entries() if key.text == "extends")
-        own = _without(place.node, "extends")
-        if at.is_null:
-            return own
-        name = at
-        if not at.is_scalar:
-            fields = at.fields(keys.EXTENDS)
+        extends = next(value for key, value in place.entries() if key.text == "extends")
+        overrides = _without(place.node, "extends")
+        if extends.is_null:
+            return overrides
+        name = extends
+        if not extends.is_scalar:
+            fields = extends.fields(keys.EXTENDS)
             if "service" not in fields:
-                raise at.error("'extends' needs 'service', the name of the service to extend")
+                raise extends.error(
+                    "'extends' requires 'service', the name of the service to extend"
+                )
             name = fields["service"]
             if "file" in fields:
                 file = fields["file"]
                 path = path_of(file, file.text())
                 tree = self._tree(file, path, posixpath.dirname(path))
                 services = _services(variables.put_in(tree)) or NONE
-        where = at.where()
-        if where in chain:
-            raise at.error(f"service '{name.text()[:60]}' extends itself; remove one 'extends'")
+        location = extends.where()
+        if location in chain:
+            raise extends.error(
+                f"circular 'extends': service '{name.text()[:60]}' extends itself; remove one "
+                "'extends'"
+            )
         for key, value in services.entries:
             if key.text == name.text():
-                base = self._service(self._place(key, value), services, variables, (*chain, where))
-                return merged(settled(base), own, self._source.problems, ("services", key.text))
+                base = self._service(
+                    self._place(key, value), services, variables, (*chain, location)
+                )
+                return merged(
+                    settled(base), overrides, self._source.problems, ("services", key.text)
+                )
         hint = keys.did_you_mean(name.text(), [key.text for key, _ in services.entries])
-        raise name.error(f"there is no service '{name.text()[:60]}' to extend{hint}")
+        raise name.error(f"cannot extend service '{name.text()[:60]}': not found{hint}")
 
     # -------------------------------------------------------------------------------- files
 
     def _tree(self, place: Place, path: str, folder: str) -> nodes.Node:
-        """The tree of a file that a stack file names at this place."""
+        """Load and parse a file that the stack file references at `cursor`."""
         self._loaded += 1
         if self._loaded > LOADED_LIMIT:
-            raise place.error(f"more than {LOADED_LIMIT} files are included; use fewer")
-        shown = self._shown(path)
-        text = nodes.decode(place.file(path), file=shown)
-        self._source.folders[shown] = folder
-        return nodes.compose(text, shown)
+            raise place.error(f"too many included files: the limit is {LOADED_LIMIT}")
+        display_path = self._shown(path)
+        text = nodes.decode(place.file(path), file=display_path)
+        self._source.folders[display_path] = folder
+        return nodes.compose(text, display_path)
 
     def _shown(self, path: str) -> str:
-        """A file's name in messages: as the stack file's is, relative to where the user is."""
+        """Return a path for messages, relative to the working directory like the stack file's."""
         relative = posixpath.relpath(path, self._source.folder or "/")
         return posixpath.normpath(posixpath.join(self._shown_folder, relative))
 
 
 def _items(place: Place | None) -> list[Place]:
-    """One text, or those of a list."""
+    """Return the items of a list, or a single value as a one-item list."""
     if place is None:
         return []
     return place.items() if place.is_list else [place]
@@ -188,7 +210,7 @@ def _services(tree: nodes.Node) -> nodes.Mapping | None:
 
 
 def _without(tree: nodes.Node, *names: str) -> nodes.Node:
-    """A tree without these keys at its top."""
+    """Return a tree without the given top-level keys."""
     if not isinstance(tree, nodes.Mapping):
         return tree
-    return with_entries(tree, tuple(at for at in tree.entries if at[0].text not in names))
+    return with_entries(tree, tuple(entry for entry in tree.entries if entry[0].text not in names))

@@ -1,4 +1,4 @@
-"""`logging:` of a service."""
+"""Parses a service's `logging:` section."""
 
 from __future__ import annotations
 
@@ -9,20 +9,19 @@ from skep.domain.spec.service import DOCKER
 from skep.stackfile import keys
 from skep.stackfile.reader import SAY_DOCKER, Place
 
-# Docker's drivers that store output on the node. Skep stores it instead.
+# Docker's drivers that store logs on the node. Skep's built-in log storage replaces them.
 OWN_DRIVERS = ("json-file", "local")
 
 
 def read_log(place: Place) -> dict[str, Any]:
-    """Read how much output to keep, or which log driver of the engine gets it, by fields of the
-    spec."""
+    """Read the log retention limits or the engine's log driver, keyed by spec field."""
     fields = place.fields(keys.LOGGING)
     driver = fields.read("driver", Place.text, "local")
     if driver not in OWN_DRIVERS:
         if place.engine != DOCKER:
             raise fields["driver"].error(
-                f"log driver '{driver[:40]}' is not supported; logs stay on the node: leave "
-                f"'driver' out, or {SAY_DOCKER}"
+                f"log driver '{driver[:40]}' is not supported for processes; remove 'driver' to "
+                f"store logs on the node, or {SAY_DOCKER}"
             )
         return {
             "task.run.container.log_driver": driver,
@@ -31,15 +30,15 @@ def read_log(place: Place) -> dict[str, Any]:
     options = fields.get("options")
     if options is None:
         return {}
-    but = _notes(options) if place.engine == DOCKER else frozenset()
-    kept = [option for option in SERVICE if option.field.startswith("task.run.log.")]
-    return options.fields(keys.LOG_OPTIONS, but).values(kept, path="logging.options.")
+    ignored = _notes(options) if place.engine == DOCKER else frozenset()
+    log_options = [option for option in SERVICE if option.field.startswith("task.run.log.")]
+    return options.fields(keys.LOG_OPTIONS, ignored).values(log_options, path="logging.options.")
 
 
 def _notes(place: Place) -> frozenset[str]:
-    """Options of Docker's drivers that don't limit how much output is kept."""
-    found = [key.text for key, _ in place.entries() if key.text in keys.LOG_NOTES]
-    if found:
-        shown = ", ".join(f"'{name}'" for name in found)
-        place.warn(f"{shown}: has no effect here, since Skep stores the output itself")
-    return frozenset(found)
+    """Warn about the log options that do not affect retention, and return their names."""
+    ignored = [key.text for key, _ in place.entries() if key.text in keys.LOG_NOTES]
+    if ignored:
+        names = ", ".join(f"'{name}'" for name in ignored)
+        place.warn(f"ignoring {names}: Skep stores the logs itself")
+    return frozenset(ignored)

@@ -1,11 +1,12 @@
-"""Several files to one tree, by Compose's rules (compose-spec, 13-merge).
+"""Merges several files into one tree, following Compose's rules (compose-spec, 13-merge).
 
-Maps are merged key by key, lists appended, all else replaced; a command, an entrypoint and a health
-test are replaced whole. Variables and labels are merged by name in whichever form, subnets by
-themselves; a port takes the place of one that publishes the same. A key that says nothing changes
-nothing, but an empty command or entrypoint is the image's again; `!reset` removes what stood,
-`!override` replaces it, and extension fields are replaced whole. What becomes external keeps its
-name alone. Every node keeps its own place, so that errors name the file it came from.
+Maps are merged by key, lists are appended, and everything else is replaced. Commands, entrypoints,
+health check tests and extension fields are replaced as a whole. Variables and labels are merged by
+name in either syntax, subnets by address, and ports by what they publish.
+
+A null value changes nothing, except that a null command or entrypoint restores the image's default.
+`!reset` removes the earlier value and `!override` replaces it. An object that becomes external
+keeps only its name. Every node keeps its position, so errors point to the right file.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _BY_NAME = {tuple(at.key.split(".")) for at in SERVICE if at.type.shape is Shape
 }
 _OF_OBJECT_BY_NAME = {("labels",), ("driver_opts",)}
 _OBJECTS = ("networks", "volumes", "configs", "secrets")
-# One or several, in two forms.
+# Keys that accept either a single value or a list.
 _LISTED = {(at.key,) for at in SERVICE if at.type.shape is Shape.ONE_OR_MORE}
 _LISTED |= {("env_file",), ("label_file",), ("tmpfs",)}
 _SUBNETS = ("ipam", "config")
@@ -46,7 +47,7 @@ _DEPENDS_ON = ("depends_on",)
 
 
 def settled(node: Node) -> Node:
-    """A single file's tree without what it resets."""
+    """Return a tree without its `!reset` values and merge tags."""
     if isinstance(node, Scalar):
         return replace(node, tag="") if node.tag else node
     if isinstance(node, Sequence):
@@ -57,7 +58,7 @@ def settled(node: Node) -> Node:
 
 
 def merged(base: Node, over: Node, problems: Problems, path: Path = ()) -> Node:
-    """A settled tree with what `over` says put over it."""
+    """Merge `override` into `base`, which must already be free of merge tags."""
     if over.tag == OVERRIDE:
         return settled(over)
     within = path[2:] if path[:1] == ("services",) else ()
@@ -78,8 +79,9 @@ def merged(base: Node, over: Node, problems: Problems, path: Path = ()) -> Node:
         problems.add(
             error_at(
                 over.mark,
-                f"{name} is {_kind(over)} here, but {_kind(base)} at {at(base.mark)}, and can't be "
-                "merged with it; write it in the same form, or tag it '!override' to replace it",
+                f"cannot merge {name}: it is {_kind(over)} here, but {_kind(base)} at "
+                f"{at(base.mark)}; use the same form in both files, or tag it with '!override' to "
+                "replace it",
             )
         )
     return settled(over)
@@ -109,7 +111,7 @@ def _merged_lists(base: Sequence, over: Sequence, problems: Problems, path: Path
 
 
 def _is_by_name(path: Path) -> bool:
-    """Whether this is a map or a list of user-chosen names with values."""
+    """Return whether the value at `path` holds user-defined names, as a map or a list."""
     top, within = path[:1], path[2:]
     return (top == ("services",) and within in _BY_NAME) or (
         bool(top) and top[0] in _OBJECTS and within in _OF_OBJECT_BY_NAME
@@ -117,47 +119,53 @@ def _is_by_name(path: Path) -> bool:
 
 
 def settled_items(node: Sequence) -> tuple[Node, ...]:
-    """The items of a list, without those that it resets."""
+    """Return the items of a list, omitting those tagged `!reset`."""
     return tuple(settled(item) for item in node.items if item.tag != RESET)
 
 
 def _merged_maps(base: Mapping, over: Mapping, problems: Problems, path: Path) -> Mapping:
     entries = {key.text: (key, value) for key, value in base.entries}
     if len(path) == 2 and path[0] in _OBJECTS and _is_external(over):
-        entries = {key: at for key, at in entries.items() if key == "name" or key.startswith("x-")}
+        entries = {
+            key: entry for key, entry in entries.items() if key == "name" or key.startswith("x-")
+        }
     by_name = _is_by_name(path)
     for key, value in over.entries:
-        known = entries.get(key.text)
+        existing = entries.get(key.text)
         if value.tag == RESET:
             entries.pop(key.text, None)
-        elif known is None or by_name or (key.text.startswith("x-") and path != ("services",)):
-            # A variable without a value takes the environment's, which is a word of its own; what
-            # belongs to other programs has no rules that are known here.
+        elif existing is None or by_name or (key.text.startswith("x-") and path != ("services",)):
+            # Replace instead of merging. A null variable is meaningful (it takes its value from the
+            # environment), and the merge rules of other tools' extensions are unknown.
             entries[key.text] = (key, settled(value))
         else:
-            found = merged(known[1], value, problems, (*path, key.text))
-            entries[key.text] = (key if found.mark == value.mark else known[0], found)
+            result = merged(existing[1], value, problems, (*path, key.text))
+            entries[key.text] = (key if result.mark == value.mark else existing[0], result)
     return with_entries(base, tuple(entries.values()))
 
 
 def _named(node: Node, *, is_name: bool) -> Node:
-    """Converts a list of "name=value" (or with `is_name` of names) to a map. Other values are
-    returned unchanged; their reader reports them."""
+    """Convert a list of "name=value" items, or of bare names with `names_only`, to a map.
+
+    Any other value is returned unchanged, and is reported later when it is read.
+    """
     if not isinstance(node, Sequence):
         return node
     entries: dict[str, tuple[Scalar, Node]] = {}
     for item in node.items:
         if not isinstance(item, Scalar) or item.is_null or item.error:
             return node
-        name, sign, text = (item.text, "", "") if is_name else item.text.partition("=")
-        value = Scalar(item.mark, text, is_plain=not sign, tag=item.tag)
+        name, separator, text = (item.text, "", "") if is_name else item.text.partition("=")
+        value = Scalar(item.mark, text, is_plain=not separator, tag=item.tag)
         entries[name] = (Scalar(item.mark, name), value)
     return with_entries(Mapping(node.mark, (), 1, node.tag), tuple(entries.values()), tag=node.tag)
 
 
 def dependencies_by_name(node: Node) -> Node:
-    """A list of services that another one depends on as a map, with what the list means. As in
-    Compose, merging it therefore changes the condition of an earlier file, but not `restart`."""
+    """Convert the short syntax of `depends_on` to the long syntax.
+
+    As in Compose, merging the result overrides an earlier file's `condition`, but not `restart`.
+    """
     named = _named(node, is_name=True)
     if named is node or not isinstance(named, Mapping):
         return node
@@ -166,8 +174,10 @@ def dependencies_by_name(node: Node) -> Node:
 
 
 def _plain_dependency(of: Node) -> Node:
-    words = {"condition": "service_started", "required": "true"}
-    entries = tuple((Scalar(of.mark, key), Scalar(of.mark, value)) for key, value in words.items())
+    defaults = {"condition": "service_started", "required": "true"}
+    entries = tuple(
+        (Scalar(of.mark, key), Scalar(of.mark, value)) for key, value in defaults.items()
+    )
     return with_entries(Mapping(of.mark, (), 1), entries, tag=of.tag)
 
 
@@ -177,28 +187,28 @@ def _is_same_driver(base: Mapping, over: Mapping) -> bool:
 
 
 def _merged_ports(base: Sequence, over: Sequence) -> Sequence:
-    """Ports of both files; one that publishes the same as one of `base` takes its place."""
+    """Merge two port lists. An override replaces a base port that publishes the same thing."""
     rows: list[Node] = []
-    places: dict[Path, int] = {}
+    indexes: dict[Path, int] = {}
     for key, node in _ports(base.items):
-        places.setdefault(key, len(rows))
+        indexes.setdefault(key, len(rows))
         rows.append(node)
     for key, node in _ports(settled_items(over)):
-        if key in places:
-            rows[places[key]] = node
+        if key in indexes:
+            rows[indexes[key]] = node
         else:
             rows.append(node)
     return _sequence(base, tuple(rows))
 
 
 def _merged_subnets(base: Sequence, over: Sequence, problems: Problems, path: Path) -> Sequence:
-    """Subnets of both files; what is said twice of one is merged."""
+    """Merge two subnet lists, combining the entries for the same subnet."""
     rows = list(base.items)
     for node in settled_items(over):
         subnet = _text(node, "subnet") if isinstance(node, Mapping) else ""
-        for place, row in enumerate(rows):
+        for index, row in enumerate(rows):
             if subnet and isinstance(row, Mapping) and _text(row, "subnet") == subnet:
-                rows[place] = merged(row, node, problems, (*path, "[]"))
+                rows[index] = merged(row, node, problems, (*path, "[]"))
                 break
         else:
             rows.append(node)
@@ -217,7 +227,7 @@ def _is_external(node: Mapping) -> bool:
 
 
 def _as_hosts(node: Node) -> Node:
-    """A map of names and addresses as a list of "name:address"."""
+    """Convert a map of host names to addresses into a list of "name:address" items."""
     if not isinstance(node, Mapping):
         return node
     items: list[Node] = []
@@ -230,7 +240,7 @@ def _as_hosts(node: Node) -> Node:
 
 
 def as_build(node: Node) -> Node:
-    """How an image is built as a map, also where only the folder is named."""
+    """Convert the short syntax of `build`, which is just the context, to a map."""
     if not isinstance(node, Scalar) or node.is_null:
         return node
     context = Scalar(node.mark, "context")
@@ -242,7 +252,7 @@ def _as_list(node: Node) -> Node:
 
 
 def _merged_by_target(base: Sequence, over: Sequence, key: str) -> Sequence:
-    """Mounts, devices or files of both; one at the target of one of `base` takes its place."""
+    """Merge two lists of mounts, devices or files. An override replaces the same target."""
     rows: dict[str, Node] = {}
     for node in (*base.items, *settled_items(over)):
         rows[_target(node, key)] = node
@@ -260,7 +270,7 @@ def _target(node: Node, key: str) -> str:
 
 
 def _ports(items: tuple[Node, ...]) -> Iterator[tuple[Path, Node]]:
-    """Each port with its identity: target, published port, protocol, host address."""
+    """Yield each port with its merge key: target, published port, protocol and host address."""
     for item in items:
         if isinstance(item, Mapping):
             protocol = _text(item, "protocol").lower() or "tcp"
@@ -296,7 +306,7 @@ def _kind(node: Node) -> str:
 
 
 def _is_read(path: Path) -> bool:
-    """Whether Skep reads the key; for others there is a more specific error."""
+    """Return whether Skep supports the key. Unsupported keys get a more specific error."""
     if path[:1] == ("services",):
         return len(path) < 3 or path[2] in keys.SERVICE.supported
     return not path or path[0] in keys.TOP.supported
@@ -307,13 +317,15 @@ def _sequence(like: Sequence, items: tuple[Node, ...]) -> Sequence:
 
 
 def with_entries(like: Mapping, entries: tuple[tuple[Scalar, Node], ...], tag: str = "") -> Mapping:
-    """A map at the same place with other entries."""
+    """Return a map with the same position as `original` and the given entries."""
     size = 1 + sum(1 + value.size for _, value in entries)
     return Mapping(like.mark, entries, _bounded(like, size), tag)
 
 
 def _bounded(like: Node, size: int) -> int:
     if size > nodes.NODE_LIMIT:
-        text = f"merging the files makes more than {nodes.NODE_LIMIT} nodes; use less of them"
+        text = (
+            f"the merged files exceed the limit of {nodes.NODE_LIMIT} YAML nodes; merge fewer files"
+        )
         raise error_at(like.mark, text)
     return size

@@ -1,4 +1,4 @@
-"""`volumes:` and `tmpfs:` of a service: what is mounted into its containers."""
+"""Parses the mounts of a service: `volumes:` and `tmpfs:`."""
 
 from __future__ import annotations
 
@@ -28,22 +28,24 @@ _TMPFS_VALUES = ("uid", "gid", "nr_inodes", "nr_blocks", "mpol", "huge")
 
 
 def read_mounts(fields: Fields, volumes: Volumes, sent: SentFiles) -> tuple[Mount, ...]:
-    """Read all mounts of a service, in the file's order, without those whose file is `sent`.
-    Duplicate targets are found when the whole spec is checked."""
-    found: list[Mount] = []
-    none: list[Place] = []
-    for item in fields.read("volumes", Place.items, none):
-        found += item.several(functools.partial(_mounts, volumes, sent))
+    """Read a service's mounts in file order, except for files that are added to `uploads`.
+
+    Duplicate targets are detected later, when the complete spec is validated.
+    """
+    mounts: list[Mount] = []
+    empty: list[Place] = []
+    for item in fields.read("volumes", Place.items, empty):
+        mounts += item.several(functools.partial(_mounts, volumes, sent))
     tmpfs = fields.get("tmpfs")
     if tmpfs is not None:
-        items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Place.items, none)
+        items = [tmpfs] if tmpfs.is_scalar else tmpfs.attempt(Place.items, empty)
         for item in items:
-            found += item.several(lambda at: [at.parsed(short_tmpfs)])
-    return tuple(found)
+            mounts += item.several(lambda child: [child.parsed(short_tmpfs)])
+    return tuple(mounts)
 
 
 def are_volumes(place: Place) -> bool:
-    """Whether `volumes:` has nothing but named volumes, which processes can have as well."""
+    """Return whether `volumes:` lists only named volumes, which process services support too."""
     return place.is_list and all(map(_is_volume, place.items()))
 
 
@@ -52,52 +54,54 @@ def _is_volume(place: Place) -> bool:
         return re.match(r"[A-Za-z0-9{][^:/]*:/", place.node.text) is not None
     if not isinstance(place.node, nodes.Mapping):
         return False
-    texts = {key.text: at.node for key, at in place.entries()}
-    kind, source = texts.get("type"), texts.get("source")
+    by_key = {key.text: child.node for key, child in place.entries()}
+    kind, source = by_key.get("type"), by_key.get("source")
     is_volume = kind is None or (isinstance(kind, nodes.Scalar) and kind.text == "volume")
     return is_volume and source is not None
 
 
 def _mounts(volumes: Volumes, sent: SentFiles, place: Place) -> list[Mount]:
-    found, source = _short(place, volumes) if place.is_scalar else _long(place, volumes)
-    if not found or source is None or source.startswith("/"):
-        return found
-    (mount,) = found
+    mounts, source = _short(place, volumes) if place.is_scalar else _long(place, volumes)
+    if not mounts or source is None or source.startswith("/"):
+        return mounts
+    (mount,) = mounts
     path = mount.source
     if mount.is_read_only and sent.take(place, path, mount.target):
         return []
     advice = ""
     if not mount.is_read_only and place.source.file_mode(path):
-        advice = "; if tasks only read it, add ':ro', and they are sent the file"
-    place.warn(f"{path} is a local path: it must exist on each node that runs a task{advice}")
-    return found
+        advice = "; if tasks only read this file, add ':ro' to upload it to the nodes"
+    place.warn(f"{path} is a local path: it must exist on every node that runs a task{advice}")
+    return mounts
 
 
 # ---------------------------------------------------------------------------- the short form
 
 
 def _short(place: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
-    """The mount, and the path on the node that the file names."""
+    """Read a mount in the short syntax. Return it and, for a bind mount, its source as written."""
     text = place.text().strip()
     if _WINDOWS.search(text):
-        raise place.error(f"'{text[:60]}' is a Windows path, but nodes run Linux; write /like/this")
+        raise place.error(
+            f"'{text[:60]}' is a Windows path, but nodes run Linux; use a path such as /srv/data"
+        )
     source, target, options = _split(place, text)
     is_bind = source.startswith(("/", "~", "."))
-    found = _options(place, options, is_bind=is_bind)
+    settings = _options(place, options, is_bind=is_bind)
     if is_bind:
         path = path_of(place, source)
-        return [Mount(kind=MountKind.BIND, target=target, source=path, **found)], source
-    plain = Mount(kind=MountKind.VOLUME, target=target)
-    return [replace(volumes.mounted(place, source, target) if source else plain, **found)], None
+        return [Mount(kind=MountKind.BIND, target=target, source=path, **settings)], source
+    anonymous = Mount(kind=MountKind.VOLUME, target=target)
+    return [
+        replace(volumes.mounted(place, source, target) if source else anonymous, **settings)
+    ], None
 
 
 def _split(place: Place, text: str) -> tuple[str, str, list[str]]:
-    """Split the short form into source, target and options."""
+    """Split the short syntax into source, target and options."""
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
-        raise place.error(
-            f"'{text[:60]}' is not understood; write SOURCE:TARGET or SOURCE:TARGET:ro"
-        )
+        raise place.error(f"invalid mount '{text[:60]}': must be SOURCE:TARGET or SOURCE:TARGET:ro")
     if len(parts) == 1:
         return "", parts[0], []
     if len(parts) == 2 and parts[0].startswith("/") and not parts[1].startswith("/"):
@@ -106,60 +110,65 @@ def _split(place: Place, text: str) -> tuple[str, str, list[str]]:
 
 
 def _options(place: Place, words: list[str], *, is_bind: bool) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     for word in words:
         if word in ("ro", "rw"):
-            found["is_read_only"] = word == "ro"
+            settings["is_read_only"] = word == "ro"
         elif is_bind and word in PROPAGATIONS:
-            found["propagation"] = word
+            settings["propagation"] = word
         elif not is_bind and word == "nocopy":
-            found["is_no_copy"] = True
+            settings["is_no_copy"] = True
         elif word in _UNHEEDED:
-            place.warn(f"'{word}' has no effect here")
+            place.warn(f"mount option '{word}' is ignored")
         else:
             hint = keys.did_you_mean(word, ("ro", "rw", "nocopy", *PROPAGATIONS))
-            place.warn(f"'{word[:40]}' is not a mount option and has no effect here{hint}")
-    return found
+            place.warn(f"ignoring unknown mount option '{word[:40]}'{hint}")
+    return settings
 
 
 def short_tmpfs(text: str) -> Mount:
-    """Parse a tmpfs mount such as "/run" or "/run:size=64m,mode=1777,uid=1000,noexec". Raises
-    BadValue."""
+    """Parse a tmpfs mount such as "/run" or "/run:size=64m,mode=1777,uid=1000,noexec".
+
+    Raises:
+        BadValue: An option is unknown or has an invalid value.
+    """
     target, colon, rest = text.partition(":")
-    found: dict[str, Any] = {}
-    more: dict[str, str] = {}
+    settings: dict[str, Any] = {}
+    driver_options: dict[str, str] = {}
     for word in rest.split(",") if colon else ():
-        name, sign, value = word.partition("=")
-        if name == "size" and sign:
-            found["size_bytes"] = values.size_bytes(value) or None
-        elif name == "mode" and sign:
-            found["mode"] = values.file_mode(value)
+        name, separator, value = word.partition("=")
+        if name == "size" and separator:
+            settings["size_bytes"] = values.size_bytes(value) or None
+        elif name == "mode" and separator:
+            settings["mode"] = values.file_mode(value)
         elif word in ("ro", "rw"):
-            found["is_read_only"] = word == "ro"
-        elif (_TMPFS_FLAGS.fullmatch(name) and not sign) or (name in _TMPFS_VALUES and value):
-            more[name] = value
+            settings["is_read_only"] = word == "ro"
+        elif (_TMPFS_FLAGS.fullmatch(name) and not separator) or (name in _TMPFS_VALUES and value):
+            driver_options[name] = value
         else:
             raise values.BadValue(
-                f"'{word[:40]}' is not a tmpfs option; write some like 'size=64m,mode=1777'"
+                f"invalid tmpfs option '{word[:40]}'; use options such as 'size=64m,mode=1777'"
             )
-    return Mount(kind=MountKind.TMPFS, target=target, driver_options=pairs(more), **found)
+    return Mount(
+        kind=MountKind.TMPFS, target=target, driver_options=pairs(driver_options), **settings
+    )
 
 
 # ----------------------------------------------------------------------------- the long form
 
 
 def _long(place: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
-    fields, found = place.parts(MOUNTS)
-    source, kind = found.get("source"), found.get("kind", MountKind.VOLUME)
-    if "type" in fields and "kind" not in found:
-        # Without the type, the other keys can't be checked.
+    fields, settings = place.parts(MOUNTS)
+    source, kind = settings.get("source"), settings.get("kind", MountKind.VOLUME)
+    if "type" in fields and "kind" not in settings:
+        # The other keys cannot be validated without a valid type.
         return [], None
     if kind is MountKind.BIND:
         if source is None:
-            raise place.error("a mount of type 'bind' needs 'source', a path on the nodes")
-        found["source"] = fields["source"].attempt(lambda at: path_of(at, source), "/")
+            raise place.error("a mount of type 'bind' requires 'source', a path on the node")
+        settings["source"] = fields["source"].attempt(lambda child: path_of(child, source), "/")
     elif kind is MountKind.VOLUME and source:
-        volume = volumes.mounted(fields["source"], source, found.get("target", ""))
-        found = {name: getattr(volume, name) for name in _OF_VOLUMES} | found
-        found["source"] = volume.source
-    return [place.made(MOUNTS, found)], source if kind is MountKind.BIND else None
+        volume = volumes.mounted(fields["source"], source, settings.get("target", ""))
+        settings = {name: getattr(volume, name) for name in _OF_VOLUMES} | settings
+        settings["source"] = volume.source
+    return [place.made(MOUNTS, settings)], source if kind is MountKind.BIND else None

@@ -1,7 +1,7 @@
-"""`networks:`, at the top of a file and in its services.
+"""Parses `networks:`, both at the top level and in services.
 
-As with `docker stack deploy`, a service that names none is on the stack's default network, only
-networks that a service is on are made, and a service goes by its short name on each of them.
+As with `docker stack deploy`, a service without networks joins the stack's default network, only
+networks that are in use are created, and a service's short name is an alias on each network.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from skep.stackfile.reader import Fields, Place
 
 DEFAULT = "default"
 ENCRYPTED = "encrypted"
-# The keys of a file for the fields of a spec.
+# The stack file key for each spec field.
 _PLACES = {
     "name": "name",
     "subnet": "ipam",
@@ -31,13 +31,15 @@ _PLACES = {
     "labels": "labels",
     "options": "driver_opts",
 }
-# What may stand beside `external`: only what says which network is meant.
+# The only keys that apply to an external object.
 _OF_EXTERNAL = ("external", "name")
 
 
 class ReadNetwork(NamedTuple):
-    """A network as the file has it; one that `is_external` is only referred to. `place` is where
-    its key stands, if the file names it."""
+    """A network defined in a stack file. External networks are referenced but not created.
+
+    `cursor` points to its key, or is None for the implicit default network.
+    """
 
     spec: NetworkSpec
     is_external: bool = False
@@ -46,29 +48,29 @@ class ReadNetwork(NamedTuple):
 
 @dataclass(frozen=True)
 class Networks:
-    """The networks that services of a stack may be on, by their keys in the file."""
+    """The networks available to a stack's services, by their key in the file."""
 
     stack_name: str
     by_key: Mapping[str, ReadNetwork]
 
     def uses(self, place: Place | None, short_name: str) -> tuple[NetworkUse, ...]:
-        """The networks of one service, by name. Their order in a file means nothing."""
-        # As in Docker, an empty list names none.
-        found = (dict(self._named(place)) if place else {}) or {DEFAULT: {}}
-        uses = {}
-        for key, more in found.items():
-            aliases = tuple(dict.fromkeys((short_name, *more.get("aliases", ()))))
+        """Read a service's networks, sorted by name. Their order in the file is irrelevant."""
+        # As in Docker, an empty list means the default network.
+        settings_by_key = (dict(self._named(place)) if place else {}) or {DEFAULT: {}}
+        attachments = {}
+        for key, settings in settings_by_key.items():
+            aliases = tuple(dict.fromkeys((short_name, *settings.get("aliases", ()))))
             name = self._name(key)
-            uses[name] = NetworkUse(**{**more, "network": name, "aliases": aliases})
-        return tuple(uses[name] for name in sorted(uses))
+            attachments[name] = NetworkUse(**{**settings, "network": name, "aliases": aliases})
+        return tuple(attachments[name] for name in sorted(attachments))
 
     def _name(self, key: str) -> str:
-        """A network's full name, even if the file doesn't define it."""
+        """Return a network's full name, even if the file does not define it."""
         network = self.by_key.get(key)
         return network.spec.name if network else f"{self.stack_name}_{key}"
 
     def _named(self, place: Place) -> list[tuple[str, dict[str, Any]]]:
-        """The networks by key, each with the service's settings there."""
+        """Return the key of each of a service's networks, with the service's settings for it."""
         rows: list[tuple[str, dict[str, Any]]] = []
         if place.is_list:
             for item in place.items():
@@ -76,69 +78,85 @@ class Networks:
                 self._check_known(key, item)
                 rows.append((key, {}))
             return rows
-        for name, at in place.entries():
-            key_place = Place(name, at.path, at.source, at.engine)
-            self._check_known(name.text, key_place)
-            found = None if says_nothing(at) else at.attempt(lambda use: use.parts(NETWORKS), None)
-            rows.append((name.text, found[1] if found else {}))
+        for name, child in place.entries():
+            key_cursor = Place(name, child.path, child.source, child.engine)
+            self._check_known(name.text, key_cursor)
+            parsed = (
+                None
+                if says_nothing(child)
+                else child.attempt(lambda use: use.parts(NETWORKS), None)
+            )
+            rows.append((name.text, parsed[1] if parsed else {}))
         return rows
 
     def _check_known(self, key: str, place: Place) -> None:
         if key in self.by_key:
             return
         hint = keys.did_you_mean(key, self.by_key) or "; add it there"
-        place.refuse_deploy(f"network '{key[:60]}' is not under 'networks:' of the file{hint}")
+        place.refuse_deploy(
+            f"network '{key[:60]}' is not defined in the top-level 'networks:' section{hint}"
+        )
 
     def made(self, used: set[str]) -> tuple[NetworkSpec, ...]:
-        """The networks to create, by name: the stack's own that services use."""
-        found = []
+        """Return the networks to create, sorted by name: those that are used and not external."""
+        specs = []
         for network in self.by_key.values():
             if network.is_external:
                 continue
             if network.spec.name in used:
-                found.append(network.spec)
+                specs.append(network.spec)
             elif network.place is not None:
-                network.place.warn("no service uses this network, so it isn't created")
-        return tuple(sorted(found, key=lambda spec: spec.name))
+                network.place.warn(
+                    "this network is not used by any service and will not be created"
+                )
+        return tuple(sorted(specs, key=lambda spec: spec.name))
 
     def is_of_the_node(self, name: str) -> bool:
-        """Whether a name means a node's own network. In Swarm, an external network with that
-        name has the same effect as `network_mode`."""
+        """Return whether `name` is an external network that stands for a node-local network.
+
+        In Swarm, such a network has the same effect as `network_mode`.
+        """
         return name in NETWORK_MODES and any(
-            at.is_external and at.spec.name == name for at in self.by_key.values()
+            network.is_external and network.spec.name == name for network in self.by_key.values()
         )
 
     def places(self) -> dict[tuple[str, str], str]:
-        """Where each network that the file names stands, by ("network", full name)."""
+        """Return the location of each network's definition, keyed by ("network", full name)."""
         return {
-            ("network", at.spec.name): at.place.where() for at in self.by_key.values() if at.place
+            ("network", network.spec.name): network.place.where()
+            for network in self.by_key.values()
+            if network.place
         }
 
 
 def read_networks(place: Place | None, stack_name: str) -> Networks:
-    """Read the networks at the top of a file, and add the default one. Errors are recorded, and
-    invalid values replaced with defaults."""
-    found: dict[str, ReadNetwork] = {}
-    none: list[tuple[nodes.Scalar, Place]] = []
-    for key, value in place.attempt(Place.entries, none) if place else none:
-        at = Place(key, value.path, value.source, value.engine)
-        plain = ReadNetwork(NetworkSpec(name=f"{stack_name}_{key.text}"), place=at)
-        read = functools.partial(_network, plain, key.text)
-        found[key.text] = plain if says_nothing(value) else value.attempt(read, plain)
-        before = at.source.problems.count
-        at.attempt(functools.partial(_check_name, found[key.text]), None)
-        if at.source.problems.count > before:
-            # Each service on it would fail as well; one error is enough.
-            found[key.text] = ReadNetwork(NetworkSpec(name=f"network-{len(found)}"), place=at)
-    _check_clashes(found)
-    usual = ReadNetwork(NetworkSpec(name=f"{stack_name}_{DEFAULT}"))
-    same = (at for at in found.values() if at.spec.name == usual.spec.name)
-    found.setdefault(DEFAULT, next(same, usual))
-    return Networks(stack_name, found)
+    """Read the top-level `networks` section and add the default network.
+
+    Errors are recorded, and invalid values are replaced with defaults.
+    """
+    networks: dict[str, ReadNetwork] = {}
+    empty: list[tuple[nodes.Scalar, Place]] = []
+    for key, value in place.attempt(Place.entries, empty) if place else empty:
+        entry = Place(key, value.path, value.source, value.engine)
+        default = ReadNetwork(NetworkSpec(name=f"{stack_name}_{key.text}"), place=entry)
+        read = functools.partial(_network, default, key.text)
+        networks[key.text] = default if says_nothing(value) else value.attempt(read, default)
+        error_count = entry.source.problems.count
+        entry.attempt(functools.partial(_check_name, networks[key.text]), None)
+        if entry.source.problems.count > error_count:
+            # Use a valid placeholder, or every service on this network would fail too.
+            networks[key.text] = ReadNetwork(
+                NetworkSpec(name=f"network-{len(networks)}"), place=entry
+            )
+    _check_clashes(networks)
+    implicit = ReadNetwork(NetworkSpec(name=f"{stack_name}_{DEFAULT}"))
+    same = (entry for entry in networks.values() if entry.spec.name == implicit.spec.name)
+    networks.setdefault(DEFAULT, next(same, implicit))
+    return Networks(stack_name, networks)
 
 
 def _network(plain: ReadNetwork, key: str, place: Place) -> ReadNetwork:
-    before = place.source.problems.count
+    error_count = place.source.problems.count
     fields = place.fields(keys.NETWORK)
     is_external, old_name = fields.read("external", read_external, (False, ""))
     name = fields.read("name", Place.text, old_name)
@@ -162,36 +180,35 @@ def _network(plain: ReadNetwork, key: str, place: Place) -> ReadNetwork:
         labels=fields.read("labels", Place.labels, ()),
         options=options,
     )
-    if place.source.problems.count == before:
+    if place.source.problems.count == error_count:
         _check_whole(place, fields, spec)
     return ReadNetwork(spec, place=plain.place)
 
 
 def _check_whole(place: Place, fields: Fields, spec: NetworkSpec) -> None:
-    """Apply the checks of the cluster to the complete spec."""
+    """Run the manager's validation on the complete spec."""
     try:
         check_network(spec, "network")
     except Rejected as error:
-        where = _PLACES.get(error.field.removeprefix("network."), "")
+        key = _PLACES.get(error.field.removeprefix("network."), "")
         text = str(error).removeprefix(f"{error.field}: ")
-        at = fields.get(where) or place
-        raise at.error(f"{where}: {text}" if where else text) from None
+        culprit = fields.get(key) or place
+        raise culprit.error(f"{key}: {text}" if key else text) from None
 
 
 def read_external(place: Place) -> tuple[bool, str]:
-    """Whether an object is external, and its name if given here. The older form is `external:
-    {name: x}`."""
+    """Return whether an object is external, and its name if set with `external: {name: x}`."""
     if place.is_scalar:
         return place.truth(), ""
     return True, place.fields(keys.EXTERNAL).read("name", Place.text, "")
 
 
 def warn_beside_external(fields: Fields, what: str) -> None:
-    """Warn of keys that have no effect on external objects."""
+    """Warn about keys that have no effect on an external object."""
     for key, place in fields.found.items():
         if key not in _OF_EXTERNAL and not says_nothing(place):
             place.warn(
-                f"'{key}' has no effect here: an external {what} is there already; remove this, "
+                f"'{key}' is ignored because an external {what} already exists; remove this key "
                 "or 'external'"
             )
 
@@ -199,10 +216,13 @@ def warn_beside_external(fields: Fields, what: str) -> None:
 def _check_driver(place: Place) -> None:
     word = place.text().strip()
     if word == "bridge":
-        place.warn(f"a bridge is of one machine; this network spans all of them, as '{DRIVER}'")
+        place.warn(
+            f"bridge networks are limited to one host; using '{DRIVER}' instead, which spans all "
+            "nodes"
+        )
     elif word != DRIVER:
         raise place.error(
-            f"driver '{word[:40]}' doesn't create networks that span nodes; write '{DRIVER}', or "
+            f"driver '{word[:40]}' does not support multi-node networks; use '{DRIVER}', or "
             "remove the key"
         )
 
@@ -213,38 +233,38 @@ def _check_switch(only: bool, place: Place) -> None:
 
 
 def _options(place: Place) -> tuple[Pairs, bool]:
-    """A driver's options, and whether one of them asks for encryption."""
-    found = place.labels()
+    """Return a network's driver options and whether they enable encryption."""
+    options = place.labels()
     is_encrypted = False
-    for name, value in found:
+    for name, value in options:
         if name == ENCRYPTED:
-            meaning = values.encryption(value)
-            if meaning is None:
-                raise place.error(f"{ENCRYPTED} must be true or false, but this is '{value[:40]}'")
-            is_encrypted = meaning
-    return tuple(pair for pair in found if pair[0] != ENCRYPTED), is_encrypted
+            enabled = values.encryption(value)
+            if enabled is None:
+                raise place.error(f"{ENCRYPTED} must be true or false, got '{value[:40]}'")
+            is_encrypted = enabled
+    return tuple(pair for pair in options if pair[0] != ENCRYPTED), is_encrypted
 
 
 def _ipam(place: Place) -> tuple[str, str]:
-    """The subnet and the gateway."""
+    """Read `ipam` and return the subnet and the gateway."""
     if says_nothing(place):
-        # Older releases of Compose write an empty one.
+        # Older versions of Compose write an empty section.
         return "", ""
     fields = place.fields(keys.IPAM)
     driver = fields.read("driver", Place.text, DEFAULT)
     if driver != DEFAULT:
         raise fields["driver"].error(
-            f"ipam driver '{driver[:40]}' is not supported; addresses are the cluster's own to "
-            "give: remove the key"
+            f"ipam driver '{driver[:40]}' is not supported; the cluster assigns addresses itself, "
+            "so remove the key"
         )
     if "config" not in fields:
         return "", ""
-    found = [item for item in fields["config"].items() if not says_nothing(item)]
-    for item in found[1:]:
+    subnets = [item for item in fields["config"].items() if not says_nothing(item)]
+    for item in subnets[1:]:
         item.source.problems.add(
-            item.error("a network has one subnet, of IPv4 addresses; remove the others")
+            item.error("only one IPv4 subnet per network is supported; remove the others")
         )
-    config = found[0].fields(keys.SUBNET) if found else Fields({})
+    config = subnets[0].fields(keys.SUBNET) if subnets else Fields({})
     return config.read("subnet", Place.text, ""), config.read("gateway", Place.text, "")
 
 
@@ -261,14 +281,14 @@ def _check_clashes(found: Mapping[str, ReadNetwork]) -> None:
         if name in first:
             place.source.problems.add(
                 place.error(
-                    f"network '{name}' is defined twice (first: "
-                    f"{first[name].where()}); remove one, or give it another 'name'"
+                    f"network '{name}' is already defined at {first[name].where()}; remove one, "
+                    "or give it a different 'name'"
                 )
             )
         first.setdefault(name, place)
 
 
 def says_nothing(place: Place) -> bool:
-    """Whether this is empty, or an empty map."""
+    """Return whether the value is null or an empty map."""
     node = place.node
     return place.is_null or (isinstance(node, nodes.Mapping) and not node.entries)

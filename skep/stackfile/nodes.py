@@ -1,8 +1,8 @@
-"""Parse YAML text to a tree of nodes with their positions.
+"""Parses YAML into a tree of nodes that record their positions.
 
-Scalars stay text. YAML 1.1 would turn `22:22` into 1342, `no` into false and `1.10` into 1.1; the
-right type is only known where a value is read. Anchors, aliases and merge keys (`<<`) work; a
-duplicate key is an error.
+Scalars are kept as strings. YAML 1.1 would turn `22:22` into 1342, `no` into false and `1.10` into
+1.1, and the correct type is only known when a value is read. Anchors, aliases and merge keys (`<<`)
+are supported. Duplicate keys are an error.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from skep.stackfile.errors import Mark, StackFileError, at, error_at
 # Real stack files have at most 8 levels, and Python's recursion limit is far higher.
 DEPTH_LIMIT = 32
 
-# Aliases make a small file grow without bound ("billion laughs"); 1 MiB of plain YAML holds fewer
-# nodes than this, so that only what aliases multiply is ever refused.
+# Aliases can make a small file expand without bound ("billion laughs"). 1 MiB of plain YAML has
+# fewer nodes than this, so only alias expansion can hit the limit.
 NODE_LIMIT = 600_000
 
-# Each variable's place is kept; a scalar with more dollar signs than this is data, not a text.
+# Positions of dollar signs are not tracked in scalars that have more than this many.
 DOLLAR_LIMIT = 1000
 
 RESET = "reset"
@@ -49,8 +49,11 @@ _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """Text. `is_plain` distinguishes `null` from `"null"`. `dollars` has the positions of its
-    dollar signs, if each was found."""
+    """A scalar, kept as a string.
+
+    `is_plain` distinguishes `null` from `"null"`. `dollars` holds the positions of its dollar
+    signs, if all of them could be located.
+    """
 
     mark: Mark
     text: str
@@ -58,7 +61,7 @@ class Scalar:
     size: int = 1
     tag: str = ""
     dollars: tuple[Mark, ...] = ()
-    # The error to raise when the text is read, if its variables couldn't be replaced.
+    # The interpolation error, if any, to raise when the value is read.
     error: StackFileError | None = None
 
     @property
@@ -69,7 +72,7 @@ class Scalar:
 
 @dataclass(frozen=True, slots=True)
 class Sequence:
-    """A list. The tag of a node, RESET or OVERRIDE, is for merging files."""
+    """A YAML list. `tag` is RESET, OVERRIDE or "", and controls how files are merged."""
 
     mark: Mark
     items: tuple[Node, ...]
@@ -79,8 +82,10 @@ class Sequence:
 
 @dataclass(frozen=True, slots=True)
 class Mapping:
-    """Keys and values in the file's order, followed by those of merge keys. `size` counts all
-    nodes below, with aliases expanded."""
+    """A YAML map, with entries in file order followed by those from merge keys.
+
+    `size` is the number of nodes in the subtree, with aliases expanded.
+    """
 
     mark: Mark
     entries: tuple[tuple[Scalar, Node], ...]
@@ -92,12 +97,12 @@ Node = Scalar | Sequence | Mapping
 
 
 def is_empty(node: Node) -> bool:
-    """Whether a node is a text without characters."""
+    """Return whether a node is an empty string."""
     return isinstance(node, Scalar) and not node.text and node.error is None
 
 
 def decode(data: bytes, *, file: str) -> str:
-    """Decode a file: UTF-8, or UTF-16 with a byte order mark, as PowerShell's `>` writes."""
+    """Decode a file as UTF-8, or as UTF-16 if it has a BOM (as written by PowerShell's `>`)."""
     encoding = next((name for mark, name in _BOMS if data.startswith(mark)), "utf-8")
     try:
         return data.decode(encoding)
@@ -105,49 +110,51 @@ def decode(data: bytes, *, file: str) -> str:
         line = data.count(b"\n", 0, error.start) + 1
         column = error.start - data.rfind(b"\n", 0, error.start)
         raise error_at(
-            Mark(line, column, file), f"not {encoding} text; save the file as UTF-8"
+            Mark(line, column, file), f"the file is not valid {encoding}; save it as UTF-8"
         ) from None
 
 
 def compose(text: str, file: str) -> Node:
-    """Parse a text with a single YAML document. Raises StackFileError."""
+    """Parse a single YAML document. Raise StackFileError if it is invalid."""
     size_bytes = len(text.encode("utf-8", "surrogatepass"))
     if size_bytes > STACK_FILE_LIMIT_BYTES:
         raise error_at(
             Mark(1, 1, file),
-            f"the file has {size_bytes} bytes, but a stack file may have no more than "
-            f"{STACK_FILE_LIMIT_BYTES}; split it into several stacks",
+            f"the file is {size_bytes} bytes, but a stack file is limited to "
+            f"{STACK_FILE_LIMIT_BYTES} bytes; split it into several stacks",
         )
-    found = _UNPRINTABLE.search(text)
-    if found:
-        before = text[: found.start()]
-        mark = Mark(before.count("\n") + 1, found.start() - before.rfind("\n"), file)
-        raise error_at(mark, f"character {found.group()!r} is not allowed in YAML; remove it")
+    match = _UNPRINTABLE.search(text)
+    if match:
+        before = text[: match.start()]
+        mark = Mark(before.count("\n") + 1, match.start() - before.rfind("\n"), file)
+        raise error_at(mark, f"character {match.group()!r} is not allowed in YAML; remove it")
     try:
         return _Composer(file, text).document()
     except yaml.MarkedYAMLError as error:
-        where = error.problem_mark or error.context_mark
-        mark = Mark(where.line + 1, where.column + 1, file) if where else Mark(1, 1, file)
+        position = error.problem_mark or error.context_mark
+        mark = Mark(position.line + 1, position.column + 1, file) if position else Mark(1, 1, file)
         mark = min(mark, _end(text, file))
-        words = ", ".join(part for part in (error.context, error.problem) if part)
-        raise error_at(mark, f"not YAML: {words}{_advice(text, mark, words)}") from None
+        description = ", ".join(part for part in (error.context, error.problem) if part)
+        raise error_at(
+            mark, f"invalid YAML: {description}{_advice(text, mark, description)}"
+        ) from None
     except yaml.YAMLError as error:
-        raise error_at(Mark(1, 1, file), f"not YAML: {error}") from None
+        raise error_at(Mark(1, 1, file), f"invalid YAML: {error}") from None
 
 
 def _advice(text: str, mark: Mark, words: str) -> str:
-    """The most likely cause of a syntax error, or ""."""
+    """Return a hint about the likely cause of a syntax error, or ""."""
     line = text.split("\n")[mark.line - 1]
-    blank = line[: len(line) - len(line.lstrip())]
-    if "\t" in blank:
-        return "; the line begins with a tab, and must begin with blanks"
-    if "did not find expected key" in words and mark.column == len(blank) + 1:
-        return "; keys that belong together begin at the same column"
+    indent = line[: len(line) - len(line.lstrip())]
+    if "\t" in indent:
+        return "; indent with spaces, not tabs"
+    if "did not find expected key" in words and mark.column == len(indent) + 1:
+        return "; check the indentation: sibling keys must start in the same column"
     return ""
 
 
 def _end(text: str, file: str) -> Mark:
-    """The end of the last visible character. Errors about missing text point there."""
+    """Return the position after the last visible character, where end-of-file errors point."""
     lines = text.rstrip().split("\n")
     return Mark(len(lines), len(lines[-1]) + 1, file)
 
@@ -163,15 +170,18 @@ class _Composer:
         self._open_anchors: set[str] = set()
 
     def document(self) -> Node:
-        """The only document."""
+        """Parse the file's single document."""
         next(self._events)  # StreamStart
         if isinstance(next(self._events), yaml.StreamEndEvent):
-            raise error_at(Mark(1, 1, self._file), "the file is empty; it needs 'services:'")
+            raise error_at(Mark(1, 1, self._file), "the file is empty; add a 'services:' section")
         node = self._node(next(self._events), 0)
         next(self._events)  # DocumentEnd
         after = next(self._events)
         if not isinstance(after, yaml.StreamEndEvent):
-            raise error_at(self._mark(after), "a second document begins; a stack file has one")
+            raise error_at(
+                self._mark(after),
+                "multiple YAML documents are not supported; a stack file must contain exactly one",
+            )
         return node
 
     def _node(self, event: yaml.Event, depth: int) -> Node:
@@ -180,7 +190,9 @@ class _Composer:
             return self._alias(event.anchor, mark)
         assert isinstance(event, yaml.NodeEvent), event
         if depth > DEPTH_LIMIT:
-            raise error_at(mark, f"nested more than {DEPTH_LIMIT} deep; flatten it")
+            raise error_at(
+                mark, f"YAML is nested more than {DEPTH_LIMIT} levels deep; reduce the nesting"
+            )
         tag = getattr(event, "tag", None)
         if tag is not None and tag not in _PLAIN_TAGS and tag not in _MERGE_TAGS:
             raise error_at(mark, f"tag '{tag}' is not supported; remove it")
@@ -209,9 +221,13 @@ class _Composer:
     def _alias(self, name: str | None, mark: Mark) -> Node:
         assert name is not None
         if name in self._open_anchors:
-            raise error_at(mark, f"'*{name}' stands inside '&{name}' itself")
+            raise error_at(
+                mark, f"alias '*{name}' is recursive: it appears inside its own anchor '&{name}'"
+            )
         if name not in self._anchors:
-            raise error_at(mark, f"'*{name}' has no '&{name}' before it")
+            raise error_at(
+                mark, f"undefined alias '*{name}'; define the anchor '&{name}' before using it"
+            )
         return self._anchors[name]
 
     def _sequence(self, mark: Mark, depth: int) -> Sequence:
@@ -230,16 +246,16 @@ class _Composer:
         while not isinstance(event := next(self._events), yaml.MappingEndEvent):
             key = self._node(event, depth + 1)
             if not isinstance(key, Scalar) or not key.text:
-                raise error_at(key.mark, "a key must be a word, not a list or a map")
+                raise error_at(key.mark, "a key must be a non-empty string, not a list or a map")
             value = self._node(next(self._events), depth + 1)
             size = self._grown(size + 1, value, mark)
             is_merge = key.text == "<<" and key.is_plain
-            known = merge if is_merge else entries.get(key.text)
-            if known:
-                first = at(known[0].mark)
+            existing = merge if is_merge else entries.get(key.text)
+            if existing:
+                first = at(existing[0].mark)
                 raise error_at(
                     key.mark,
-                    f"key '{key.text}' is defined twice (first: {first}); remove one",
+                    f"duplicate key '{key.text}' (first defined at {first}); remove one",
                 )
             if is_merge:
                 merge = (key, value)
@@ -254,29 +270,31 @@ class _Composer:
         return Mapping(mark, tuple(entries.values()), size)
 
     def _merged(self, node: Node) -> list[Mapping]:
-        """The mappings a merge key names; of two that hold one key, the first wins."""
+        """Return the maps that a merge key refers to. For duplicate keys, the first map wins."""
         candidates = node.items if isinstance(node, Sequence) else (node,)
-        found = []
+        mappings = []
         for candidate in candidates:
             if not isinstance(candidate, Mapping):
-                raise error_at(node.mark, "'<<' takes a map or a list of maps")
-            found.append(candidate)
-        return found
+                raise error_at(node.mark, "the value of '<<' must be a map or a list of maps")
+            mappings.append(candidate)
+        return mappings
 
     def _grown(self, size: int, child: Node, mark: Mark) -> int:
         size += child.size
         if size > NODE_LIMIT:
-            raise error_at(mark, f"aliases expand this to more than {NODE_LIMIT} nodes")
+            raise error_at(mark, f"aliases expand this value to more than {NODE_LIMIT} YAML nodes")
         return size
 
     def _mark(self, event: yaml.Event) -> Mark:
-        where = event.start_mark
-        assert where is not None, event
-        return Mark(where.line + 1, where.column + 1, self._file)
+        position = event.start_mark
+        assert position is not None, event
+        return Mark(position.line + 1, position.column + 1, self._file)
 
     def _dollars(self, event: yaml.ScalarEvent) -> tuple[Mark, ...]:
-        """The position of each dollar sign of a scalar, which folding and escapes move; nothing if
-        the positions are ambiguous."""
+        """Return the position of each dollar sign in a scalar, or () if they are ambiguous.
+
+        Folding and escapes shift offsets, so the positions are taken from the source text.
+        """
         count = event.value.count("$")
         if not 0 < count <= DOLLAR_LIMIT or event.start_mark is None or event.end_mark is None:
             return ()

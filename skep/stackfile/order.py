@@ -1,7 +1,7 @@
-"""`depends_on`: which services of a stack wait for others, and what that makes of those.
+"""Parses `depends_on` and applies its effects to the services that others depend on.
 
-As in Compose 5.5, names that the stack doesn't have are refused, and so are circles. An optional
-dependency on a service that its profiles leave out is dropped.
+As in Compose 5.5, undefined services and circular dependencies are rejected. An optional dependency
+on a service with no active profile is dropped.
 """
 
 from __future__ import annotations
@@ -30,60 +30,68 @@ _JOBS = {
 
 
 class PlacedDependency(NamedTuple):
-    """A dependency, and its place in the file."""
+    """A dependency and its position in the file."""
 
     spec: Dependency
     place: Place
 
 
 Order = tuple[PlacedDependency, ...]
-"""The dependencies of a stack, sorted by the services' names."""
+"""The dependencies of a stack, sorted by service name."""
 
 
 def read_order(
     services: Mapping[str, Place], left_out: Mapping[str, tuple[str, ...]], prefix: str
 ) -> Order:
-    """The dependencies between these services, which are given by their keys; `prefix` completes
-    their names. `left_out` are services that aren't deployed, with their profiles."""
-    found: list[PlacedDependency] = []
-    nothing: dict[str, Place] = {}
+    """Read and validate the dependencies between services.
+
+    Args:
+        services: The services to deploy, by their key in the file.
+        disabled: The profiles of each service that is not deployed.
+        prefix: The prefix that turns a key into a full service name.
+    """
+    dependencies: list[PlacedDependency] = []
+    empty: dict[str, Place] = {}
     for name, service in services.items():
-        for on, place in service.attempt(_written, nothing).items():
-            how = functools.partial(_read, service=prefix + name, on=prefix + on)
-            spec = place.attempt(how, None)
-            if spec is None or (on in left_out and not spec.is_required):
+        for target, place in service.attempt(_written, empty).items():
+            read = functools.partial(_read, service=prefix + name, on=prefix + target)
+            spec = place.attempt(read, None)
+            if spec is None or (target in left_out and not spec.is_required):
                 continue
-            if on in services:
-                found.append(PlacedDependency(spec, place))
+            if target in services:
+                dependencies.append(PlacedDependency(spec, place))
             elif not spec.is_required:
                 # Compose prints this for a service that its profiles leave out.
-                place.warn(f"there is no service '{on[:60]}', without which '{name}' can do")
+                place.warn(
+                    f"optional dependency '{target[:60]}' of service '{name}' is not defined, and "
+                    "is ignored"
+                )
             else:
-                place.source.problems.add(place.error(_missing(name, on, services, left_out)))
-    found.sort(key=lambda each: (each.spec.service, each.spec.on))
-    _check_circles(found, prefix)
-    return tuple(found)
+                place.source.problems.add(place.error(_missing(name, target, services, left_out)))
+    dependencies.sort(key=lambda dependency: (dependency.spec.service, dependency.spec.on))
+    _check_circles(dependencies, prefix)
+    return tuple(dependencies)
 
 
 def _written(service: Place) -> dict[str, Place]:
-    """The dependencies of a service in the long form, by the names of others."""
+    """Return a service's dependencies in the long syntax, keyed by the service depended on."""
     is_map = isinstance(service.node, nodes.Mapping)
-    found = {key.text: place for key, place in service.entries()} if is_map else {}
-    place = found.get(KEY)
+    by_key = {key.text: place for key, place in service.entries()} if is_map else {}
+    place = by_key.get(KEY)
     if place is None or place.is_null:
         return {}
     if place.is_scalar:
-        raise place.error(f"{KEY} must be a list of services, or a map with a condition for each")
+        raise place.error(f"{KEY} must be a list of services, or a map of services to conditions")
     for item in place.items() if place.is_list else ():
         item.text()
     place = replace(place, node=dependencies_by_name(place.node))
-    return {key.text: at for key, at in place.entries()}
+    return {key.text: child for key, child in place.entries()}
 
 
 def _read(place: Place, service: str, on: str) -> Dependency:
     fields = place.fields(keys.DEPENDENCY)
     if "condition" not in fields:
-        raise place.error(f"condition is missing; write one of {', '.join(_CONDITIONS)}")
+        raise place.error(f"'condition' is required; use one of {', '.join(_CONDITIONS)}")
     return Dependency(
         service=service,
         on=on,
@@ -97,31 +105,33 @@ def _missing(
     name: str, on: str, services: Mapping[str, Place], left_out: Mapping[str, tuple[str, ...]]
 ) -> str:
     if on not in left_out:
-        hint = keys.did_you_mean(on, [*services, *left_out]) or "; add it, or remove this"
-        return f"'{name}' depends on '{on[:60]}', and there is no such service{hint}"
+        hint = (
+            keys.did_you_mean(on, [*services, *left_out]) or "; define it, or remove the dependency"
+        )
+        return f"service '{name}' depends on undefined service '{on[:60]}'{hint}"
     return (
-        f"'{name}' depends on '{on}', which is left out, since none of its profiles is in "
-        f"{PROFILES_VARIABLE}: {', '.join(left_out[on])}; add one there, or write "
-        "'required: false' here"
+        f"service '{name}' depends on '{on}', which is disabled because none of its profiles is "
+        f"in {PROFILES_VARIABLE}: {', '.join(left_out[on])}; enable one of them, or set "
+        "'required: false'"
     )
 
 
 def _check_circles(order: Iterable[PlacedDependency], prefix: str) -> None:
-    """Refuse services that wait for each other."""
+    """Record an error if the dependencies form a cycle."""
     needs: dict[str, list[str]] = {}
-    places = {}
+    cursors = {}
     for spec, place in order:
         needs.setdefault(spec.service, []).append(spec.on)
-        places[spec.service, spec.on] = place
+        cursors[spec.service, spec.on] = place
     try:
         graphlib.TopologicalSorter(needs).prepare()
     except graphlib.CycleError as error:
-        # Each of these is needed by the next one.
-        circle = error.args[1][::-1]
-        place = places[circle[0], circle[1]]
-        names = " -> ".join(name.removeprefix(prefix) for name in circle)
+        # graphlib lists each service before the one that depends on it.
+        cycle = error.args[1][::-1]
+        place = cursors[cycle[0], cycle[1]]
+        names = " -> ".join(name.removeprefix(prefix) for name in cycle)
         place.source.problems.add(
-            place.error(f"services depend on each other in a circle: {names}; remove one {KEY}")
+            place.error(f"circular dependency: {names}; remove one {KEY} entry")
         )
 
 
@@ -129,60 +139,65 @@ def _check_circles(order: Iterable[PlacedDependency], prefix: str) -> None:
 
 
 def completed(order: Iterable[Dependency]) -> frozenset[str]:
-    """The services whose completion others wait for."""
-    return frozenset(each.on for each in order if each.condition is Condition.COMPLETED)
+    """Return the services that another service needs to run to completion."""
+    return frozenset(
+        dependency.on for dependency in order if dependency.condition is Condition.COMPLETED
+    )
 
 
 def job_values(fields: Fields, deployed: Fields, found: Mapping[str, Any]) -> dict[str, Any]:
-    """The values that a service has because others wait for its completion: it is a job,
-    has one try unless it asks for more, and never runs twice at the same time."""
+    """Return the implied settings of a service that others need to run to completion.
+
+    Such a service becomes a job, is not retried unless it has a restart policy, and never runs
+    twice concurrently.
+    """
     if "x-schedule" in fields:
         raise fields["x-schedule"].error(
-            "other services wait for the completion of this one, and a job with a schedule doesn't "
-            "run when it is deployed; remove this, or their 'depends_on'"
+            "other services wait for this service to complete, but a scheduled job does not run "
+            "on deploy; remove 'x-schedule', or remove their 'depends_on'"
         )
-    changed: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     mode = found["mode"]
     if mode in _JOBS:
-        changed["mode"] = _JOBS[mode]
+        overrides["mode"] = _JOBS[mode]
         _refuse_endless(fields, deployed, found)
         for name in ("update_config", "rollback_config"):
             if name in deployed:
                 deployed[name].warn(
-                    "has no effect here: other services wait for the completion of this one, which "
-                    "makes it a job, and jobs have no updates"
+                    "this section is ignored: other services wait for this service to complete, "
+                    "which makes it a job, and jobs do not have rolling updates"
                 )
         policies = [field for field in found if field.startswith(("update.", "rollback."))]
-        changed |= dict.fromkeys(policies)
+        overrides |= dict.fromkeys(policies)
     if not any(field.startswith("task.restart.") for field in found):
-        changed["task.restart.condition"] = RestartCondition.NONE
+        overrides["task.restart.condition"] = RestartCondition.NONE
     if "x-on-disconnect" not in fields and "x-on-disconnect" not in deployed:
-        changed["task.stop_after_disconnect_ns"] = STOP_AFTER_DISCONNECT_NS
-    return changed
+        overrides["task.stop_after_disconnect_ns"] = STOP_AFTER_DISCONNECT_NS
+    return overrides
 
 
 def _refuse_endless(fields: Fields, deployed: Fields, found: Mapping[str, Any]) -> None:
-    is_said = "restart" in fields and "restart_policy" not in deployed
-    if is_said and found.get("task.restart.condition") is RestartCondition.ANY:
+    is_explicit = "restart" in fields and "restart_policy" not in deployed
+    if is_explicit and found.get("task.restart.condition") is RestartCondition.ANY:
         raise fields["restart"].error(
-            "other services wait for the completion of this one, and what is always restarted "
-            "never completes; write 'on-failure', or remove this"
+            "other services wait for this service to complete, but a service that always restarts "
+            "never completes; use 'on-failure', or remove 'restart'"
         )
 
 
 def warn_of_unchecked(order: Order, services: Iterable[ServiceSpec]) -> None:
-    """Warn where a service waits for the health of one that has no health check."""
-    health = {at.name: (at.task.run.health, at.task.engine) for at in services}
+    """Warn about `service_healthy` dependencies on services that have no health check."""
+    health = {service.name: (service.task.run.health, service.task.engine) for service in services}
     for spec, place in order:
         if spec.condition is not Condition.HEALTHY or spec.on not in health:
             continue
         check, engine = health[spec.on]
         if check is None or not check.has_test:
             may_have = engine == DOCKER and (check is None or not check.test)
-            unless = ", unless its image has one" if may_have else ""
+            caveat = " (unless its image defines one)" if may_have else ""
             place.warn(
-                f"the service has no healthcheck{unless}, and counts as healthy once it runs; add "
-                "'healthcheck' there"
+                f"this dependency has no healthcheck{caveat}, so it is considered healthy as soon "
+                "as it starts; add 'healthcheck' to that service"
             )
 
 
@@ -190,24 +205,31 @@ def warn_of_unchecked(order: Order, services: Iterable[ServiceSpec]) -> None:
 
 
 def write_job(values: dict[str, Any], of: ServiceSpec) -> None:
-    """Add to a service's values what `job_values` would otherwise assume."""
+    """Write out the settings that `job_values` would otherwise infer for a service."""
     policy = values["deploy"].setdefault("restart_policy", {})
     policy["condition"] = word(of.task.restart.condition)
     values.setdefault("x-on-disconnect", "keep")
 
 
 def order_values(order: Iterable[Dependency], service: str, prefix: str) -> Any:
-    """`depends_on` of a service: the short form if that says all."""
-    own = {each.on.removeprefix(prefix): each for each in order if each.service == service}
-    if all(each == Dependency(service=service, on=each.on) for each in own.values()):
-        return list(own)
-    return {name: _long(each) for name, each in own.items()}
+    """Return a service's `depends_on` value, using the short syntax where possible."""
+    dependencies = {
+        dependency.on.removeprefix(prefix): dependency
+        for dependency in order
+        if dependency.service == service
+    }
+    if all(
+        dependency == Dependency(service=service, on=dependency.on)
+        for dependency in dependencies.values()
+    ):
+        return list(dependencies)
+    return {name: _long(dependency) for name, dependency in dependencies.items()}
 
 
 def _long(of: Dependency) -> dict[str, Any]:
-    found: dict[str, Any] = {"condition": of.condition.value}
+    entry: dict[str, Any] = {"condition": of.condition.value}
     if not of.is_required:
-        found["required"] = False
+        entry["required"] = False
     if of.is_restarted:
-        found["restart"] = True
-    return found
+        entry["restart"] = True
+    return entry

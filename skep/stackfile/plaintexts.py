@@ -1,8 +1,8 @@
-"""Escape braces in texts of a container that aren't templates.
+"""Escapes braces in the container settings that are not templates.
 
-Swarm expands templates only in a container's environment, hostname and mount sources: `{{.Names}}`
-in a command, label or health test is for another program. Specs don't make this difference, so such
-braces are escaped.
+Swarm expands templates only in a container's environment, hostname and mount sources, so
+`{{.Names}}` in a command, label or health check is meant for another tool. Specs make no such
+distinction, so these braces must be escaped.
 """
 
 from __future__ import annotations
@@ -21,20 +21,23 @@ _PLAIN = (
     *("container.labels", "container.extra_hosts"),
     *("pre_start", "post_start", "pre_stop"),
 )
-# As in the service's own environment.
+# A hook's environment supports templates, like the service's.
 _OF_HOOKS = re.compile(r"[a-z_]+\[[0-9]+\]\.env\.")
 
 
 def with_plain_braces(run: RunSpec) -> RunSpec:
-    """The run with escaped braces in these texts."""
+    """Return the spec with braces escaped in the settings that are not templates."""
     return _replaced(run, _BRACES, _BRACES_AS_TEMPLATE)
 
 
 def with_written_texts(run: RunSpec) -> tuple[RunSpec, bool]:
-    """The run with these texts as in a stack file, and whether they contain templates."""
-    plain = _replaced(run, _BRACES_AS_TEMPLATE, _BRACES)
-    has_templates = with_plain_braces(plain) != run
-    return (run if has_templates else plain), has_templates
+    """Reverse `escape_braces`, and return the spec and whether it contains real templates.
+
+    A spec with real templates in these settings is returned unchanged.
+    """
+    unescaped = _replaced(run, _BRACES_AS_TEMPLATE, _BRACES)
+    has_templates = with_plain_braces(unescaped) != run
+    return (run if has_templates else unescaped), has_templates
 
 
 def _replaced(run: RunSpec, old: str, new: str) -> RunSpec:

@@ -1,4 +1,4 @@
-"""`ports:` of a service, in the short and the long form."""
+"""Parses a service's `ports:` section, in both the short and the long syntax."""
 
 from __future__ import annotations
 
@@ -19,39 +19,42 @@ PlacedPort = tuple[Port, Place]
 
 
 def read_ports(place: Place) -> list[PlacedPort]:
-    """Read published ports, each with its place."""
-    found: list[PlacedPort] = []
+    """Read the published ports, each with its position in the file."""
+    ports: list[PlacedPort] = []
     for item in place.items():
-        found += [(port, item) for port in item.several(_read)]
-        if len(found) > PORT_LIMIT:
-            raise item.error(f"more than {PORT_LIMIT} ports in one service; publish fewer")
-    return found
+        ports += [(port, item) for port in item.several(_read)]
+        if len(ports) > PORT_LIMIT:
+            raise item.error(f"too many ports: a service can publish at most {PORT_LIMIT}")
+    return ports
 
 
 def _read(item: Place) -> list[Port]:
     if item.is_scalar:
         if item.text().count("/") > 1:
-            item.warn("a port has one protocol, and the first one counts; publish it for each")
+            item.warn("only the first protocol is used; add a separate entry for each protocol")
         return item.parsed(short_ports)
-    before = item.source.problems.count
+    error_count = item.source.problems.count
     fields = item.fields(keys.of_items("ports", PORTS))
-    found = fields.values(PORTS.options, {"published": lambda at: at.parsed(values.port_range)})
-    found |= fields.several("x-proxy-protocol", _header)
-    if found.get("mode") is PortMode.HOST and "x-balance" in fields:
+    settings = fields.values(
+        PORTS.options, {"published": lambda child: child.parsed(values.port_range)}
+    )
+    settings |= fields.several("x-proxy-protocol", _header)
+    if settings.get("mode") is PortMode.HOST and "x-balance" in fields:
         raise fields["x-balance"].error(
-            "a port of mode 'host' has one task behind it and nothing to balance; remove x-balance"
+            "x-balance cannot be used with mode 'host', which sends all traffic to a single task; "
+            "remove x-balance"
         )
-    if error := item.source.problems.since(before):
+    if error := item.source.problems.since(error_count):
         raise error
-    published = found.pop("published", [None])
-    port: Port = item.made(PORTS, found)
-    return [replace(port, published=outside) for outside in published]
+    published = settings.pop("published", [None])
+    port: Port = item.made(PORTS, settings)
+    return [replace(port, published=number) for number in published]
 
 
 def _header(place: Place) -> dict[str, Any]:
-    """Read which PROXY protocol header tasks get, and whether clients send one."""
+    """Read `x-proxy-protocol`: the header sent to tasks, and whether clients send one."""
     if place.is_scalar:
-        sent: Option = _HEADER_OPTIONS[0]
-        return {sent.field: place.value(sent.type)}
+        send_option: Option = _HEADER_OPTIONS[0]
+        return {send_option.field: place.value(send_option.type)}
     section = keys.of_items("x-proxy-protocol", PORTS, _HEADER)
     return place.fields(section).values(_HEADER_OPTIONS, path=_HEADER)

@@ -1,8 +1,8 @@
-"""Previews: a stack beside the one of its files, to look at a change before it is released.
+"""Previews: temporary copies of a stack for trying out a change before it is released.
 
-A preview has its own name, so that most of it is apart by itself. What the files name or number for
-the whole cluster is changed here. Managers isolate or reject everything else that reaches outside
-the stack: see `skep.manager.stacks.core.previews`.
+A preview has a different stack name, which isolates most of its resources. This module rewrites the
+cluster-wide names and port numbers in its files. Managers isolate or reject everything else that
+reaches outside the stack; see `skep.manager.stacks.core.previews`.
 """
 
 from __future__ import annotations
@@ -20,55 +20,55 @@ from skep.stackfile.build import ImageBuild
 from skep.stackfile.stack import Reading, ReadStack, StackText, name_of, read
 
 VARIABLE = "SKEP_PREVIEW"
-"""The variable that has the preview's name in its files."""
+"""The variable that holds the preview's name during interpolation."""
 
 BUILD_OUTPUTS = frozenset(("tags", "cache_to"))
-"""Keys of `build` that write outside the preview, and are ignored in it."""
+"""Keys of `build` that would write outside the preview, and are therefore ignored."""
 
-# It begins host names.
+# The name is used as the first label of host names.
 _NAME = re.compile("[a-z0-9](?:[a-z0-9-]{0,30}[a-z0-9])?")
 _TEXT = r"`[^`]*`|\"(?:[^\"\\]|\\.)*\""
 _HOSTS = re.compile(rf"\b(Host(?:Header|Regexp)?)\(((?:{_TEXT}|[\s,])*)\)", re.IGNORECASE)
 _ROUTER = re.compile(r"(traefik\.http\.routers\.[^.]+\.)(.+)", re.IGNORECASE)
 
 Own = Collection[tuple[str, str]]
-"""The networks, volumes and the like of a stack itself, as in `ReadStack.places`."""
+"""The (kind, name) pairs of the objects that a stack owns, as in `ParsedStack.locations`."""
 
 
 def name_problem(name: str) -> str:
-    """Why a preview can't have this name; "" if it can."""
+    """Return the reason why a preview name is invalid, or "" if it is valid."""
     if _NAME.fullmatch(name):
         return ""
-    better = re.sub("[^a-z0-9]+", "-", name.lower())[:32].strip("-")
-    hint = f", such as '{better}'" if better else ""
+    suggestion = re.sub("[^a-z0-9]+", "-", name.lower())[:32].strip("-")
+    hint = f", such as '{suggestion}'" if suggestion else ""
     return (
-        f"'{name[:80]}' can't be a preview's name, which begins its host names: use up to 32 small "
+        f"invalid preview name '{name[:80]}': it is used in host names, so use up to 32 lowercase "
         f"letters, digits and '-'{hint}"
     )
 
 
 def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> ReadStack:
-    """The preview `name` of the stack in these files. Raises as `read`."""
+    """Read a stack from its files as the preview `name`. Raise StackFileError if it is invalid."""
     reading = dataclasses.replace(reading, environ={**reading.environ, VARIABLE: name})
-    whole = f"{name_of(files, reading) or 'stack'}-{name}"
-    stack = read(files, dataclasses.replace(reading, name=whole))
-    own = {
-        *(("network", each.name) for each in stack.spec.networks),
-        *(each for each in stack.places if each[0] == "volume"),
-        *(("config", each.name) for each in stack.configs),
-        *(("secret", each.name) for each in stack.secrets),
+    stack_name = f"{name_of(files, reading) or 'stack'}-{name}"
+    stack = read(files, dataclasses.replace(reading, name=stack_name))
+    owned = {
+        *(("network", item.name) for item in stack.spec.networks),
+        *(item for item in stack.places if item[0] == "volume"),
+        *(("config", item.name) for item in stack.configs),
+        *(("secret", item.name) for item in stack.secrets),
     }
 
     def file(spec: ConfigSpec | SecretSpec, kind: str) -> str:
-        return _own_name(stack.spec.name, own, kind, spec.name)
+        return _own_name(stack.spec.name, owned, kind, spec.name)
 
     return stack._replace(
-        spec=preview(stack.spec, name, own),
+        spec=preview(stack.spec, name, owned),
         places={
-            (kind, _own_name(stack.spec.name, own, kind, each)): place
-            for (kind, each), place in stack.places.items()
+            (kind, _own_name(stack.spec.name, owned, kind, item)): location
+            for (kind, item), location in stack.places.items()
         },
-        configs=tuple(replace(each, name=file(each, "config")) for each in stack.configs),
+        configs=tuple(replace(item, name=file(item, "config")) for item in stack.configs),
         secrets=tuple(
             _without_ingress_labels(replace(secret, name=file(secret, "secret")))
             for secret in stack.secrets
@@ -78,21 +78,23 @@ def read_preview(files: Sequence[StackText], reading: Reading, name: str) -> Rea
 
 
 def _without_ingress_labels(secret: SecretSpec) -> SecretSpec:
-    """The ingress router would serve a labeled secret as the certificate of production's host."""
+    """Drop ingress labels, or the router would serve the secret as production's certificate."""
     labels = tuple(label for label in secret.labels if not label[0].startswith(INGRESS_LABELS))
     return replace(secret, labels=labels)
 
 
 def _isolate_build(build: ImageBuild) -> ImageBuild:
-    """A build that moves none of the tags, and writes none of the caches, that production uses."""
+    """Return a copy of a build that does not update the tags or caches that production uses."""
     options = {key: value for key, value in build.options.items() if key not in BUILD_OUTPUTS}
     return build._replace(options=options, tags_image=False)
 
 
 def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:
-    """A stack that takes nothing from others: with free ports in place of numbers, and `name` and a
-    dot before its host names. Its `own` networks, volumes, configs and secrets that don't begin
-    with the stack's name get it."""
+    """Return a spec that does not conflict with the original stack.
+
+    Published ports are assigned automatically, host names are prefixed with `name` and a dot, and
+    the networks, volumes, configs and secrets in `owned` are prefixed with the stack name.
+    """
 
     def named(kind: str, each: str) -> str:
         return _own_name(spec.name, own, kind, each)
@@ -119,18 +121,18 @@ def _service(spec: ServiceSpec, name: str, named: Named) -> ServiceSpec:
     run = spec.task.run
     run = replace(
         run,
-        mounts=tuple(_mount(each, named) for each in run.mounts),
-        configs=tuple(_file(each, "config", named) for each in run.configs),
-        secrets=tuple(_file(each, "secret", named) for each in run.secrets),
+        mounts=tuple(_mount(item, named) for item in run.mounts),
+        configs=tuple(_file(item, "config", named) for item in run.configs),
+        secrets=tuple(_file(item, "secret", named) for item in run.secrets),
     )
     networks = tuple(
-        replace(each, network=named("network", each.network)) for each in spec.task.networks
+        replace(item, network=named("network", item.network)) for item in spec.task.networks
     )
     return replace(
         spec,
         task=replace(spec.task, run=run, networks=networks),
         ports=tuple(replace(port, published=None) for port in spec.ports),
-        routes=tuple(replace(each, host=f"{name}.{each.host}") for each in spec.routes),
+        routes=tuple(replace(item, host=f"{name}.{item.host}") for item in spec.routes),
         labels=_labels(spec.labels, name),
     )
 
@@ -145,19 +147,21 @@ def _file(use: FileReference, kind: str, named: Named) -> FileReference:
 
 
 def _labels(labels: Pairs, name: str) -> Pairs:
-    """Labels with other host names in the rules of Traefik's routers. A router that lists the names
-    of its certificate gets one for those of its rule."""
-    found: dict[str, str] = {}
+    """Rewrite the host names in Traefik router rules for a preview.
+
+    A router that lists certificate domains gets a certificate for the hosts in its rule instead.
+    """
+    rewritten: dict[str, str] = {}
     for key, value in labels:
         router = _ROUTER.fullmatch(key) if key.lower().startswith(LABEL_PREFIX) else None
         field = router[2].lower() if router else ""
         if router and field.startswith("tls.domains"):
-            found.setdefault(f"{router[1]}tls", "true")
+            rewritten.setdefault(f"{router[1]}tls", "true")
         elif field == "rule":
-            found[key] = _HOSTS.sub(lambda each: _matcher(each, name), value)
+            rewritten[key] = _HOSTS.sub(lambda match: _matcher(match, name), value)
         else:
-            found[key] = value
-    return pairs(found)
+            rewritten[key] = value
+    return pairs(rewritten)
 
 
 def _matcher(found: re.Match[str], name: str) -> str:

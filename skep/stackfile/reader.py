@@ -1,4 +1,4 @@
-"""Typed reading of nodes. Errors name the position of the value."""
+"""Typed access to YAML nodes, with errors that point to the offending value."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from skep.stackfile.source import Source
 
 T = TypeVar("T")
 
-SAY_DOCKER = "write 'x-engine: docker'"
+SAY_DOCKER = "set 'x-engine: docker'"
 
 Readers = Mapping[str, "Callable[[Place], Any]"]
-"""Readers for the values of some fields."""
+"""Custom readers, keyed by spec field."""
 NO_READERS: Readers = MappingProxyType({})
-# Invalid in arguments of programs: NUL, and bytes of the environment that are not UTF-8.
+# Characters that are invalid in process arguments: NUL, and non-UTF-8 bytes from the environment.
 _UNUSABLE = re.compile("[\0\ud800-\udfff]")
 _TRUTHS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
 @dataclass(frozen=True)
 class Place:
-    """A node, the path that led to it ("services.web.ports[0]") and the engine it is for."""
+    """A YAML node with its path, such as "services.web.ports[0]", and the engine that applies."""
 
     node: nodes.Node
     path: str
@@ -43,15 +43,15 @@ class Place:
     # ------------------------------------------------------------------------------- errors
 
     def error(self, text: str, mark: Mark | None = None) -> StackFileError:
-        """An error at this place, or at `mark`."""
+        """Return an error located at this node, or at `mark`."""
         return error_at(mark or self.node.mark, text, field=self.path)
 
     def deploy_error(self, text: str, mark: Mark | None = None) -> StackFileError:
-        """An error that prevents a deployment; the value can still be shown."""
+        """Return an error that prevents deployment but still allows the stack to be displayed."""
         return error_at(mark or self.node.mark, text, field=self.path, is_readable=True)
 
     def refuse_deploy(self, text: str, mark: Mark | None = None) -> None:
-        """Record an error that prevents a deployment, and continue with this value."""
+        """Record an error that prevents deployment, and continue parsing."""
         self.source.problems.add(self.deploy_error(text, mark))
 
     def warn(self, text: str) -> None:
@@ -59,24 +59,24 @@ class Place:
         self.source.warn(f"{self.where()}: {text}")
 
     def attempt(self, how: Callable[[Place], T], default: T) -> T:
-        """The result of `how`; `default` if it raises an error, which is recorded."""
+        """Call `read` on this node. If it fails, record the error and return `default`."""
         return self.source.problems.attempt(lambda: how(self), default)
 
     def several(self, how: Callable[[Place], list[T]]) -> list[T]:
-        """The result of `how`; an empty list if it raises an error, which is recorded."""
-        none: list[T] = []
-        return self.attempt(how, none)
+        """Call `read` on this node. If it fails, record the error and return an empty list."""
+        empty: list[T] = []
+        return self.attempt(how, empty)
 
     def where(self, mark: Mark | None = None) -> str:
-        """This place, or that of `mark`, as file:line:column."""
+        """Return the position of this node, or of `mark`, as file:line:column."""
         return at(mark or self.node.mark)
 
     def needs_container(self, what: str, advice: str, mark: Mark | None = None) -> StackFileError:
-        """An error for what this engine can't do."""
+        """Return an error for a feature that requires a container engine."""
         mark = mark or self.node.mark
         return NeedsContainerError(
-            f"engine '{self.engine}' can't do '{what}' ({at(mark)}): it needs a container engine; "
-            f"{advice}",
+            f"engine '{self.engine}' does not support '{what}' ({at(mark)}): it requires a "
+            f"container engine; {advice}",
             mark=mark,
             field=self.path,
         )
@@ -87,13 +87,13 @@ class Place:
         return self.path.rpartition(".")[2].partition("[")[0] or "the file"
 
     def about(self, problem: str) -> str:
-        """The problem with a value, prefixed with the name of its key."""
+        """Prefix a validation message with the name of this key."""
         return f"{self.name}{'' if problem.startswith('must ') else ':'} {problem}"
 
     def _expected(self, what: str) -> StackFileError:
         name = self.path.rpartition(".")[2] or "the file"
-        found = {nodes.Mapping: "a map", nodes.Sequence: "a list"}.get(type(self.node))
-        return self.error(f"{name} must be {what}, but this is {found or self._quoted()}")
+        actual = {nodes.Mapping: "a map", nodes.Sequence: "a list"}.get(type(self.node))
+        return self.error(f"{name} must be {what}, got {actual or self._quoted()}")
 
     def _quoted(self) -> str:
         assert isinstance(self.node, nodes.Scalar)
@@ -104,43 +104,41 @@ class Place:
 
     @property
     def folder(self) -> str:
-        """The absolute folder for relative paths; "" if there is none."""
+        """The absolute base directory for relative paths, or "" if there is none."""
         return self.source.folders.get(self.node.mark.file, self.source.folder)
 
     def file(self, path: str) -> bytes:
-        """Read a file that the stack file names here."""
+        """Read a file that this node refers to, reporting any error at this node."""
         try:
             data = self.source.open(path)
         except (OSError, ValueError) as error:
-            why = getattr(error, "strerror", None) or error
-            raise self.error(f"{path}: {why}") from None
+            reason = getattr(error, "strerror", None) or error
+            raise self.error(f"{path}: {reason}") from None
         if len(data) > CONFIG_LIMIT_BYTES:
             # `open` stops at the limit, so the file's size is unknown.
-            raise self.error(
-                f"{path}: larger than {CONFIG_LIMIT_BYTES // 1024} KiB, which is the limit"
-            )
+            raise self.error(f"{path}: file exceeds the limit of {CONFIG_LIMIT_BYTES // 1024} KiB")
         return data
 
     # ------------------------------------------------------------------------------ shapes
 
     @property
     def is_null(self) -> bool:
-        """Whether the value is empty."""
+        """Whether the value is null."""
         node = self.node
         return isinstance(node, nodes.Scalar) and node.is_null
 
     @property
     def is_scalar(self) -> bool:
-        """Whether this is a single value, and not a list or map."""
+        """Whether the value is a scalar rather than a list or a map."""
         return isinstance(self.node, nodes.Scalar)
 
     @property
     def is_list(self) -> bool:
-        """Whether this is a list."""
+        """Whether the value is a list."""
         return isinstance(self.node, nodes.Sequence)
 
     def items(self) -> list[Place]:
-        """The places in a list."""
+        """Return a cursor for each item of a list."""
         if not isinstance(self.node, nodes.Sequence):
             raise self._expected("a list")
         return [
@@ -149,7 +147,7 @@ class Place:
         ]
 
     def entries(self) -> list[tuple[nodes.Scalar, Place]]:
-        """The keys of a map with the places of their values."""
+        """Return the keys of a map, each with a cursor for its value."""
         if not isinstance(self.node, nodes.Mapping):
             raise self._expected("a map")
         prefix = f"{self.path}." if self.path else ""
@@ -159,21 +157,23 @@ class Place:
         ]
 
     def fields(self, section: keys.Section, but: frozenset[str] = frozenset()) -> Fields:
-        """The non-empty fields of a section. Each unsupported key is recorded as an error, except
-        those in `but`."""
-        found = {}
+        """Return the fields of a section that are set.
+
+        An error is recorded for each unsupported key that is not in `ignored`.
+        """
+        by_key = {}
         for key, value in self.entries():
             if self._is_read(key.text, section):
                 is_unset = key.text in keys.UNSET_IF_EMPTY and nodes.is_empty(value.node)
                 if not (value.is_null or is_unset):
-                    found[key.text] = value
+                    by_key[key.text] = value
             elif key.text in section.ignored:
                 if not value.is_null:
-                    why = section.ignored[key.text]
-                    self.source.warn(f"{at(key.mark)}: '{key.text}' has no effect here: {why}")
+                    reason = section.ignored[key.text]
+                    self.source.warn(f"{at(key.mark)}: '{key.text}' is ignored: {reason}")
             elif key.text not in but and not self._is_ignored(key, section):
                 self.source.problems.add(value._refused(key, section))
-        return Fields(found)
+        return Fields(by_key)
 
     def _is_read(self, key: str, section: keys.Section) -> bool:
         return (
@@ -183,7 +183,7 @@ class Place:
         )
 
     def _is_ignored(self, key: nodes.Scalar, section: keys.Section) -> bool:
-        # Other programs use extension fields, too; but a typo of one of Skep's is an error.
+        # Other tools use extension fields too, but a misspelled Skep extension is an error.
         return key.text.startswith("x-") and not keys.did_you_mean(key.text, section.extensions)
 
     def _refused(self, key: nodes.Scalar, section: keys.Section) -> StackFileError:
@@ -199,7 +199,7 @@ class Place:
     # ----------------------------------------------------------------------------- scalars
 
     def text(self) -> str:
-        """Read text."""
+        """Read a string."""
         if not isinstance(self.node, nodes.Scalar) or self.is_null:
             raise self._expected("text")
         if self.node.error:
@@ -207,14 +207,16 @@ class Place:
         return self._usable(self.node.text)
 
     def _usable(self, text: str) -> str:
-        found = _UNUSABLE.search(text)
-        if found:
-            what = "a NUL character" if found.group() == "\0" else "bytes that are not UTF-8"
-            raise self.error(f"holds {what}, which no program can take; remove it")
+        match = _UNUSABLE.search(text)
+        if match:
+            description = "a NUL character" if match.group() == "\0" else "invalid UTF-8"
+            raise self.error(
+                f"the value contains {description}, which cannot be passed to a process; remove it"
+            )
         return text
 
     def parsed(self, parse: Callable[[str], T]) -> T:
-        """Parse text by a function of `skep.domain.options.values`."""
+        """Read a string and parse it with a function from `skep.domain.options.values`."""
         text = self.text().strip()
         try:
             return parse(text)
@@ -223,16 +225,16 @@ class Place:
             raise self.error(f"{name}: {error}") from None
 
     def truth(self) -> bool:
-        """Read true or false."""
+        """Read a boolean."""
         return self.choice(_TRUTHS, shown="true or false")
 
     def choice(self, of: Mapping[str, T], *, shown: str = "") -> T:
-        """Read one of these words."""
+        """Read one of the keys of `choices`, ignoring case, and return its value."""
         word = self.text().strip()
         if word.lower() not in of:
             name = self.path.rpartition(".")[2]
-            listed = shown or _listed(tuple(of))
-            raise self.error(f"{name} must be {listed}, but this is '{word[:40]}'")
+            expected = shown or _listed(tuple(of))
+            raise self.error(f"{name} must be {expected}, got '{word[:40]}'")
         return of[word.lower()]
 
     def value(self, of: Type) -> Any:
@@ -247,38 +249,40 @@ class Place:
             case Shape.ONE_OR_MORE if self.is_scalar:
                 return (self.text(),)
             case Shape.LIST | Shape.ONE_OR_MORE | Shape.ITEMS:
-                found: dict[Any, None] = {}
+                items: dict[Any, None] = {}
                 for item in self.items():
-                    found |= dict.fromkeys(item.several(lambda at: at.item(of)))
-                return tuple(found)
+                    items |= dict.fromkeys(item.several(lambda child: child.item(of)))
+                return tuple(items)
         return self.text() if of.parse is str else self.parsed(of.parse)
 
     def item(self, of: Type) -> list[Any]:
-        """Read an item of a list; a text such as a range of ports can stand for several."""
+        """Read a list item. One item, such as a port range, can expand to several values."""
         if of.kind is not None and not (self.is_scalar and of.parse is not str):
             return [self.made(of, self.parts(of)[1])]
         value = self.text() if of.parse is str else self.parsed(of.parse)
-        found = value if isinstance(value, list) else [value]
-        for problem in filter(None, map(of.problem, found)):
+        items = value if isinstance(value, list) else [value]
+        for problem in filter(None, map(of.problem, items)):
             self.refuse_deploy(self.about(problem))
-        return found
+        return items
 
     def parts(self, of: Type, own: Readers = NO_READERS) -> tuple[Fields, dict[str, Any]]:
-        """Read the map of an item, and its values by fields of the struct. `own` readers replace
-        those of the types."""
-        before = self.source.problems.count
+        """Read an item in the long syntax. Return its fields, and its values by struct field.
+
+        `readers` overrides the default readers for specific fields.
+        """
+        error_count = self.source.problems.count
         fields = self.fields(keys.of_items(self.name, of))
-        found = fields.values(of.options, own)
+        settings = fields.values(of.options, own)
         for name in {option.key.partition(".")[0] for option in of.options if "." in option.key}:
-            more = fields.section(name, keys.of_items(name, of, f"{name}."))
-            found |= more.values(of.options, path=f"{name}.")
-        if error := self.source.problems.since(before):
-            # A missing value would be reported as a second error about the same mistake.
+            subsection = fields.section(name, keys.of_items(name, of, f"{name}."))
+            settings |= subsection.values(of.options, path=f"{name}.")
+        if error := self.source.problems.since(error_count):
+            # Stop here, or the missing value would cause a second error for the same mistake.
             raise error
-        return fields, found
+        return fields, settings
 
     def made(self, of: Type, found: Mapping[str, Any]) -> Any:
-        """Create the struct with these values."""
+        """Build the struct for an item, reporting invalid values at this node."""
         try:
             return made(of, found)
         except values.BadValue as error:
@@ -287,33 +291,35 @@ class Place:
     # --------------------------------------------------------------------------- compounds
 
     def words(self) -> tuple[str, ...]:
-        """Read a command: a list, or a line that is split into words."""
+        """Read a command, given as a list or as a string that is split into words."""
         if self.is_scalar:
             is_container = self.engine == DOCKER
             return self.parsed(values.words if is_container else values.words_with_templates)
         return self.texts()
 
     def texts(self) -> tuple[str, ...]:
-        """Read a list of texts."""
+        """Read a list of strings."""
         return tuple(item.attempt(Place.text, "") for item in self.items())
 
     def variables(self, fallback: Mapping[str, str]) -> dict[str, str | None]:
-        """Read a map, or a list of "name=value". A name alone takes its value from `fallback`,
-        or None."""
-        found: dict[str, str | None] = {}
+        """Read a map or a list of "name=value" items.
+
+        A name without a value takes its value from `fallback`, or None if it is not set there.
+        """
+        variables: dict[str, str | None] = {}
         for name, value in self._named_values():
             if value is None and name in fallback:
                 value = self._usable(fallback[name])
-            found[name] = value
-        return found
+            variables[name] = value
+        return variables
 
     def labels(self) -> Pairs:
-        """Read a map, or a list of "name=value"; a name alone has an empty value."""
-        found = pairs({name: value or "" for name, value in self._named_values()})
-        if len(found) > LABEL_LIMIT:
-            what = self.path.rpartition(".")[2]
-            raise self.error(f"{len(found)} {what}, but {LABEL_LIMIT} is the limit; use fewer")
-        return found
+        """Read a map or a list of "name=value" items. A name without a value maps to ""."""
+        labels = pairs({name: value or "" for name, value in self._named_values()})
+        if len(labels) > LABEL_LIMIT:
+            key = self.path.rpartition(".")[2]
+            raise self.error(f"too many {key}: got {len(labels)}, but the limit is {LABEL_LIMIT}")
+        return labels
 
     def _named_values(self) -> list[tuple[str, str | None]]:
         rows: list[tuple[str, str | None] | None] = []
@@ -325,12 +331,12 @@ class Place:
         return [row for row in rows if row is not None]
 
     def _named_text(self) -> tuple[str, str | None]:
-        name, sign, value = self.text().partition("=")
-        return self._checked_name(name), value if sign else None
+        name, separator, value = self.text().partition("=")
+        return self._checked_name(name), value if separator else None
 
     def _checked_name(self, name: str) -> str:
         if not name or "=" in name:
-            raise self.error("a name must stand before '='; write NAME=value")
+            raise self.error("invalid variable or label name; use NAME=value")
         return self._usable(name)
 
 
@@ -344,7 +350,7 @@ def _listed(choices: tuple[str, ...]) -> str:
 
 @dataclass(frozen=True)
 class Fields:
-    """The non-empty fields of a section."""
+    """The fields of a section that are set, by key."""
 
     found: Mapping[str, Place]
 
@@ -355,43 +361,50 @@ class Fields:
         return self.found[key]
 
     def get(self, key: str) -> Place | None:
-        """The field, if it is there."""
+        """Return the cursor for a field, or None if it is not set."""
         return self.found.get(key)
 
     def read(self, key: str, how: Callable[[Place], T], default: T) -> T:
-        """The value of the field; `default` if it is absent or invalid, which is recorded."""
+        """Read a field. Return `default` if it is absent, or if it is invalid, which is
+        recorded.
+        """
         place = self.found.get(key)
         return default if place is None else place.attempt(how, default)
 
     def several(self, key: str, how: Callable[[Place], dict[str, Any]]) -> dict[str, Any]:
-        """Read a field that sets several values; an empty map if it is absent or invalid."""
-        nothing: dict[str, Any] = {}
-        return self.read(key, how, nothing)
+        """Read a field that sets several spec fields. Return {} if it is absent or invalid."""
+        empty: dict[str, Any] = {}
+        return self.read(key, how, empty)
 
     def values(
         self, options: Iterable[Option], own: Readers = NO_READERS, path: str = ""
     ) -> dict[str, Any]:
-        """Read these options, by field. `own` readers replace those of the types; `path` is the
-        prefix of this section in the options' keys, such as "deploy."."""
-        found = {}
+        """Read the given options and return their values by spec field.
+
+        Args:
+            options: The options to read.
+            readers: Overrides for the default readers of specific fields.
+            path: The prefix of this section in the options' keys, such as "deploy.".
+        """
+        settings = {}
         for option in options:
             is_below = option.key.startswith(path)
             place = self.found.get(option.key.removeprefix(path)) if is_below else None
             if place is None:
                 continue
-            how = own.get(option.field, functools.partial(Place.value, of=option.type))
-            value = place.attempt(how, None)
+            read = own.get(option.field, functools.partial(Place.value, of=option.type))
+            value = place.attempt(read, None)
             if value is None:
                 continue
-            found[option.field] = value
+            settings[option.field] = value
             if option.field in own:
                 continue
-            # Items of lists were checked one by one, or are checked with the whole spec.
+            # List items are validated individually, or later with the complete spec.
             problem = "" if isinstance(value, tuple) else option.type.problem(value)
             if value != "" and problem:
                 place.refuse_deploy(place.about(problem))
-        return found
+        return settings
 
     def section(self, key: str, section: keys.Section) -> Fields:
-        """The fields of a section within this one; none where it is absent."""
+        """Return the fields of a subsection, which are empty if it is absent."""
         return self.read(key, lambda place: place.fields(section), Fields({}))

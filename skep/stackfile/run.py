@@ -1,4 +1,4 @@
-"""Reads a service's program: the command, its environment and its health check."""
+"""Parses a service's command, environment, health check and hooks."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ NO_TEST = ("NONE",)
 
 
 def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> None:
-    """Refuse a service with nothing to run; `found` has the values read so far."""
+    """Raise an error if a service has nothing to run. `settings` holds the values read so far."""
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
         if key in fields and field not in found:
-            # An invalid value, which is reported already.
+            # The value is invalid and has already been reported.
             return
         words += found.get(field, ())
     image, build = fields.get("image"), fields.get("build")
@@ -35,40 +35,45 @@ def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> Non
             return
         if image is None and build is not None:
             raise build.deploy_error(
-                "images are built by 'skep deploy', on the machine where it runs, and not here; "
-                "use it, or name an image that is in a registry with 'image'"
+                "'build' is not available here, because images are built locally by 'skep "
+                "deploy'; use that command, or set 'image' to an image in a registry"
             )
         if image is None:
             raise place.deploy_error(
-                "engine 'docker' runs images, and none is named; add 'image', or write "
-                "'x-engine: process' to run the command on the node itself"
+                "engine 'docker' requires an image; add 'image', or set 'x-engine: process' to "
+                "run the command directly on the node"
             )
         if build is not None:
             build.warn(
-                "only 'skep deploy' builds images: here each node gets this one from its registry"
+                "'build' is ignored because only 'skep deploy' builds images; each node will pull "
+                "this image from its registry"
             )
     elif not words:
         if image is not None:
             raise image.needs_container(
-                "image alone",
-                f"{SAY_DOCKER} to run the image, or add a 'command' that runs on the node itself",
+                "image without command",
+                f"{SAY_DOCKER} to run the image, or add a 'command' to run directly on the node",
             )
         raise place.deploy_error("nothing to run; add 'command'")
     elif not words[0]:
-        raise place.deploy_error("the first word of a command is the program; it can't be empty")
+        raise place.deploy_error(
+            "the first word of the command must name an executable, but it is empty"
+        )
 
 
 def environment(place: Place, fields: Fields) -> Pairs:
-    """Read the environment. `environment` overrides `env_file`; a name alone removes a variable
-    that isn't set in the environment."""
+    """Read a service's environment variables. `environment` overrides `env_file`.
+
+    A name without a value removes the variable, unless it is set in the local environment.
+    """
     from_files: dict[str, str] = fields.read("env_file", read_env_files, {})
-    none: dict[str, str | None] = {}
-    own = fields.read("environment", lambda at: at.variables(place.source.environ), none)
-    return _set(from_files | own)
+    empty: dict[str, str | None] = {}
+    inline = fields.read("environment", lambda child: child.variables(place.source.environ), empty)
+    return _set(from_files | inline)
 
 
 def _set(variables: Mapping[str, str | None]) -> Pairs:
-    """The variables that have a value."""
+    """Return the variables that have a value."""
     return pairs({name: value for name, value in variables.items() if value is not None})
 
 
@@ -77,12 +82,12 @@ def _image(place: Place) -> str:
 
 
 def _entrypoint(place: Place) -> tuple[str, ...]:
-    """Read a command. An empty one removes the image's; leaving it out keeps that."""
+    """Read `entrypoint`. An empty value clears the image's entrypoint."""
     return place.words() or (("",) if place.engine == DOCKER else ())
 
 
 def _folder(place: Place) -> str:
-    """Read a folder. For processes, it may be relative to the stack file's folder."""
+    """Read `working_dir`. For processes, it can be relative to the stack file's directory."""
     text = place.text()
     if place.engine == DOCKER or not place.folder or "{{" in text:
         return text
@@ -90,7 +95,7 @@ def _folder(place: Place) -> str:
 
 
 def health(place: Place) -> HealthCheck:
-    """`healthcheck` of a service."""
+    """Read a service's `healthcheck` section."""
     fields = place.fields(keys.HEALTHCHECK)
     if "disable" in fields and fields["disable"].attempt(Place.truth, True):
         return HealthCheck(test=NO_TEST)
@@ -100,15 +105,12 @@ def health(place: Place) -> HealthCheck:
     if is_inherited and place.engine != DOCKER:
         raise place.needs_container(
             "healthcheck without test",
-            f"the image would bring the test; add 'test', or {SAY_DOCKER}",
+            f"there is no image to inherit a test from: add 'test', or {SAY_DOCKER}",
         )
     if "start_interval" in fields and "start_period" not in fields:
-        fields["start_interval"].warn(
-            "start_interval is the pace within the start period; without start_period it changes "
-            "nothing"
-        )
-    found: dict[str, Any] = fields.values(HEALTH, {"test": _test})
-    return HealthCheck(**found)
+        fields["start_interval"].warn("start_interval has no effect without start_period")
+    settings: dict[str, Any] = fields.values(HEALTH, {"test": _test})
+    return HealthCheck(**settings)
 
 
 def _test(place: Place) -> tuple[str, ...]:
@@ -121,17 +123,17 @@ def _test(place: Place) -> tuple[str, ...]:
         case ("CMD", program, *_) if program:
             return test
     raise place.error(
-        "test must be a line for the shell, or a list that begins with 'CMD' (program and "
-        "arguments), 'CMD-SHELL' (one line) or 'NONE' (nothing more)"
+        "test must be a shell command string, or a list that starts with 'CMD' (followed by the "
+        "executable and its arguments), 'CMD-SHELL' (followed by one string) or 'NONE'"
     )
 
 
 def _routes(place: Place) -> tuple[HttpRoute, ...]:
     """Read one route or a list of them."""
-    found: dict[HttpRoute, None] = {}
+    routes: dict[HttpRoute, None] = {}
     for item in place.items() if place.is_list else (place,):
-        found |= dict.fromkeys(item.several(lambda at: at.item(ROUTES)))
-    return tuple(found)
+        routes |= dict.fromkeys(item.several(lambda child: child.item(ROUTES)))
+    return tuple(routes)
 
 
 _OF_HOOKS: Readers = {
@@ -142,7 +144,7 @@ _OF_HOOKS: Readers = {
 
 
 def _hooks(of: Type, place: Place) -> tuple[Hook, ...]:
-    """Read hooks. They run in this order, and equal ones as often as they are named."""
+    """Read a list of hooks, preserving their order and any duplicates."""
 
     def read(item: Place) -> list[Hook]:
         return [item.made(of, item.parts(of, _OF_HOOKS)[1])]

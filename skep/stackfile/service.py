@@ -1,4 +1,4 @@
-"""Convert a service of a stack file to a `ServiceSpec`."""
+"""Converts a service in a stack file to a `ServiceSpec`."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from skep.stackfile.volumes import Volumes
 BRIDGE = "bridge"
 _MODE = "task.run.container.network_mode"
 _MAC_ADDRESS = "task.run.container.mac_address"
-# These depend on other keys, and are read separately.
+# These fields depend on other keys, so they are read separately.
 _APART = (
     *("task.run.env", "task.run.mounts", "task.run.configs", "task.run.secrets", "task.networks"),
     *("task.run.container.labels", "task.placement.platforms", "ports"),
@@ -54,8 +54,7 @@ _READERS: Readers = {**run.READERS, **container.READERS}
 
 
 class ReadService(NamedTuple):
-    """A service, the places of its ports, whether the file specifies its number of replicas, and
-    how its image is built, if it is."""
+    """A parsed service, with the positions of its ports and its image build, if any."""
 
     spec: ServiceSpec
     ports: list[PlacedPort]
@@ -64,8 +63,10 @@ class ReadService(NamedTuple):
 
 
 class Parts(NamedTuple):
-    """The parts of a stack that its services can refer to. `completed` are the services whose
-    completion others wait for, by their full names."""
+    """The stack-level objects that services can refer to.
+
+    `awaited_jobs` holds the full names of the services that others need to run to completion.
+    """
 
     stack_name: str
     networks: Networks
@@ -76,66 +77,72 @@ class Parts(NamedTuple):
 
 
 def read_service(place: Place, name: str, parts: Parts) -> ReadService:
-    """The service at this place, with its full name. Errors are recorded, and invalid values have
-    their defaults in the result."""
+    """Read a service, given its full name.
+
+    Errors are recorded, and invalid values are replaced with defaults.
+    """
     problems = place.source.problems
-    before = problems.count
+    error_count = problems.count
     place = with_engine(place)
     fields = place.fields(_section(place))
-    deployed = fields.section("deploy", keys.DEPLOY)
+    deploy = fields.section("deploy", keys.DEPLOY)
     is_job = "x-schedule" in fields
-    usual = ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED
-    found: dict[str, Any] = {"mode": usual}
-    found |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deployed)
+    default_mode = ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED
+    settings: dict[str, Any] = {"mode": default_mode}
+    settings |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deploy)
     if name in parts.completed:
-        nothing: dict[str, Any] = {}
-        found |= place.attempt(lambda _: job_values(fields, deployed, found), nothing)
-    found |= _values(place, fields)
-    place.attempt(lambda at: run.check_command(at, fields, found), None)
-    build = _build(fields, found, name, parts) if place.source.can_build else None
+        empty: dict[str, Any] = {}
+        settings |= place.attempt(lambda _: job_values(fields, deploy, settings), empty)
+    settings |= _values(place, fields)
+    place.attempt(lambda child: run.check_command(child, fields, settings), None)
+    build = _build(fields, settings, name, parts) if place.source.can_build else None
     no_ports: list[PlacedPort] = []
     ports = fields.read("ports", read_ports, no_ports)
     if place.engine == DOCKER:
-        found |= container.container_values(fields, found) | _mounted(fields, parts)
+        settings |= container.container_values(fields, settings) | _mounted(fields, parts)
     elif "volumes" in fields:
-        sent = SentFiles(parts.configs, parts.secrets)
-        found["task.run.mounts"] = read_mounts(fields, parts.volumes, sent)
-    found["labels"] = _with_routes(fields, found)
+        uploads = SentFiles(parts.configs, parts.secrets)
+        settings["task.run.mounts"] = read_mounts(fields, parts.volumes, uploads)
+    settings["labels"] = _with_routes(fields, settings)
     if "x-backup" in fields:
         commands = fields.several("x-backup", _backup_commands)
-        found["labels"] = pairs({**dict(found["labels"]), **commands})
-    found |= _networked(place, fields, found, name, parts)
-    if ports and found.get(_MODE) == "host":
+        settings["labels"] = pairs({**dict(settings["labels"]), **commands})
+    settings |= _networked(place, fields, settings, name, parts)
+    if ports and settings.get(_MODE) == "host":
         fields["ports"].warn(
-            "has no effect here: the service has its node's network, and is reached there on the "
-            "ports that its program opens"
+            "'ports' is ignored: the service uses the host network, so it is reachable on the "
+            "ports that it listens on"
         )
         ports = no_ports
-    found["ports"] = tuple(port for port, _ in ports)
-    if found["mode"] is not ServiceMode.REPLICATED:
-        found.pop("fencing", None)  # Only replicated services are fenced by default.
-    spec = _made(place, name, found)
-    # For processes, templates are allowed in the command and health test as well.
+    settings["ports"] = tuple(port for port, _ in ports)
+    if settings["mode"] is not ServiceMode.REPLICATED:
+        settings.pop("fencing", None)  # Only replicated services are fenced by default.
+    spec = _made(place, name, settings)
+    # Process services also allow templates in the command and the health check.
     if not fields.read("x-template", Place.truth, place.engine != DOCKER):
         spec = with_value(spec, "task.run", with_plain_braces(spec.task.run))
     if place.engine != DOCKER:
         fields.read("labels", _container_labels, None)
-    is_scaled = check_replicas(fields, deployed, spec.mode)
-    if problems.count == before:
+    has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
+    if problems.count == error_count:
         _check_whole(place, spec)
-        _warn(deployed, spec, ports)
-    return ReadService(spec, ports, is_scaled, build)
+        _warn(deploy, spec, ports)
+    return ReadService(spec, ports, has_explicit_replicas, build)
 
 
 def _build(fields: Fields, found: dict[str, Any], name: str, parts: Parts) -> ImageBuild | None:
-    """How the service's image is built. It gets its name in `found`, where the digest is missing
-    until then, and nodes look for it nowhere but in the cluster."""
-    at, policy = fields.get("build"), fields.get("pull_policy")
-    if at is None and policy is not None and policy.text().strip() == container.BUILD:
-        policy.refuse_deploy("nothing says how the image is built; add 'build'")
-    if at is None:
+    """Read a service's `build` section, and point its image at the built-in registry.
+
+    The image is set in `settings` without a digest, which is added after the build.
+    """
+    section, policy = fields.get("build"), fields.get("pull_policy")
+    if section is None and policy is not None and policy.text().strip() == container.BUILD:
+        policy.refuse_deploy("pull_policy 'build' requires a 'build' section; add 'build'")
+    if section is None:
         return None
-    build = at.attempt(lambda at: read_build(at, name, parts.stack_name, parts.secrets), None)
+    build = section.attempt(
+        lambda section: read_build(section, name, parts.stack_name, parts.secrets), None
+    )
     if build is not None:
         build = fields.read("image", build.called, build)
         build = build._replace(platform=fields.read("platform", Place.text, ""))
@@ -144,18 +151,18 @@ def _build(fields: Fields, found: dict[str, Any], name: str, parts: Parts) -> Im
 
 
 def _section(place: Place) -> keys.Section:
-    """The keys of a service. Processes may have named volumes, and nothing else mounted."""
+    """Return the keys allowed in a service. Process services can only mount named volumes."""
     if place.engine == DOCKER or not isinstance(place.node, nodes.Mapping):
         return keys.SERVICE
-    found = {key.text: value for key, value in place.entries()}
-    is_process = "image" not in found and "volumes" in found
+    by_key = {key.text: value for key, value in place.entries()}
+    is_process = "image" not in by_key and "volumes" in by_key
     return (
-        keys.SERVICE_WITH_VOLUMES if is_process and are_volumes(found["volumes"]) else keys.SERVICE
+        keys.SERVICE_WITH_VOLUMES if is_process and are_volumes(by_key["volumes"]) else keys.SERVICE
     )
 
 
 def _backup_commands(place: Place) -> dict[str, str]:
-    """The labels with the commands that `skep volume backup` runs in a task."""
+    """Read `x-backup` as labels holding the commands that `skep volume backup` runs in a task."""
     fields = place.fields(keys.BACKUP)
     return {
         BACKUP_LABEL + name: fields[name].text() for name in ("before", "after") if name in fields
@@ -163,38 +170,38 @@ def _backup_commands(place: Place) -> dict[str, str]:
 
 
 def _values(place: Place, fields: Fields) -> dict[str, Any]:
-    """Read settings that depend on several keys, by fields of the spec."""
-    found: dict[str, Any] = {"task.run.env": run.environment(place, fields)}
+    """Read the settings that depend on several keys, keyed by spec field."""
+    settings: dict[str, Any] = {"task.run.env": run.environment(place, fields)}
     if "healthcheck" in fields:
-        found["task.run.health"] = fields.read("healthcheck", run.health, None)
+        settings["task.run.health"] = fields.read("healthcheck", run.health, None)
     if "x-schedule" in fields:
-        found["schedule"] = fields.read("x-schedule", _schedule, None)
-    return found | fields.several("logging", read_log)
+        settings["schedule"] = fields.read("x-schedule", _schedule, None)
+    return settings | fields.several("logging", read_log)
 
 
 def _schedule(place: Place) -> Schedule:
-    own: Readers = {"deadline_ns": lambda at: at.parsed(values.duration_ns)}
-    found = place.fields(keys.SCHEDULE).values(SCHEDULE, own)
-    if "cron" not in found:
-        raise place.error('cron is missing; write one such as cron: "0 3 * * *"')
-    return Schedule(**found)
+    readers: Readers = {"deadline_ns": lambda child: child.parsed(values.duration_ns)}
+    settings = place.fields(keys.SCHEDULE).values(SCHEDULE, readers)
+    if "cron" not in settings:
+        raise place.error("'cron' is required, for example cron: \"0 3 * * *\"")
+    return Schedule(**settings)
 
 
 def _mounted(fields: Fields, parts: Parts) -> dict[str, Any]:
-    sent = SentFiles(parts.configs, parts.secrets)
-    none: tuple[FileReference, ...] = ()
+    uploads = SentFiles(parts.configs, parts.secrets)
+    empty: tuple[FileReference, ...] = ()
     return {
-        "task.run.mounts": read_mounts(fields, parts.volumes, sent),
-        "task.run.configs": (*fields.read("configs", parts.configs.uses, none), *sent.configs),
-        "task.run.secrets": (*fields.read("secrets", parts.secrets.uses, none), *sent.secrets),
+        "task.run.mounts": read_mounts(fields, parts.volumes, uploads),
+        "task.run.configs": (*fields.read("configs", parts.configs.uses, empty), *uploads.configs),
+        "task.run.secrets": (*fields.read("secrets", parts.secrets.uses, empty), *uploads.secrets),
     }
 
 
 def _made(place: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
-    """The spec with these values; None keeps the default."""
+    """Build a spec from the given settings. A value of None keeps the default."""
     # A container without a stop signal uses its image's.
-    bare = RunSpec(stop_signal="") if place.engine == DOCKER else RunSpec()
-    spec = ServiceSpec(name=name, task=TaskSpec(run=bare, engine=place.engine))
+    run_spec = RunSpec(stop_signal="") if place.engine == DOCKER else RunSpec()
+    spec = ServiceSpec(name=name, task=TaskSpec(run=run_spec, engine=place.engine))
     for field, value in found.items():
         if value is not None:
             spec = with_value(spec, field, value)
@@ -207,27 +214,27 @@ def _made(place: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
 def _networked(
     place: Place, fields: Fields, found: dict[str, Any], name: str, parts: Parts
 ) -> dict[str, Any]:
-    """The networks of a service, or its network mode."""
-    networks, at = parts.networks, fields.get("networks")
+    """Read a service's networks or its network mode."""
+    networks, section = parts.networks, fields.get("networks")
     short_name = name.removeprefix(f"{parts.stack_name}_")
     mode = found.get(_MODE)
-    if mode == BRIDGE and at is None and "ports" in fields:
+    if mode == BRIDGE and section is None and "ports" in fields:
         fields["network_mode"].warn(
-            "has no effect here: published ports lead to tasks on all nodes, and need a network of "
-            "the cluster; the service is on the stack's default one"
+            "network_mode is ignored: published ports route to tasks on all nodes and require a "
+            "cluster network, so the service uses the stack's default network"
         )
         return {_MODE: None, "task.networks": networks.uses(None, short_name)}
     if mode:
-        if at is not None:
-            at.source.problems.add(
-                at.error(
-                    f"network_mode '{mode}' is a node-local network and can't be combined with "
+        if section is not None:
+            section.source.problems.add(
+                section.error(
+                    f"network_mode '{mode}' is a node-local network and cannot be combined with "
                     "'networks'; remove one of them"
                 )
             )
         return {}
     no_uses: tuple[NetworkUse, ...] = ()
-    used = place.attempt(lambda _: networks.uses(at, short_name), no_uses)
+    used = place.attempt(lambda _: networks.uses(section, short_name), no_uses)
     if place.engine == DOCKER:
         if "ports" in fields or len(used) > 1:
             used = _besides_bridge(place, networks, used) or networks.uses(None, short_name)
@@ -236,15 +243,15 @@ def _networked(
         if modes and len(used) > 1:
             place.source.problems.add(
                 place.error(
-                    f"'{modes[0]}' is a node-local network and can't be combined with others; "
-                    "remove the others"
+                    f"'{modes[0]}' is a node-local network and cannot be combined with other "
+                    "networks; remove them"
                 )
             )
         if modes:
             return {_MODE: modes[0]}
         if found.get(_MAC_ADDRESS):
             fields["mac_address"].warn(
-                "has no effect here: the cluster assigns MAC addresses on its networks"
+                "mac_address is ignored: the cluster assigns MAC addresses on its networks"
             )
             return {"task.networks": used, _MAC_ADDRESS: None}
     return {"task.networks": used}
@@ -253,21 +260,23 @@ def _networked(
 def _besides_bridge(
     place: Place, networks: Networks, used: tuple[NetworkUse, ...]
 ) -> tuple[NetworkUse, ...]:
-    """The networks of a service without the external network `bridge`. Swarm needs it for access
-    to the outside; Skep's tasks always have that."""
-    others = tuple(
+    """Return a service's networks without the external `bridge` network.
+
+    Swarm needs that network for outbound access, which Skep's tasks always have.
+    """
+    remaining = tuple(
         use for use in used if use.network != BRIDGE or not networks.is_of_the_node(BRIDGE)
     )
-    if others != used:
-        place.warn(f"network '{BRIDGE}' is a node-local network, and has no effect here")
-    return others
+    if remaining != used:
+        place.warn(f"network '{BRIDGE}' is a node-local network and is ignored")
+    return remaining
 
 
 # --------------------------------------------------------------------------------------- engine
 
 
 def with_engine(place: Place) -> Place:
-    """The place with the engine of its own `x-engine`, if it has one."""
+    """Return the cursor with the engine from its `x-engine` key, if it has one."""
     if isinstance(place.node, nodes.Mapping):
         for key, value in place.entries():
             if key.text == "x-engine" and not value.is_null:
@@ -276,19 +285,22 @@ def with_engine(place: Place) -> Place:
 
 
 def image_without_engine(place: Place) -> Place | None:
-    """The image of a service that names no engine and would be a process. Such a service is a
-    container: its command is meant for the image, and must not run on the node itself."""
+    """Return the `image` or `build` key of a service that would default to the process engine.
+
+    Such a service must run as a container, because its command is meant for the image and must not
+    run directly on the node.
+    """
     if place.engine == DOCKER or not isinstance(place.node, nodes.Mapping):
         return None
-    found = {key.text: value for key, value in place.entries() if not value.is_null}
-    return None if "x-engine" in found else found.get("image", found.get("build"))
+    by_key = {key.text: value for key, value in place.entries() if not value.is_null}
+    return None if "x-engine" in by_key else by_key.get("image", by_key.get("build"))
 
 
 def _engine(place: Place) -> str:
     word = place.text()
     if word not in ENGINES:
-        known = " and ".join(f"'{each}'" for each in ENGINES)
-        raise place.error(f"there is no engine '{word[:40]}'; there are {known}")
+        supported = " and ".join(f"'{engine}'" for engine in ENGINES)
+        raise place.error(f"unknown engine '{word[:40]}'; the supported engines are {supported}")
     return word
 
 
@@ -296,40 +308,44 @@ def _engine(place: Place) -> str:
 
 
 def _with_routes(fields: Fields, found: dict[str, Any]) -> Pairs:
-    """The labels of a service. If it has none for Traefik, those of its containers are its own:
-    that is where files for Compose have them."""
-    none: Pairs = ()
-    own = dict(found.get("labels") or none)
-    if not any(name.startswith(LABEL_PREFIX) for name in own):
-        labels = fields.read("labels", Place.labels, none)
-        own |= {name: value for name, value in labels if name.startswith(LABEL_PREFIX)}
-    return pairs(own)
+    """Return a service's labels.
+
+    If none of them is a Traefik label, the container's Traefik labels are added, because that is
+    where Compose files put them.
+    """
+    empty: Pairs = ()
+    service_labels = dict(found.get("labels") or empty)
+    if not any(name.startswith(LABEL_PREFIX) for name in service_labels):
+        labels = fields.read("labels", Place.labels, empty)
+        service_labels |= {name: value for name, value in labels if name.startswith(LABEL_PREFIX)}
+    return pairs(service_labels)
 
 
 def _container_labels(place: Place) -> None:
     if not all(name.startswith(LABEL_PREFIX) for name, _ in place.labels()):
         place.warn(
-            "labels here are a container's, and there is none; use deploy.labels to label the "
-            "service"
+            "'labels' applies to containers, and this service runs as a process; use "
+            "deploy.labels to label the service"
         )
 
 
 def _warn(deployed: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
-    """Warn of updates that can't work as the service expects."""
+    """Warn about update settings that will not work as expected."""
     health = spec.task.run.health
     for name in ("update_config", "rollback_config"):
         is_updated = name in deployed and not spec.mode.is_job
         if is_updated and (health is None or health.test == run.NO_TEST):
             warn_of_unwatched(deployed.section(name, keys.SECTIONS[f"deploy.{name}"]))
-    held = [at for port, at in ports if port.mode is PortMode.HOST]
-    if held and UpdateOrder.START_FIRST in (spec.update.order, spec.rollback.order):
-        held[0].warn(
-            "start-first, but the old task holds this port of its node: it is stopped first"
+    host_ports = [port_cursor for port, port_cursor in ports if port.mode is PortMode.HOST]
+    if host_ports and UpdateOrder.START_FIRST in (spec.update.order, spec.rollback.order):
+        host_ports[0].warn(
+            "start-first is not possible with a host-mode port: the old task holds the port, so "
+            "it is stopped first"
         )
 
 
 def _check_whole(place: Place, spec: ServiceSpec) -> None:
-    """Apply the checks of the cluster to the complete spec."""
+    """Run the manager's validation on the complete spec."""
     try:
         check_service(spec, spec.name)
     except Rejected as error:
@@ -342,25 +358,27 @@ def _check_whole(place: Place, spec: ServiceSpec) -> None:
 
 
 def _keys() -> dict[str, str]:
-    """The keys of a file for the fields of a spec, and for the structs that have them."""
-    found: dict[str, str] = {}
+    """Map each spec field, and each of its parent structs, to its key in a stack file."""
+    keys_by_field: dict[str, str] = {}
     for option in SERVICE:
         field, key = option.field, option.key
         while field and key:
-            found.setdefault(field, key)
+            keys_by_field.setdefault(field, key)
             field, key = field.rpartition(".")[0], key.rpartition(".")[0]
-    return found
+    return keys_by_field
 
 
 _KEYS = _keys()
 
 
 def _blamed(place: Place, field: str, text: str) -> StackFileError:
-    """The error, at the place that the field of a spec was read from."""
-    known = [each for each in _KEYS if re.match(rf"{re.escape(each)}(?![a-z_])", field)]
-    if not known:
+    """Return an error located at the key that a spec field was read from."""
+    candidates = [
+        candidate for candidate in _KEYS if re.match(rf"{re.escape(candidate)}(?![a-z_])", field)
+    ]
+    if not candidates:
         return place.deploy_error(text)
-    longest = max(known, key=len)
+    longest = max(candidates, key=len)
     path = _KEYS[longest]
     for name in path.split("."):
         place = _child(place, name)
@@ -371,7 +389,7 @@ def _blamed(place: Place, field: str, text: str) -> StackFileError:
 
 
 def _child(place: Place, name: str) -> Place:
-    """The value at a name or an index; the place itself if there is none."""
+    """Return the child with this key or index, or `cursor` itself if there is none."""
     if place.is_list:
         items = place.items()
         if name.isdecimal() and int(name) < len(items):

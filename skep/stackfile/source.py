@@ -1,4 +1,4 @@
-"""The machine where a stack file is read, as its readers see it."""
+"""The local environment in which a stack file is parsed."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from skep.stackfile.errors import Problems
 
 @dataclass(frozen=True)
 class Source:
-    """The input of one parse, and where it reports warnings.
+    """The inputs of one parse, and the destinations of its warnings and errors.
 
-    `folder` is the one for relative paths; `folders` has others, by the names of files that have
-    been included. `open`, `mode` and `can_build` are those of `Reading`.
+    `directory` is the base for relative paths, and `directories_by_file` overrides it for included
+    files. See `ReadOptions` for `open`, `mode` and `can_build`.
     """
 
     folder: str
@@ -27,9 +27,9 @@ class Source:
     can_build: bool = False
 
     def file_mode(self, path: str) -> int:
-        """The permissions of a regular file, as in stat(2); 0 if there is none at the path."""
+        """Return the stat(2) mode of a regular file, or 0 if there is none at `path`."""
         try:
-            found = self.mode(path)
+            mode = self.mode(path)
         except (OSError, ValueError):
             return 0
-        return found if stat.S_ISREG(found) else 0
+        return mode if stat.S_ISREG(mode) else 0

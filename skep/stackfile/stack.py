@@ -1,4 +1,4 @@
-"""Convert whole stack files to a `StackSpec`."""
+"""Converts a set of stack files to a `StackSpec`."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ from skep.stackfile.variables import (
 from skep.stackfile.volumes import read_volumes
 from skep.stackfile.writer import tree_values
 
-# Each file may have the maximum size.
+# The number of files is limited because each one can have the maximum size.
 FILE_LIMIT = 32
 
 
 class StackText(NamedTuple):
-    """One file; `file` is its name in messages."""
+    """The content of one stack file. `file` is its name in messages."""
 
     file: str
     text: str
@@ -61,65 +61,68 @@ def _quiet(text: str) -> None:
 
 
 def _no_file(path: str) -> bytes:
-    """Refuse to read other files."""
-    raise FileNotFoundError(errno.ENOENT, "files beside the stack file can't be read here", path)
+    """Raise FileNotFoundError. By default, a stack file cannot read other files."""
+    raise FileNotFoundError(errno.ENOENT, "local files cannot be read in this context", path)
 
 
 @dataclass(frozen=True)
 class Reading:
-    """How files are read.
-
-    `name` is the stack's; if it is empty, the files' own `name:` counts, and then `fallback_name`.
-    `environ` has the variables for `${...}`. `folder` is the absolute folder for relative paths; ""
-    leaves them as they are. `warn` gets warnings. `open` returns the content of a file by its
-    absolute path, `mode` its type and permissions, as in stat(2); both may raise OSError. If the
-    file names no engine, services with an image are containers, which are refused unless the
-    cluster `has_containers`, and `default_engine` runs the others. Unless files are read
-    `for_deploy`, errors that only prevent a deployment are listed in the result instead of raised.
-    Where images `can_build`, those of services with `build` get their digests later.
-    """
+    """Options for reading stack files."""
 
     environ: Mapping[str, str]
+    """Variables for `${...}` interpolation."""
     name: str = ""
+    """The stack name. Defaults to `name:` in the files, and then to `fallback_name`."""
     fallback_name: str = ""
     folder: str = ""
+    """The absolute base directory for relative paths, or "" if there is none."""
     warn: Callable[[str], None] = _quiet
+    """Receives warnings."""
     open: Callable[[str], bytes] = _no_file
+    """Returns the content of a file, given its absolute path. May raise OSError."""
     mode: Callable[[str], int] = lambda _: 0
+    """Returns the stat(2) mode of a file, given its absolute path. May raise OSError."""
     default_engine: str = PROCESS
+    """The engine for services that specify neither an engine nor an image."""
     has_containers: bool = True
+    """Whether the cluster can run containers. If not, an image without an engine is rejected."""
     for_deploy: bool = True
+    """If False, deploy-only errors are returned in the result instead of being raised."""
     can_build: bool = False
+    """Whether the caller builds the images of services with `build`, and adds their digests."""
 
 
 class ReadStack(NamedTuple):
-    """A stack, and the positions of its parts in the files.
-
-    `configs` and `secrets` are those with content in the stack's files; they must be created before
-    the stack is deployed. `places` has file:line:column by keys such as ("service", full name),
-    also for networks, volumes that aren't external, configs and secrets. `origins` has the source
-    of each config's and secret's content, by the same keys. `is_named` is False if the stack has
-    only its fallback name.
-
-    A stack with `deploy_errors` can be shown, but not deployed. `undefined` lists what services
-    refer to and the files don't define, such as ("network", full name). `builds` are the images to
-    build first.
-    """
+    """A parsed stack, with the locations of its objects in the files."""
 
     spec: StackSpec
     places: Mapping[tuple[str, str], str]
+    """The file:line:column of each object, by a key such as ("service", full name).
+
+    Covers services, networks, non-external volumes, configs and secrets.
+    """
     configs: tuple[ConfigSpec, ...] = ()
+    """Configs with content in the stack's files, to create before deploying."""
     secrets: tuple[SecretSpec, ...] = ()
+    """Secrets with content in the stack's files, to create before deploying."""
     origins: Mapping[tuple[str, str], Origin] = MappingProxyType({})
+    """The content source of each config and secret, keyed like `locations`."""
     is_named: bool = True
+    """False if the stack only has its fallback name."""
     deploy_errors: tuple[str, ...] = ()
+    """Errors that prevent deployment but still allow the stack to be displayed."""
     undefined: frozenset[tuple[str, str]] = frozenset()
+    """Objects that services use but the files do not define, such as ("network", full name)."""
     builds: tuple[ImageBuild, ...] = ()
+    """The images to build before deploying."""
 
 
 def raw_values(files: Sequence[StackText], reading: Reading) -> dict[str, Any]:
-    """Merge the files to plain values without replacing variables. Raises StackFileError if they
-    can't be merged; keys and values are not checked."""
+    """Merge the files into plain values, without interpolating or validating them.
+
+    Raises:
+        StackFileError: The files cannot be parsed or merged.
+    """
     problems = Problems()
     source = Source(
         reading.folder, reading.environ, reading.warn, problems, reading.open, reading.mode
@@ -127,16 +130,20 @@ def raw_values(files: Sequence[StackText], reading: Reading) -> dict[str, Any]:
     variables = Variables(reading.environ, reading.warn, is_raw=True)
     node = _whole_tree(files, _trees(files), source, variables)
     problems.check([file.file for file in files])
-    found = {key.text: tree_values(at.node) for key, at in Place(node, "", source).entries()}
-    name = reading.name or found.pop("name", None) or reading.fallback_name
-    return {"name": name, **found} if name else found
+    sections = {
+        key.text: tree_values(child.node) for key, child in Place(node, "", source).entries()
+    }
+    name = reading.name or sections.pop("name", None) or reading.fallback_name
+    return {"name": name, **sections} if name else sections
 
 
 def _trees(files: Sequence[StackText]) -> list[nodes.Node]:
-    assert files, "a stack needs a file"
+    assert files, "at least one stack file is required"
     if len(files) > FILE_LIMIT:
         mark = Mark(1, 1, files[FILE_LIMIT].file)
-        raise error_at(mark, f"more than {FILE_LIMIT} files for one stack; merge some")
+        raise error_at(
+            mark, f"too many files: a stack can have at most {FILE_LIMIT}; combine some of them"
+        )
     return [nodes.compose(file.text, file.file) for file in files]
 
 
@@ -146,32 +153,37 @@ def _whole_tree(
     source: Source,
     variables: Variables,
 ) -> nodes.Node:
-    """The files' trees with all that they name, merged."""
+    """Resolve each file's includes and extends, and merge the results."""
     links = Links(source, posixpath.dirname(files[0].file))
-    first, *others = [links.resolved(tree, variables) for tree in trees]
-    found = settled(first)
-    for tree in others:
-        found = merged(found, tree, source.problems)
-    return found
+    first, *rest = [links.resolved(tree, variables) for tree in trees]
+    result = settled(first)
+    for tree in rest:
+        result = merged(result, tree, source.problems)
+    return result
 
 
 def name_of(files: Sequence[StackText], reading: Reading) -> str:
-    """The name that the stack in these files has; "" if it has none. Raises StackFileError."""
+    """Return the stack's name, or "" if it has none. Raise StackFileError on invalid YAML."""
     return reading.name or name_in(_trees(files), reading.environ) or reading.fallback_name
 
 
 def read(files: Sequence[StackText], reading: Reading) -> ReadStack:
-    """Read a stack from its files, of which later ones override earlier ones. Raises only
-    StackFileError. All checks run, even if the stack is only shown."""
+    """Read a stack from its files. Later files override earlier ones.
+
+    All validation runs even if the stack is only displayed.
+
+    Raises:
+        StackFileError: A file is invalid. No other exception is raised.
+    """
     problems = Problems()
     trees = _trees(files)
-    given_name = reading.name or name_in(trees, reading.environ)
-    name = given_name or reading.fallback_name
+    explicit_name = reading.name or name_in(trees, reading.environ)
+    name = explicit_name or reading.fallback_name
     environ = {**reading.environ, **({NAME_VARIABLE: name} if name else {})}
     source = Source(reading.folder, environ, reading.warn, problems, reading.open, reading.mode)
     source = dataclasses.replace(source, can_build=reading.can_build)
     node = _whole_tree(files, trees, source, Variables(environ, reading.warn))
-    found = problems.attempt(
+    stack = problems.attempt(
         lambda: _read(with_engine(Place(node, "", source, reading.default_engine)), reading), None
     )
     names = [file.file for file in files]
@@ -180,33 +192,33 @@ def read(files: Sequence[StackText], reading: Reading) -> ReadStack:
         problems.check(names)
     else:
         deploy_errors = problems.check_readable(names)
-    assert found is not None
-    return found._replace(is_named=bool(given_name), deploy_errors=deploy_errors)
+    assert stack is not None
+    return stack._replace(is_named=bool(explicit_name), deploy_errors=deploy_errors)
 
 
 def _read(top: Place, reading: Reading) -> ReadStack:
     fields = top.fields(keys.TOP)
     stack_name = reading.name or fields.read("name", Place.text, reading.fallback_name)
-    named_at = fields["name"] if not reading.name and "name" in fields else top
+    name_cursor = fields["name"] if not reading.name and "name" in fields else top
     if not stack_name:
-        raise top.error("the stack has no name; give one, or write 'name:' in the file")
+        raise top.error("the stack has no name; specify one, or add 'name:' to the file")
     if error := values.name_problem("stack", stack_name):
-        top.source.problems.add(named_at.error(error))
-        # Each service's name would be invalid as well; one error is enough.
+        top.source.problems.add(name_cursor.error(error))
+        # Use a valid placeholder, or every service name would be invalid too.
         stack_name = "stack"
     if "services" not in fields or not fields["services"].entries():
         raise top.error("the stack has no services; add at least one under 'services:'")
-    wanted: list[tuple[nodes.Scalar, Place]] = []
-    left_out: dict[str, tuple[str, ...]] = {}
-    none: tuple[str, ...] = ()
+    enabled: list[tuple[nodes.Scalar, Place]] = []
+    disabled: dict[str, tuple[str, ...]] = {}
+    empty: tuple[str, ...] = ()
     for key, place in fields["services"].entries():
-        profiles = place.attempt(functools.partial(_missing_profiles, key.mark), none)
+        profiles = place.attempt(functools.partial(_missing_profiles, key.mark), empty)
         if profiles:
-            left_out[key.text] = profiles
+            disabled[key.text] = profiles
         else:
-            wanted.append((key, place))
-    order = read_order({key.text: place for key, place in wanted}, left_out, f"{stack_name}_")
-    parts = Parts(
+            enabled.append((key, place))
+    order = read_order({key.text: place for key, place in enabled}, disabled, f"{stack_name}_")
+    context = Parts(
         stack_name,
         read_networks(fields.get("networks"), stack_name),
         read_volumes(fields.get("volumes"), stack_name),
@@ -216,33 +228,34 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     )
     services: list[ReadService] = []
     images: list[Place] = []
-    places: dict[tuple[str, str], str] = {}
-    for key, place in wanted:
+    locations: dict[tuple[str, str], str] = {}
+    for key, place in enabled:
         if "x-engine" not in fields and (image := image_without_engine(place)):
             images.append(image)
             place = dataclasses.replace(place, engine=DOCKER)
-        found = place.attempt(functools.partial(_service, key, parts), None)
-        if found:
-            services.append(found)
-            places["service", found.spec.name] = place.where(key.mark)
+        parsed = place.attempt(functools.partial(_service, key, context), None)
+        if parsed:
+            services.append(parsed)
+            locations["service", parsed.spec.name] = place.where(key.mark)
     if images and not reading.has_containers:
-        # All of them have the same problem; one error is enough.
+        # They all have the same problem, so report it only once.
         images[0].refuse_deploy(
-            "an image needs a container engine, and no node has one; install Docker on a node and "
-            "run 'skep node setup-docker' there (a local cluster needs 'skep up --engine docker'), "
-            "or write 'x-engine: process' to run the command on the node itself, without the image"
+            "this image requires a container engine, but no node has one; install Docker on a "
+            "node and run 'skep node setup-docker' there (for a local cluster, use 'skep up "
+            "--engine docker'), or set 'x-engine: process' to ignore the image and run the "
+            "command directly on the node"
         )
     _check_clashes(services)
-    _check_steps(services, {f"{stack_name}_{key.text}": place for key, place in wanted})
+    _check_steps(services, {f"{stack_name}_{key.text}": place for key, place in enabled})
     warn_of_unchecked(order, [service.spec for service in services])
-    stack = _whole(services, places, parts, order)
-    allowances = fields.read("x-previews", _read_allowances, none)
-    omitted = tuple(sorted(f"{stack_name}_{key}" for key in left_out))
+    stack = _whole(services, locations, context, order)
+    allowances = fields.read("x-previews", _read_allowances, empty)
+    omitted = tuple(sorted(f"{stack_name}_{key}" for key in disabled))
     return stack._replace(spec=replace(stack.spec, preview_allow=allowances, omitted=omitted))
 
 
 def _read_allowances(place: Place) -> tuple[str, ...]:
-    """Read `x-previews`: what the stack's previews may use outside themselves."""
+    """Read `x-previews`, which lists the outside resources that the stack's previews can use."""
 
     def read_item(item: Place) -> str:
         if problem := allowance_problem(item.text()):
@@ -256,24 +269,24 @@ def _read_allowances(place: Place) -> tuple[str, ...]:
 def _whole(
     services: list[ReadService], places: dict[tuple[str, str], str], parts: Parts, order: Order
 ) -> ReadStack:
-    """Create the stack of these services, with the networks, configs and secrets that they need."""
+    """Build the stack from its services and the networks, configs and secrets that they use."""
     specs = tuple(service.spec for service in services)
     runs = [spec.task.run for spec in specs]
-    networks_used = {at.network for spec in specs for at in spec.task.networks}
+    networks_used = {item.network for spec in specs for item in spec.task.networks}
     networks = parts.networks.made(networks_used)
     parts.volumes.warn_of_unused(mount.source for run in runs for mount in run.mounts)
     configs = parts.configs.used({use.name for run in runs for use in run.configs})
     builds = tuple(service.build for service in services if service.build)
-    for_builds = {name for build in builds for name in build.secrets}
-    secrets = parts.secrets.used({use.name for run in runs for use in run.secrets}, for_builds)
-    files = {("config", at.name): at for at in configs} | {
-        ("secret", at.name): at for at in secrets
+    build_secrets = {name for build in builds for name in build.secrets}
+    secrets = parts.secrets.used({use.name for run in runs for use in run.secrets}, build_secrets)
+    files = {("config", item.name): item for item in configs} | {
+        ("secret", item.name): item for item in secrets
     }
     stack = StackSpec(
         name=parts.stack_name,
         services=specs,
         networks=networks,
-        replicas_kept=tuple(at.spec.name for at in services if not at.is_scaled),
+        replicas_kept=tuple(item.spec.name for item in services if not item.is_scaled),
         dependencies=tuple(spec for spec, _ in order),
     )
     return ReadStack(
@@ -281,50 +294,54 @@ def _whole(
         places
         | parts.networks.places()
         | parts.volumes.places()
-        | {key: at.place.where() for key, at in files.items()},
+        | {key: item.place.where() for key, item in files.items()},
         specs_of(ConfigSpec, configs),
         specs_of(SecretSpec, secrets),
-        {key: at.origin for key, at in files.items() if at.origin},
+        {key: item.origin for key, item in files.items() if item.origin},
         undefined=_undefined(runs, networks_used, parts),
         builds=builds,
     )
 
 
 def _check_steps(services: Iterable[ReadService], places: Mapping[str, Place]) -> None:
-    """Refuse steps whose jobs can't have their names."""
+    """Record an error for each `pre_start` step whose job name is taken or too long."""
     names = {service.spec.name for service in services}
     for service in services:
         for job in step_jobs(service.spec):
-            words = f"a step of its 'pre_start' runs as the job '{job.name}'"
+            prefix = f"a 'pre_start' step of this service runs as the job '{job.name}'"
             if job.name in names:
                 places[service.spec.name].refuse_deploy(
-                    f"{words}, and there is a service of that name; rename that"
+                    f"{prefix}, but a service with that name already exists; rename that service"
                 )
             elif len(job.name) > values.NAME_LIMIT:
                 places[service.spec.name].refuse_deploy(
-                    f"{words}, which has {len(job.name)} characters, and the limit is "
-                    f"{values.NAME_LIMIT}; shorten the stack's name or the service's"
+                    f"{prefix}, which is {len(job.name)} characters long, but the limit is "
+                    f"{values.NAME_LIMIT}; shorten the stack name or the service name"
                 )
 
 
 def _undefined(
     runs: Iterable[RunSpec], networks: Set[str], parts: Parts
 ) -> frozenset[tuple[str, str]]:
-    """References of services to objects that the files don't define, by kind and full name."""
+    """Return the (kind, full name) of each object that is used but not defined."""
     volumes, configs, secrets = set(), set(), set()
     for run in runs:
-        volumes |= {at.source for at in run.mounts if at.kind is MountKind.VOLUME and at.source}
+        volumes |= {
+            item.source for item in run.mounts if item.kind is MountKind.VOLUME and item.source
+        }
         configs |= {use.name for use in run.configs}
         secrets |= {use.name for use in run.secrets}
     defined = parts.networks.by_key.values()
-    found = {("network", name) for name in networks - {at.spec.name for at in defined}}
-    for kind, names, of in (
+    undefined = {("network", name) for name in networks - {item.spec.name for item in defined}}
+    for kind, names, definitions in (
         ("volume", volumes, parts.volumes),
         ("config", configs, parts.configs),
         ("secret", secrets, parts.secrets),
     ):
-        found |= {(kind, name) for name in names - {at.name for at in of.by_key.values()}}
-    return frozenset(found)
+        undefined |= {
+            (kind, name) for name in names - {item.name for item in definitions.by_key.values()}
+        }
+    return frozenset(undefined)
 
 
 def _service(key: nodes.Scalar, parts: Parts, place: Place) -> ReadService:
@@ -333,48 +350,47 @@ def _service(key: nodes.Scalar, parts: Parts, place: Place) -> ReadService:
         place.refuse_deploy(error, key.mark)
     elif len(full_name) > values.NAME_LIMIT:
         place.refuse_deploy(
-            f"service name '{full_name}' has {len(full_name)} characters, and the limit is "
-            f"{values.NAME_LIMIT}; shorten the stack's or the service's",
+            f"service name '{full_name}' is {len(full_name)} characters long, but the limit is "
+            f"{values.NAME_LIMIT}; shorten the stack name or the service name",
             key.mark,
         )
     if place.is_null:
-        raise place.error(f"service '{key.text}' is empty; add 'command'", key.mark)
+        raise place.error(f"service '{key.text}' is empty; add 'image' or 'command'", key.mark)
     return read_service(place, full_name, parts)
 
 
 def _check_clashes(services: list[ReadService]) -> None:
-    """Refuse a port that is published twice."""
+    """Record an error for each port that is published twice."""
     taken: dict[tuple[int, Protocol], list[tuple[ReadService, Port, Place]]] = {}
     for service in services:
         for port, place in service.ports:
             if port.published is None:
                 continue
-            before = taken.setdefault((port.published, port.protocol), [])
-            for owner, other, first_place in before:
-                if (overlap if owner is service else collide)(port, other):
+            earlier = taken.setdefault((port.published, port.protocol), [])
+            for owner, earlier_port, earlier_cursor in earlier:
+                if (overlap if owner is service else collide)(port, earlier_port):
                     place.refuse_deploy(
-                        f"port {port.published} is already published at {first_place.where()}; "
-                        "publish one of them elsewhere"
+                        f"port {port.published} is already published at {earlier_cursor.where()}; "
+                        "use a different port for one of them"
                     )
                     break
             else:
-                before.append((service, port, place))
+                earlier.append((service, port, place))
 
 
 def _missing_profiles(mark: Mark, place: Place) -> tuple[str, ...]:
-    """The profiles of a service if none of them is active, so that the stack doesn't have it;
-    `mark` is where its name stands."""
+    """Return a service's profiles if none of them is active, and warn at `mark`; otherwise ()."""
     if place.is_scalar or place.is_list:
         return ()
-    profiles = next((at for key, at in place.entries() if key.text == "profiles"), None)
+    profiles = next((child for key, child in place.entries() if key.text == "profiles"), None)
     if profiles is None or profiles.is_null:
         return ()
-    wanted = {word.strip() for word in place.source.environ.get(PROFILES_VARIABLE, "").split(",")}
+    active = {word.strip() for word in place.source.environ.get(PROFILES_VARIABLE, "").split(",")}
     names = profiles.texts()
-    if not names or ALL_PROFILES in wanted or wanted.intersection(names):
+    if not names or ALL_PROFILES in active or active.intersection(names):
         return ()
     place.source.warn(
-        f"{place.where(mark)}: left out, since none of its profiles is in {PROFILES_VARIABLE}: "
-        f"{', '.join(names)}"
+        f"{place.where(mark)}: skipping this service because none of its profiles is in "
+        f"{PROFILES_VARIABLE}: {', '.join(names)}"
     )
     return names

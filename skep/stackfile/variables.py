@@ -1,5 +1,4 @@
-"""Replace variables in a whole tree: in values, but not in keys or other programs' extension
-fields."""
+"""Interpolates variables throughout a tree, except in keys and other tools' extension fields."""
 
 from __future__ import annotations
 
@@ -10,12 +9,12 @@ from skep.stackfile import keys, nodes
 from skep.stackfile.errors import Mark, at, error_at
 from skep.stackfile.interpolate import BadVariable, Budget, interpolate
 
-# As in Compose, the stack's name; it overrides the environment's variable.
+# As in Compose, this holds the stack name and overrides the value from the environment.
 NAME_VARIABLE = "COMPOSE_PROJECT_NAME"
-# As in Compose: names of profiles, separated by commas; "*" means all.
+# As in Compose, a comma-separated list of active profiles. "*" activates all of them.
 PROFILES_VARIABLE = "COMPOSE_PROFILES"
 ALL_PROFILES = "*"
-# Users choose the keys of these maps, so the prefix "x-" means nothing there.
+# The keys of these maps are user-defined, so an "x-" prefix does not mark an extension.
 _NAMED = frozenset(
     {
         *("services", "environment", "labels", "networks", "driver_opts", "volumes", "configs"),
@@ -26,22 +25,23 @@ _NAMED = frozenset(
 
 
 def name_in(trees: Iterable[nodes.Node], environ: Mapping[str, str]) -> str:
-    """The name that a stack's files give it, with variables replaced; "" if there is no valid
-    one."""
-    found = ""
+    """Return the interpolated `name` from a stack's files, or "" if it is missing or invalid."""
+    name = ""
     for tree in trees:
         for key, value in tree.entries if isinstance(tree, nodes.Mapping) else ():
             if key.text == "name" and isinstance(value, nodes.Scalar) and not value.is_null:
-                found = value.text
+                name = value.text
     try:
-        return interpolate(found, environ).text
+        return interpolate(name, environ).text
     except BadVariable:
         return ""
 
 
 class Variables:
-    """Replaces variables in trees, and warns once of each that isn't set. With `is_raw`, they stay
-    as they are."""
+    """Interpolates variables in trees, and warns once about each unset variable.
+
+    With `raw`, trees are returned unchanged.
+    """
 
     def __init__(
         self, environ: Mapping[str, str], warn: Callable[[str], None], *, is_raw: bool = False
@@ -51,18 +51,18 @@ class Variables:
         self._warn = warn
         self._budget = Budget()
         self._told: set[str] = set()
-        # Nodes that aliases repeat are replaced once. Keeping them here prevents reuse of their
-        # ids.
+        # Nodes that are shared through aliases are interpolated once. Holding a reference to them
+        # prevents their `id()` from being reused.
         self._done: dict[tuple[int, bool], tuple[nodes.Node, nodes.Node]] = {}
 
     def beside(self, others: Mapping[str, str]) -> Variables:
-        """These variables, and others that they don't have."""
+        """Return a copy that falls back to `defaults` for variables that are not set."""
         merged = Variables({**others, **self.environ}, self._warn, is_raw=self._is_raw)
         merged._budget = self._budget
         return merged
 
     def put_in(self, node: nodes.Node, *, is_named: bool = False) -> nodes.Node:
-        """The tree with variables replaced. Scalars where this fails hold the error."""
+        """Return the interpolated tree. If a scalar fails, the error is stored in that scalar."""
         if self._is_raw:
             return node
         if isinstance(node, nodes.Scalar):
@@ -85,15 +85,17 @@ class Variables:
 
     def _scalar(self, node: nodes.Scalar) -> nodes.Scalar:
         try:
-            found = interpolate(node.text, self.environ, self._budget)
+            result = interpolate(node.text, self.environ, self._budget)
         except BadVariable as error:
             return replace(node, error=error_at(_dollar(node, error.position), str(error)))
-        for name, position in found.unset.items():
+        for name, position in result.unset.items():
             if name not in self._told:
                 self._told.add(name)
-                where = at(_dollar(node, position))
-                self._warn(f"{where}: variable '{name}' is not set; it becomes empty")
-        return replace(node, text=found.text, is_plain=False, dollars=())
+                location = at(_dollar(node, position))
+                self._warn(
+                    f"{location}: variable '{name}' is not set; defaulting to an empty string"
+                )
+        return replace(node, text=result.text, is_plain=False, dollars=())
 
 
 def _dollar(node: nodes.Scalar, position: int) -> Mark:

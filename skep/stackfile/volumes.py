@@ -1,4 +1,4 @@
-"""`volumes:` at the top of a file."""
+"""Parses the top-level `volumes:` section."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from skep.stackfile.reader import Fields, Place
 
 
 class ReadVolume(NamedTuple):
-    """A volume with its full name, and the settings that nodes create it with."""
+    """A volume's full name and the settings that nodes use to create it."""
 
     name: str
     place: Place
@@ -29,54 +29,56 @@ class ReadVolume(NamedTuple):
 
 @dataclass(frozen=True)
 class Volumes:
-    """The volumes that services of a stack can use, by their keys in the file."""
+    """The volumes available to a stack's services, by their key in the file."""
 
     stack_name: str
     by_key: Mapping[str, ReadVolume]
 
     def mounted(self, place: Place, key: str, target: str) -> Mount:
-        """The volume with this key, mounted at a target."""
-        found = self.by_key.get(key)
-        if found is None:
+        """Return a mount of the volume with this key at `target`."""
+        volume = self.by_key.get(key)
+        if volume is None:
             hint = keys.did_you_mean(key, self.by_key) or (
-                f"; add it there, or write './{key}' for a folder"
+                f"; add it there, or use './{key}' to mount a directory"
             )
-            place.refuse_deploy(f"volume '{key[:60]}' is not under 'volumes:' of the file{hint}")
-            found = ReadVolume(f"{self.stack_name}_{key}", place)
+            place.refuse_deploy(
+                f"volume '{key[:60]}' is not defined in the top-level 'volumes:' section{hint}"
+            )
+            volume = ReadVolume(f"{self.stack_name}_{key}", place)
         return Mount(
             kind=MountKind.VOLUME,
             target=target,
-            source=found.name,
-            driver=found.driver,
-            driver_options=found.driver_options,
-            labels=found.labels,
-            is_movable=found.is_movable,
+            source=volume.name,
+            driver=volume.driver,
+            driver_options=volume.driver_options,
+            labels=volume.labels,
+            is_movable=volume.is_movable,
         )
 
     def places(self) -> dict[tuple[str, str], str]:
-        """Where the files define volumes, for `ReadStack.places`."""
-        own = (volume for volume in self.by_key.values() if not volume.is_external)
-        return {("volume", volume.name): volume.place.where() for volume in own}
+        """Return the location of each non-external volume, for `ParsedStack.locations`."""
+        owned = (volume for volume in self.by_key.values() if not volume.is_external)
+        return {("volume", volume.name): volume.place.where() for volume in owned}
 
     def warn_of_unused(self, used: Iterable[str]) -> None:
         """Warn about volumes that no service uses."""
         names = set(used)
         for volume in self.by_key.values():
             if volume.name not in names:
-                volume.place.warn("no service uses this volume, so it isn't created")
+                volume.place.warn("this volume is not used by any service and will not be created")
 
 
 def read_volumes(place: Place | None, stack_name: str) -> Volumes:
-    """Read the volumes at the top of a file. Errors are recorded."""
-    found: dict[str, ReadVolume] = {}
+    """Read the top-level `volumes` section, recording any errors."""
+    volumes: dict[str, ReadVolume] = {}
     for key, value in place.several(Place.entries) if place else []:
-        at = Place(key, value.path, value.source, value.engine)
-        plain = ReadVolume(f"{stack_name}_{key.text}", at)
-        read = functools.partial(_volume, plain, key.text)
-        volume = plain if says_nothing(value) else value.attempt(read, plain)
-        at.attempt(functools.partial(_check_name, volume.name), None)
-        found[key.text] = volume
-    return Volumes(stack_name, found)
+        key_cursor = Place(key, value.path, value.source, value.engine)
+        default = ReadVolume(f"{stack_name}_{key.text}", key_cursor)
+        read = functools.partial(_volume, default, key.text)
+        volume = default if says_nothing(value) else value.attempt(read, default)
+        key_cursor.attempt(functools.partial(_check_name, volume.name), None)
+        volumes[key.text] = volume
+    return Volumes(stack_name, volumes)
 
 
 def _volume(plain: ReadVolume, key: str, place: Place) -> ReadVolume:
@@ -99,14 +101,13 @@ def _volume(plain: ReadVolume, key: str, place: Place) -> ReadVolume:
 
 
 def _refuse_beside_external(fields: Fields) -> None:
-    """Refuse settings that an external volume can't have, as Docker's tools do. Errors are
-    recorded."""
+    """Record an error for each key that an external volume cannot have, as Docker does."""
     for key, place in fields.found.items():
         if key not in ("external", "name", "x-movable") and not says_nothing(place):
             place.source.problems.add(
                 place.error(
-                    f"an external volume is there already, and '{key}' can't change it; remove "
-                    "this, or 'external'"
+                    f"'{key}' cannot be set on an external volume, which already exists; remove "
+                    "this key or 'external'"
                 )
             )
 
@@ -115,5 +116,5 @@ def _check_name(name: str, place: Place) -> None:
     # Templates are expanded on the node.
     if "{{" not in name and not VOLUME_NAME.fullmatch(name):
         raise place.error(
-            f"'{name[:80]}' is not a valid volume name; use letters, digits, '_', '.' and '-'"
+            f"invalid volume name '{name[:80]}': use letters, digits, '_', '.' and '-'"
         )

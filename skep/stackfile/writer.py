@@ -1,6 +1,6 @@
-"""Convert a `StackSpec` to the values of a stack file that reads as the same spec.
+"""Converts a `StackSpec` to the values of a stack file that parses back to the same spec.
 
-Defaults are left out, and each setting has one form and one position, so that equal specs give
+Defaults are omitted and every setting has one canonical form and position, so equal specs produce
 equal files.
 """
 
@@ -36,20 +36,20 @@ from skep.stackfile.order import completed, order_values, write_job
 from skep.stackfile.plaintexts import with_written_texts
 
 Undefined = Set[tuple[str, str]]
-"""An object that services refer to without a definition, such as ("network", full name)."""
+"""Objects that services use without a definition, such as ("network", full name)."""
 
 Origins = Mapping[tuple[str, str], Origin]
 """The origins of configs and secrets, by ("config", name) or ("secret", name)."""
 
 Values = dict[str, Any]
 Keys = Mapping[str, str]
-"""Keys within a file, by full name."""
+"""Stack file keys, by full object name."""
 
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]{0,14})")
 
 
 class Names(NamedTuple):
-    """The keys of a stack's parts within the file, by full name."""
+    """The stack file keys of a stack's objects, by full name."""
 
     networks: Keys
     volumes: Keys
@@ -60,18 +60,23 @@ class Names(NamedTuple):
 def stack_values(
     spec: StackSpec, origins: Origins = MappingProxyType({}), undefined: Undefined = frozenset()
 ) -> Values:
-    """The stack as plain maps, lists, texts and numbers, with Compose's keys. Configs and
-    secrets without an origin are external; `undefined` names stay without a definition."""
+    """Return a stack as plain maps, lists, strings and numbers, using Compose's keys.
+
+    Configs and secrets that are not in `origins` are written as external. No definition is written
+    for the objects in `undefined`.
+    """
     spec = without_steps(spec)
     prefix = f"{spec.name}_"
     runs = [service.task.run for service in spec.services]
     mounts = (mount for run in runs for mount in run.mounts)
-    volumes = {at.source: at for at in mounts if at.kind is MountKind.VOLUME and at.source}
+    volumes = {
+        item.source: item for item in mounts if item.kind is MountKind.VOLUME and item.source
+    }
     used = {use.network for service in spec.services for use in service.task.networks}
-    made = {network.name for network in spec.networks}
-    made |= {name for kind, name in undefined if kind == "network"}
+    created = {network.name for network in spec.networks}
+    created |= {name for kind, name in undefined if kind == "network"}
     names = Names(
-        _keys({*made, *used}, prefix, external=used - made),
+        _keys({*created, *used}, prefix, external=used - created),
         _keys(volumes, prefix),
         _keys(_files_of(runs, lambda run: run.configs), prefix),
         _keys(_files_of(runs, lambda run: run.secrets), prefix),
@@ -96,7 +101,7 @@ def stack_values(
     def defined(kind: str, keys: Keys) -> Keys:
         return {name: key for name, key in keys.items() if (kind, name) not in undefined}
 
-    found: Values = _said(
+    sections: Values = _said(
         {
             "name": spec.name,
             "x-engine": engines.pop() if len(engines) == 1 and is_engine_named else None,
@@ -111,12 +116,13 @@ def stack_values(
             "secrets": _files("secret", defined("secret", names.secrets), origins, prefix),
         }
     )
-    return {key: without_variables(value) for key, value in found.items()}
+    return {key: without_variables(value) for key, value in sections.items()}
 
 
 def without_variables(of: Any) -> Any:
-    """Plain values with escaped dollar signs. Names aren't escaped, since they can't contain
-    variables."""
+    """Escape the dollar signs in plain values. Keys are never interpolated, so they are left as
+    is.
+    """
     if isinstance(of, dict):
         return {key: without_variables(value) for key, value in of.items()}
     if isinstance(of, list):
@@ -125,29 +131,28 @@ def without_variables(of: Any) -> Any:
 
 
 def _said(fields: Values) -> Values:
-    """The fields with a value."""
+    """Return the fields that have a non-empty value."""
     return {key: value for key, value in fields.items() if value not in (None, "", [], {})}
 
 
 def _keys(names: Iterable[str], prefix: str, external: Set[str] = frozenset()) -> Keys:
-    """A key for each name. The stack's name is removed from the start, except for `external`
-    objects."""
-    found: dict[str, str] = {}
+    """Choose a unique key for each name, stripping the stack prefix unless it is `external`."""
+    keys: dict[str, str] = {}
 
     def rank(name: str) -> tuple[bool, bool, str]:
-        # Those that the stack's name stands before may have no other key.
+        # Prefixed names go first, because they can only use their natural key.
         return not name.startswith(prefix), name in external, name
 
     for name in sorted(set(names), key=rank):
         key = name if name in external else name.removeprefix(prefix) or name
-        while key in found.values():
+        while key in keys.values():
             key += "_"
-        found[name] = key
-    return found
+        keys[name] = key
+    return keys
 
 
 def tree_values(node: nodes.Node) -> Any:
-    """A tree as plain values, without replacing variables."""
+    """Convert a tree to plain values without interpolating variables."""
     if isinstance(node, nodes.Sequence):
         return [tree_values(item) for item in node.items]
     if isinstance(node, nodes.Mapping):
@@ -156,7 +161,7 @@ def tree_values(node: nodes.Node) -> Any:
         return None
     if node.is_plain and node.text in ("true", "false"):
         return node.text == "true"
-    # Only what comes out as it went in; 010 and 1_000 stay texts.
+    # Convert only numbers that round-trip exactly. 010 and 1_000 remain strings.
     if node.is_plain and node.text != "-0" and _NUMBER.fullmatch(node.text):
         return int(node.text)
     return node.text
@@ -166,18 +171,24 @@ def tree_values(node: nodes.Node) -> Any:
 
 
 def _networks(spec: StackSpec, names: Keys) -> Values:
-    made = {network.name: network for network in spec.networks}
+    created = {network.name: network for network in spec.networks}
     networks = {
-        key: _network(made[name], f"{spec.name}_{key}") if name in made else _external(name, key)
+        key: _network(created[name], f"{spec.name}_{key}")
+        if name in created
+        else _external(name, key)
         for name, key in names.items()
     }
     # The default network is only written if it has settings.
-    return {key: at for key, at in networks.items() if key != DEFAULT or at is not None}
+    return {
+        key: definition
+        for key, definition in networks.items()
+        if key != DEFAULT or definition is not None
+    }
 
 
 def _network(spec: NetworkSpec, usual_name: str) -> Values | None:
     config = _said({"subnet": spec.subnet, "gateway": spec.gateway})
-    found = {
+    definition = {
         "name": "" if spec.name == usual_name else spec.name,
         "attachable": spec.is_attachable or None,
         "internal": spec.is_internal or None,
@@ -185,7 +196,7 @@ def _network(spec: NetworkSpec, usual_name: str) -> Values | None:
         "labels": dict(spec.labels),
         "ipam": {"config": [config]} if config else {},
     }
-    return _said(found) or None
+    return _said(definition) or None
 
 
 def _external(name: str, key: str) -> Values:
@@ -193,13 +204,13 @@ def _external(name: str, key: str) -> Values:
 
 
 def _volume(mount: Mount, usual_name: str) -> Values | None:
-    found = {
+    definition = {
         "name": "" if mount.source == usual_name else mount.source,
         "driver": mount.driver,
         "driver_opts": dict(mount.driver_options),
         "labels": dict(mount.labels),
     }
-    return _said(found) or None
+    return _said(definition) or None
 
 
 def _files_of(
@@ -209,75 +220,77 @@ def _files_of(
 
 
 def _files(kind: str, names: Keys, origins: Origins, prefix: str) -> Values:
-    found: Values = {}
+    definitions: Values = {}
     for name, key in names.items():
         origin = origins.get((kind, name))
-        found[key] = _external(name, key)
+        definitions[key] = _external(name, key)
         if origin is not None:
-            found[key] = {origin.key: origin.value} | _said(
+            definitions[key] = {origin.key: origin.value} | _said(
                 {
                     "name": "" if name == prefix + key else name,
                     "labels": dict(origin.labels),
                     "template_driver": TEMPLATE_DRIVER if origin.is_template else None,
                 }
             )
-    return found
+    return definitions
 
 
 # ------------------------------------------------------------------------------------- services
 
 
 def _service(spec: ServiceSpec, short_name: str, names: Names) -> Values:
-    has_templates, plain = False, PLAIN
+    has_templates, defaults = False, PLAIN
     spec = without_default_fencing(spec)
     if spec.task.engine == DOCKER:
         run, has_templates = with_written_texts(spec.task.run)
         spec = with_value(spec, "task.run", run)
         # A container without a stop signal uses its image's.
-        plain = with_value(PLAIN, "task.run.stop_signal", "")
+        defaults = with_value(PLAIN, "task.run.stop_signal", "")
     run = spec.task.run
-    found = written(spec, SERVICE, plain)
-    found |= {
+    definition = written(spec, SERVICE, defaults)
+    definition |= {
         "networks": _uses(spec.task.networks, short_name, names.networks),
         "volumes": MOUNTS.write(
-            [_named(at, names.volumes) for at in run.mounts if not _is_short(at)]
+            [_named(mount, names.volumes) for mount in run.mounts if not _is_short(mount)]
         ),
-        "tmpfs": [_tmpfs(at) for at in run.mounts if _is_short(at)],
+        "tmpfs": [_tmpfs(mount) for mount in run.mounts if _is_short(mount)],
         "configs": [_file(use, names.configs[use.name]) for use in run.configs],
         "secrets": [_file(use, names.secrets[use.name]) for use in run.secrets],
         "x-template": has_templates or None,
     }
     if spec.fencing is Fencing.KEEP:
-        found.setdefault("x-on-disconnect", "keep")
+        definition.setdefault("x-on-disconnect", "keep")
     if run.container.log_driver:
         options = dict(run.container.log_options)
-        found["logging"] = _said({"driver": run.container.log_driver, "options": options})
-    # Another mode has replicas only in a stack that is shown and can't be deployed.
+        definition["logging"] = _said({"driver": run.container.log_driver, "options": options})
+    # Other modes can only have replicas in a stack that is displayed but cannot be deployed.
     is_scaled = spec.mode.is_counted or spec.replicas != 1
     numbers = {"mode": word(spec.mode)} | ({"replicas": spec.replicas} if is_scaled else {})
-    found["deploy"] = {**numbers, **found.get("deploy", {})}
+    definition["deploy"] = {**numbers, **definition.get("deploy", {})}
     order = dict.fromkeys(option.key.partition(".")[0] for option in SERVICE if option.key)
-    found = _said({key: found.get(key) for key in (*order, "tmpfs", "x-template")})
-    # An empty entrypoint removes the image's.
-    return found | ({"entrypoint": []} if run.command == ("",) else {})
+    definition = _said({key: definition.get(key) for key in (*order, "tmpfs", "x-template")})
+    # An empty entrypoint clears the image's entrypoint.
+    return definition | ({"entrypoint": []} if run.command == ("",) else {})
 
 
 def _uses(uses: tuple[NetworkUse, ...], short_name: str, names: Keys) -> Values:
-    found = {}
+    attachments = {}
     for use in sorted(uses, key=lambda use: names[use.network]):
         # A service's short name is always one of its aliases.
         aliases = tuple(alias for alias in use.aliases if alias != short_name)
-        found[names[use.network]] = written(replace(use, aliases=aliases), NETWORKS.options) or None
-    return {} if found == {DEFAULT: None} else found
+        attachments[names[use.network]] = (
+            written(replace(use, aliases=aliases), NETWORKS.options) or None
+        )
+    return {} if attachments == {DEFAULT: None} else attachments
 
 
 def _is_short(mount: Mount) -> bool:
-    # The long form of tmpfs mounts has no options.
+    # The long syntax cannot express these tmpfs options.
     return mount.kind is MountKind.TMPFS and bool(mount.driver_options)
 
 
 def _named(mount: Mount, names: Keys) -> Mount:
-    """The mount with the volume's key in the file."""
+    """Return the mount with its source replaced by the volume's key in the file."""
     is_volume = mount.kind is MountKind.VOLUME
     return replace(mount, source=names.get(mount.source, mount.source)) if is_volume else mount
 
@@ -290,7 +303,7 @@ def _tmpfs(mount: Mount) -> str:
 
 
 def _file(use: FileReference, key: str) -> Any:
-    """A config or secret of a service: its key, or the long form if needed."""
+    """Return a service's config or secret reference, using the long syntax only if needed."""
     target = "" if use.target == key else use.target or use.name
-    found = written(replace(use, name=key, target=target), CONFIGS.options)
-    return key if found == {"source": key} else found
+    entry = written(replace(use, name=key, target=target), CONFIGS.options)
+    return key if entry == {"source": key} else entry

@@ -1,1 +1,1 @@
-"""Identities on disk, and in the TLS of sockets."""
+"""Identity storage on disk, and TLS configuration."""

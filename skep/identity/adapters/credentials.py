@@ -1,13 +1,13 @@
-"""An identity folder, as a process uses it: what it presents, and whom it trusts.
+"""The identity directory: a process's certificate, private key and trusted roots.
 
-    identity.json   whose it is, and from when to when its certificate is valid
-    key.pem         the private key; the same for as long as the identity lives
-    key.sock        sends the decrypted key while a manager runs, see `privatekey`
+    identity.json   the identity and the certificate's validity period
+    key.pem         the private key, which never changes for an identity
+    key.sock        serves the decrypted key while a manager is running; see `privatekey`
     cert.pem        the certificate
-    renewal.pem     the certificate that is good for renewing alone (nodes)
-    ca.pem          the roots that are trusted
+    renewal.pem     a certificate that is only valid for renewal (nodes only)
+    ca.pem          the trusted root certificates
 
-Files are replaced one by one, each as a whole. In whatever state a reader finds them, the key fits.
+Each file is replaced atomically, one at a time. The key matches the certificate at every step.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# A renewed certificate, or a new root, is in use everywhere on a machine after this time at most.
+# Every process on a machine picks up a renewed certificate or a new root within this time.
 LOOK_PERIOD_S = 5.0
 
 
 class IdentityNote(Struct, frozen=True, kw_only=True):
-    """identity.json. The times are wall times in nanoseconds."""
+    """The content of identity.json. Times are Unix timestamps in nanoseconds."""
 
     identity: Identity
     begins_ns: int
@@ -45,8 +45,7 @@ class IdentityNote(Struct, frozen=True, kw_only=True):
 
 
 class Presented(NamedTuple):
-    """The keys and certificates of one TLS connection, all PEM: the private key, the own
-    certificate with what is shown beside it, and the trusted roots."""
+    """The private key, certificate chain and trusted roots for a TLS connection, all in PEM."""
 
     key: bytes
     chain: bytes
@@ -54,13 +53,23 @@ class Presented(NamedTuple):
 
 
 class Credentials:
-    """The identity of one process. `version` grows with each change; `present` can be read from any
-    thread."""
+    """The identity of a process, loaded from its identity directory.
+
+    `version` increases with every reload. `tls_material` is safe to read from any thread.
+    """
 
     def __init__(self, folder: Path, open_key: Callable[[bytes], bytes] | None = None) -> None:
-        """Read a folder. `open_key` decrypts the content of `key.pem` for a manager; other programs
-        get an encrypted key from the running manager. Raises Rejected where there is no identity,
-        and Locked if its key can't be decrypted now."""
+        """Load the identity from a directory.
+
+        Args:
+            directory: The identity directory.
+            decrypt_key: Decrypts the content of `key.pem`. Only managers pass it. Other processes
+                request an encrypted key from the running manager.
+
+        Raises:
+            Rejected: The directory does not contain an identity.
+            Locked: The key is encrypted and cannot be decrypted right now.
+        """
         self.folder = folder
         self.version = 0
         self._open_key = open_key or self._requested_key
@@ -72,66 +81,78 @@ class Credentials:
 
     @property
     def identity(self) -> Identity:
-        """Whose it is."""
+        """The identity that the certificate was issued to."""
         return self.note.identity
 
     def show_beside(self, certificates: bytes) -> None:
-        """Put these (PEM) behind the own certificate in the chain that others are shown."""
+        """Append these PEM certificates to the chain that is presented to peers."""
         if certificates != self._beside:
             self._beside = certificates
             self._seen = ()
             self.refresh()
 
     def refresh(self) -> bool:
-        """Take what has changed in the folder; whether anything had. Raises Rejected."""
-        seen = tuple(_stamp(self.folder / name) for name in ("cert.pem", "ca.pem", "identity.json"))
-        if seen == self._seen:
+        """Reload the files if they have changed, and return whether they had.
+
+        Raises:
+            Rejected: A file is missing or unreadable.
+        """
+        stamps = tuple(
+            _stamp(self.folder / name) for name in ("cert.pem", "ca.pem", "identity.json")
+        )
+        if stamps == self._seen:
             return False
         self.note = read_note(self.folder)
         key = self._open_key(_read(self.folder / "key.pem"))
         chain = _read(self.folder / "cert.pem") + self._beside
         self.present = Presented(key, chain, _read(self.folder / "ca.pem"))
         self.version += 1
-        self._seen = seen
+        self._seen = stamps
         return True
 
     def _requested_key(self, pem: bytes) -> bytes:
         if not is_encrypted_key(pem):
             return pem
-        # Hardly any program needs this.
+        # Imported lazily because few processes need it.
         from skep.identity.adapters.privatekey import request_key
 
         return request_key(self.folder)
 
     async def follow(self, env: Env, root_dropped: Callable[[], None] = lambda: None) -> None:
-        """Refresh for as long as the process runs. `root_dropped` is called when a root is no
-        longer trusted: connections to others that only it has signed for are still open."""
+        """Reload the files periodically until canceled.
+
+        `on_root_removed` is called when a root is no longer trusted. Connections to peers that only
+        that root had signed are still open at that point.
+        """
         while True:
             await env.clock.sleep(env.until_tick(LOOK_PERIOD_S))
             roots = self.present.roots
             try:
                 self.refresh()
             except Rejected as error:
-                # What was read before is still good; the folder may be again.
-                log.warning("identity=%s not read again why=%s", self.folder, error)
-            # A new root comes behind the old one.
+                # Keep using the loaded credentials. The directory may become readable again.
+                log.warning("identity=%s reload failed why=%s", self.folder, error)
+            # A new root is appended after the old one.
             if roots not in self.present.roots:
                 root_dropped()
 
     def for_renewal(self) -> FixedCredentials:
-        """The credentials of a node whose own certificate has expired. Raises Rejected."""
+        """Return the credentials that a node uses to renew an expired certificate.
+
+        Raises:
+            Rejected: The renewal certificate is missing or invalid.
+        """
         chain = _read(self.folder / "renewal.pem")
         return FixedCredentials(self.present._replace(chain=chain))
 
 
 class FixedCredentials:
-    """An identity for a call or two, which comes from no folder: a join token's, or that for
-    renewing."""
+    """Short-lived in-memory credentials, used for joining with a token and for renewal."""
 
     version = 1
 
     def __init__(self, present: Presented) -> None:
-        """Raises Rejected for a certificate that names no identity."""
+        """Parse the certificate. Raise Rejected if it does not contain an identity."""
         self.present = present
         caller = read_caller(present.chain)
         self.identity = caller.identity
@@ -141,7 +162,7 @@ class FixedCredentials:
 
 
 def read_note(folder: Path) -> IdentityNote:
-    """Whose identity a folder holds. Raises Rejected."""
+    """Read identity.json from a directory. Raise Rejected if it is missing or invalid."""
     try:
         return msgspec.json.decode(_read(folder / "identity.json"), type=IdentityNote)
     except msgspec.DecodeError as error:
@@ -149,9 +170,13 @@ def read_note(folder: Path) -> IdentityNote:
 
 
 def write_identity(folder: Path, issued: IssuedIdentity, key: bytes | None = None) -> None:
-    """Put an identity into its folder; a renewed one keeps its key. Raises OSError, and Rejected,
-    which changes nothing, for one without a valid name."""
-    note = IdentityNote(
+    """Write an identity to its directory. Omit `key` on renewal to keep the existing key.
+
+    Raises:
+        Rejected: The identity's name is invalid. Nothing is written.
+        OSError: A file cannot be written.
+    """
+    metadata = IdentityNote(
         identity=issued.identity,
         begins_ns=issued.begins_ns,
         expires_ns=issued.expires_ns,
@@ -160,19 +185,23 @@ def write_identity(folder: Path, issued: IssuedIdentity, key: bytes | None = Non
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if key is not None:
         replace_file(folder / "key.pem", key)
-    # Roots first: what is presented next may be signed by the newest one.
+    # Write the roots first, because the new certificate may be signed by a new root.
     replace_file(folder / "ca.pem", issued.roots)
     if issued.renewal:
         replace_file(folder / "renewal.pem", issued.renewal)
     replace_file(folder / "cert.pem", issued.certificate)
-    replace_file(folder / "identity.json", msgspec.json.format(msgspec.json.encode(note)) + b"\n")
+    replace_file(
+        folder / "identity.json", msgspec.json.format(msgspec.json.encode(metadata)) + b"\n"
+    )
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Replace a file as a whole, durably, readable by its owner alone. The new one belongs to whom
-    the folder belongs to. Raises OSError."""
+    """Atomically and durably replace a file with one that only its owner can read.
+
+    When run as root, the new file gets the directory's owner. Raises OSError on failure.
+    """
     temporary = path.with_name(f".{path.name}.new")
-    # Root writes into folders of others: what they have put there is neither followed nor used.
+    # Root writes to directories that other users own, so never follow or reuse an existing file.
     temporary.unlink(missing_ok=True)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(descriptor, "wb") as file:
@@ -189,14 +218,14 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise Rejected(f"{path} is missing: this node has no identity yet") from None
+        raise Rejected(f"{path} not found: this node has no identity yet") from None
     except OSError as error:
         raise Rejected(f"{path}: {error.strerror}") from None
 
 
 def _stamp(path: Path) -> object:
     try:
-        found = path.stat()
+        stat = path.stat()
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ino, found.st_size
+    return stat.st_mtime_ns, stat.st_ino, stat.st_size

@@ -1,8 +1,9 @@
-"""The private key of a manager's identity on disk, encrypted while autolock is on.
+"""A manager's private key on disk, which is encrypted while autolock is enabled.
 
-It is PKCS8 in PEM either way, so that other programs can read it too. What encrypts it is a secret
-that the manager keeps beside its data keys (`KeyStore.identity_secret`) and never changes: a
-rotated unlock key changes one file, and no crash leaves two files with different keys.
+The key is always stored as PKCS #8 PEM, so that other tools can read it. It is encrypted with a
+secret that the manager stores alongside its data keys (`KeyStore.identity_secret`) and never
+changes. Rotating the unlock key therefore rewrites a single file, and a crash cannot leave two
+files encrypted with different keys.
 """
 
 from __future__ import annotations
@@ -24,37 +25,41 @@ _ENCRYPTED = b"-----BEGIN ENCRYPTED PRIVATE KEY-----"
 
 
 class PrivateKeyUnreadable(Fatal):
-    """The private key can't be decrypted."""
+    """The private key cannot be decrypted."""
 
 
 def is_encrypted_key(pem: bytes) -> bool:
-    """Whether a private key is encrypted."""
+    """Return whether a PEM private key is encrypted."""
     return _ENCRYPTED in pem
 
 
 def readable_key(pem: bytes, secret: bytes) -> bytes:
-    """A private key as readable PEM, encrypted or not. Raises PrivateKeyUnreadable."""
+    """Return a private key as unencrypted PEM. Raise PrivateKeyUnreadable if decryption fails."""
     return _encoded(pem, secret, is_encrypted=False) if _ENCRYPTED in pem else pem
 
 
 def protect_private_key(path: Path, secret: bytes, *, is_encrypted: bool) -> None:
-    """Have the file encrypted, or readable. It is replaced at once or stays as it is, also when it
-    is so already. Raises PrivateKeyUnreadable, OSError."""
+    """Atomically encrypt or decrypt a key file, unless it is already in the desired state.
+
+    Raises:
+        PrivateKeyUnreadable: The key cannot be decrypted with `secret`.
+        OSError: The file cannot be read or written.
+    """
     pem = path.read_bytes()
     if (_ENCRYPTED in pem) != is_encrypted:
         diskwork.replace(path, _encoded(pem, secret, is_encrypted=is_encrypted))
 
 
 def _encoded(pem: bytes, secret: bytes, *, is_encrypted: bool) -> bytes:
-    # Only managers have such a key, and the command line loads this module too.
+    # Imported lazily: only managers have encrypted keys, but the CLI loads this module too.
     from cryptography.hazmat.primitives import serialization
 
-    # OpenSSL takes text as a password.
+    # OpenSSL expects the password to be text.
     password = secret.hex().encode()
     try:
         key = serialization.load_pem_private_key(pem, password if _ENCRYPTED in pem else None)
     except ValueError as error:
-        raise PrivateKeyUnreadable(f"the manager's private key can't be read: {error}") from None
+        raise PrivateKeyUnreadable(f"cannot read the manager's private key: {error}") from None
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -64,19 +69,19 @@ def _encoded(pem: bytes, secret: bytes, *, is_encrypted: bool) -> bytes:
     )
 
 
-# Sends a manager's private key, which autolock encrypts on disk, to programs of its machine.
+# The socket that serves a manager's private key to local processes when autolock encrypts it.
 #
-# The running manager has decrypted the key, and keeps it only in memory. It sends it to callers of
-# a unix socket beside the encrypted file. Only the manager's user and root can read the file or
-# call the socket, so root can use the manager's identity with autolock as without.
+# The running manager holds the decrypted key only in memory, and sends it to clients of a Unix
+# socket next to the encrypted file. Only root and the manager's user can read the file or connect
+# to the socket, so root can use the manager's identity whether or not autolock is enabled.
 
 KEY_SOCKET = "key.sock"
-# The manager answers at once, unless its machine is very busy.
+# The manager responds immediately unless the machine is overloaded.
 DEADLINE_S = 5.0
 
 
 async def serve_key(folder: Path, key: Callable[[], bytes]) -> None:
-    """Send the private `key` to callers of the socket in `folder`, while the manager runs."""
+    """Serve the private key on the Unix socket in `directory` until canceled."""
 
     def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(key())
@@ -86,7 +91,7 @@ async def serve_key(folder: Path, key: Callable[[], bytes]) -> None:
     try:
         server = await asyncio.start_unix_server(send, sock=bind(path), **KEEP_PATH)
     except OSError as error:
-        log.warning("socket=%s not served why=%s", path, error)
+        log.warning("socket=%s failed to listen why=%s", path, error)
         return
     try:
         await server.serve_forever()
@@ -95,20 +100,23 @@ async def serve_key(folder: Path, key: Callable[[], bytes]) -> None:
 
 
 def request_key(folder: Path) -> bytes:
-    """The private key of the manager with this identity folder, as readable PEM. Raises Locked
-    unless that manager runs and is unlocked."""
+    """Request the unencrypted private key from the manager that owns this identity directory.
+
+    Raises:
+        Locked: The manager is locked or not running.
+    """
     key = b""
     try:
         with short_path(folder / KEY_SOCKET) as path, socket.socket(socket.AF_UNIX) as channel:
             channel.settimeout(DEADLINE_S)
             channel.connect(path)
-            with channel.makefile("rb") as answer:
-                key = answer.read()
+            with channel.makefile("rb") as response:
+                key = response.read()
     except OSError as error:
-        log.debug("socket=%s no answer why=%s", folder / KEY_SOCKET, error)
+        log.debug("socket=%s no response why=%s", folder / KEY_SOCKET, error)
     if not key:
         raise Locked(
-            f"this machine's manager is locked or doesn't run, and {folder}/key.pem is encrypted; "
-            "unlock the manager: skep unlock"
+            f"the manager on this machine is locked or not running, and {folder}/key.pem is "
+            "encrypted; to unlock it, run: skep unlock"
         )
     return key

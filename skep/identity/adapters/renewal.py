@@ -16,12 +16,13 @@ from skep.runtime.env import Env
 
 log = logging.getLogger(__name__)
 
-# A certificate is renewed between these shares of its life: a thousand nodes that joined together
-# are spread out, and one that can't reach its managers has a fifth of the time left.
+# A certificate is renewed at a random point between these fractions of its lifetime. This spreads
+# out nodes that joined together, and leaves a node that cannot reach a manager 20% of the lifetime.
 EARLIEST, LATEST = 0.5, 0.8
 
 LOOK_PERIOD_S = 1.0
-# Weeks are left for retries, unless the certificate has expired: then the node can't work.
+# There are normally weeks left for retries. Once the certificate has expired, the node is unusable,
+# so it retries faster.
 LONGEST_PAUSE_S = 60.0
 LONGEST_PAUSE_EXPIRED_S = 3.0
 
@@ -32,32 +33,36 @@ async def keep_renewed(
     renew: Callable[[], Awaitable[IssuedIdentity]],
     wanted_serial: Callable[[], int],
 ) -> None:
-    """Renew in time, and at once when the authority's serial number has grown. Runs until
-    cancelled, or until managers report that the node was removed: then it raises their CallError.
+    """Renew the certificate when it is due, and immediately when the CA's serial number increases.
+
+    Runs until canceled.
+
+    Raises:
+        CallError: The managers report that the node has been removed.
     """
     rng = env.fork_rng("identity")
-    share, pause_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
+    fraction, delay_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
     while True:
-        note = credentials.note
-        if note.authority_serial < wanted_serial() or is_due(
-            note.begins_ns, note.expires_ns, share, env.wall()
+        metadata = credentials.note
+        if metadata.authority_serial < wanted_serial() or is_due(
+            metadata.begins_ns, metadata.expires_ns, fraction, env.wall()
         ):
             try:
                 write_identity(credentials.folder, await renew())
                 credentials.refresh()
-                share, pause_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
+                fraction, delay_s = rng.uniform(EARLIEST, LATEST), LOOK_PERIOD_S
                 log.info("identity=%s renewed", credentials.identity.uri)
             except (CallError, Rejected, OSError) as error:
                 if isinstance(error, CallError) and REMOVED in error.details:
                     raise
-                log.warning("identity=%s not renewed why=%s", credentials.identity.uri, error)
-                is_expired = note.expires_ns <= env.wall()
+                log.warning("identity=%s renewal failed why=%s", credentials.identity.uri, error)
+                is_expired = metadata.expires_ns <= env.wall()
                 limit_s = LONGEST_PAUSE_EXPIRED_S if is_expired else LONGEST_PAUSE_S
-                pause_s = next_delay(pause_s, limit_s)
-        await env.clock.sleep(env.until_tick(pause_s) if pause_s == LOOK_PERIOD_S else pause_s)
+                delay_s = next_delay(delay_s, limit_s)
+        await env.clock.sleep(env.until_tick(delay_s) if delay_s == LOOK_PERIOD_S else delay_s)
 
 
 def is_due(begins_ns: int, expires_ns: int, share: float, wall_ns: int) -> bool:
-    """Whether a certificate has been valid for this share of its life."""
+    """Return whether the given fraction of a certificate's lifetime has elapsed."""
     issued_ns = begins_ns + BACKDATING_S * SECOND_NS
     return wall_ns >= issued_ns + share * (expires_ns - issued_ns)

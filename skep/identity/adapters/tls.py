@@ -1,7 +1,7 @@
-"""TLS for sockets that gRPC doesn't serve: Raft's links, metrics.
+"""TLS for sockets that gRPC does not serve, such as Raft connections and metrics.
 
-All of it is TLS 1.3 with certificates on both sides. A context that listens goes on with renewed
-certificates and roots: each connection gets the context of the present ones.
+All connections use mutual TLS 1.3. A server context picks up renewed certificates and roots
+automatically, because it switches each new connection to the current ones.
 """
 
 from __future__ import annotations
@@ -18,13 +18,17 @@ from skep.identity.adapters.credentials import Credentials, Presented
 from skep.identity.certificates import read_caller
 
 HANDSHAKE_DEADLINE_S = 5.0
-# X509_V_FLAG_NO_CHECK_TIME, for which Python's module has no name.
+# X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not expose.
 _NO_CHECK_TIME = 0x200000
 
 
 def open_identity(folder: Path) -> Credentials:
-    """A node's identity, for a program that can't do without. Raises Rejected with what to do if
-    anything is missing or damaged, and Locked."""
+    """Load and validate a node's identity.
+
+    Raises:
+        Rejected: A file is missing or corrupt. The message explains how to recover.
+        Locked: The private key is encrypted and the manager is locked.
+    """
     try:
         credentials = Credentials(folder)
         client_context(credentials.present)
@@ -32,15 +36,17 @@ def open_identity(folder: Path) -> Credentials:
         raise
     except (Rejected, ssl.SSLError, ValueError) as error:
         raise Rejected(
-            f"the node's identity in {folder} can't be used: {error}. Restore that folder from a "
-            "copy, or have this machine join again: skep leave --force, then skep join"
+            f"cannot load the node identity from {folder}: {error}. Restore the directory from a "
+            "backup, or rejoin the cluster: skep leave --force, then skep join"
         ) from None
     return credentials
 
 
 class Contexts:
-    """The TLS contexts of one process, replaced when its credentials change. With `takes_expired`,
-    they accept expired certificates."""
+    """The TLS contexts of a process, rebuilt whenever its credentials change.
+
+    With `allow_expired`, they accept expired certificates.
+    """
 
     def __init__(self, credentials: Credentials, *, takes_expired: bool = False) -> None:
         self._credentials = credentials
@@ -52,25 +58,25 @@ class Contexts:
 
     @property
     def identity(self) -> Identity:
-        """Whose they are."""
+        """The identity that these contexts present."""
         return self._credentials.identity
 
     def client(self) -> ssl.SSLContext:
-        """For connecting. It checks the name that the caller asks for, where there is one."""
+        """Return the client context. It verifies the server name if the caller passes one."""
         self._renew()
         return self._client
 
     def server(self) -> ssl.SSLContext:
-        """For listening, for as long as the process likes."""
+        """Return a server context that always uses the current credentials."""
         self._renew()
         context = server_context(self._credentials.present, self._flags)
 
-        def choose(connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
+        def select_context(connection: Any, _name: str | None, _context: ssl.SSLContext) -> None:
             self._renew()
             connection.context = self._server
 
-        # It is called for clients that ask for no name as well.
-        context.sni_callback = choose
+        # The callback also runs for clients that do not send a server name.
+        context.sni_callback = select_context
         return context
 
     def _renew(self) -> None:
@@ -81,15 +87,18 @@ class Contexts:
 
 
 def peer_of(certificate: bytes | None, address: str = "") -> Caller:
-    """Who is at the other end, by what `getpeercert(True)` returns. Raises Rejected."""
+    """Return the caller identified by the result of `getpeercert(True)`.
+
+    Raises:
+        Rejected: The certificate is missing or does not contain an identity.
+    """
     if certificate is None:
-        raise Rejected("the other side has no certificate")
+        raise Rejected("the peer did not present a certificate")
     return replace(read_caller(ssl.DER_cert_to_PEM_cert(certificate).encode()), address=address)
 
 
 def client_context(presented: Presented, flags: int = 0) -> ssl.SSLContext:
-    """For connecting, with these certificates for as long as it lives. `flags` are more
-    of `ssl.VerifyFlags`."""
+    """Create a client context with fixed certificates. `flags` are extra `ssl.VerifyFlags`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_flags |= flags
@@ -98,20 +107,19 @@ def client_context(presented: Presented, flags: int = 0) -> ssl.SSLContext:
 
 
 def server_context(presented: Presented, flags: int = 0) -> ssl.SSLContext:
-    """For listening, with these certificates for as long as it lives. `flags` are more
-    of `ssl.VerifyFlags`."""
+    """Create a server context with fixed certificates. `flags` are extra `ssl.VerifyFlags`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_flags |= flags
     context.verify_mode = ssl.CERT_REQUIRED
-    # No session resumption: each connection shows its certificate.
+    # Disable session resumption so that every connection presents its certificate.
     context.num_tickets = 0
     _load(context, presented)
     return context
 
 
 def browser_context(presented: Presented) -> ssl.SSLContext:
-    """For listening to browsers, which show no certificate."""
+    """Create a server context for browsers, which do not present a client certificate."""
     context = server_context(presented)
     context.verify_mode = ssl.CERT_NONE
     return context
@@ -119,7 +127,7 @@ def browser_context(presented: Presented) -> ssl.SSLContext:
 
 def _load(context: ssl.SSLContext, presented: Presented) -> None:
     context.load_verify_locations(cadata=presented.roots.decode())
-    # The module takes files alone. This one is in memory, and gone with its descriptor.
+    # The ssl module only loads files. A memfd stays in memory and disappears when it is closed.
     descriptor = os.memfd_create("skep-identity", os.MFD_CLOEXEC)
     try:
         os.write(descriptor, presented.key + presented.chain)
