@@ -11,10 +11,10 @@ import asyncio
 import contextlib
 import gc
 import ipaddress
-import socket  # noqa: TID251 - scrapes are answered beside the loop
+import socket  # noqa: TID251 - scrapes are served outside the event loop
 import socketserver
-import threading  # noqa: TID251 - the same
-import time  # noqa: TID251 - a collection is timed wherever it strikes, in any thread, without a loop
+import threading  # noqa: TID251 - scrapes are served in threads
+import time  # noqa: TID251 - garbage collection can run in any thread, without an event loop
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
@@ -84,7 +84,7 @@ class _Handler(MetricsHandler):
     # An idle connection occupies a thread.
     timeout = SILENCE_S
 
-    def do_GET(self) -> None:  # noqa: N802 - the name that http.server calls
+    def do_GET(self) -> None:  # noqa: N802 - name required by http.server
         """Serve a scrape. Certificates that are only valid for joining or renewal are rejected."""
         # Plaintext connections are local and have no certificate.
         certificate = getattr(self.connection, "getpeercert", None)

@@ -157,7 +157,7 @@ def pool() -> descriptor_pool.DescriptorPool:
                 input_type=_full_name(method.request),
                 output_type=_full_name(method.answer),
                 client_streaming=Streamed.REQUESTS in method.streamed,
-                server_streaming=Streamed.ANSWERS in method.streamed,
+                server_streaming=Streamed.RESPONSES in method.streamed,
             )
     descriptors = descriptor_pool.DescriptorPool()
     descriptors.AddSerializedFile(file.SerializeToString())

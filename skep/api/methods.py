@@ -47,9 +47,9 @@ class Streamed(enum.Flag):
     """The directions in which a method streams messages."""
 
     NONE = 0
-    ANSWERS = enum.auto()
+    RESPONSES = enum.auto()
     REQUESTS = enum.auto()
-    BOTH = ANSWERS | REQUESTS
+    BOTH = RESPONSES | REQUESTS
 
 
 class Method(NamedTuple):
@@ -126,9 +126,9 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "RemoveManager": Method(managers.RemoveManagerRequest, managers.ManagersChanged),
         "TransferLeadership": Method(managers.TransferLeadershipRequest, managers.ManagersChanged),
         "Calls": Method(calls.CallBatch, calls.AnswerBatch, Streamed.BOTH),
-        "Watch": Method(control.WatchRequest, control.WatchEvent, Streamed.ANSWERS),
-        "Logs": Method(logs.LogsRequest, logs.LogEvent, Streamed.ANSWERS),
-        "Backup": Method(managers.BackupRequest, managers.BackupPart, Streamed.ANSWERS),
+        "Watch": Method(control.WatchRequest, control.WatchEvent, Streamed.RESPONSES),
+        "Logs": Method(logs.LogsRequest, logs.LogEvent, Streamed.RESPONSES),
+        "Backup": Method(managers.BackupRequest, managers.BackupPart, Streamed.RESPONSES),
     },
     "Managers": {
         "Report": Method(managers.ManagerReport, managers.ManagerReportResponse),
@@ -180,7 +180,7 @@ SERVICES: Mapping[str, Mapping[str, Method]] = {
         "Report": Method(history.HistoryReport, history.HistoryReportResponse),
     },
     "ImageNodes": {
-        "Read": Method(images.ReadBlobRequest, images.BlobData, Streamed.ANSWERS),
+        "Read": Method(images.ReadBlobRequest, images.BlobData, Streamed.RESPONSES),
     },
     "ExecutionWorkers": {
         "RunExec": Method(execution.ExecAnswer, execution.ExecMessage, Streamed.BOTH),

@@ -144,7 +144,7 @@ def _service(service: str) -> str:
     lines = []
     for name, (request, response, streamed) in SERVICES[service].items():
         sent = "stream " if Streamed.REQUESTS in streamed else ""
-        returned = "stream " if Streamed.ANSWERS in streamed else ""
+        returned = "stream " if Streamed.RESPONSES in streamed else ""
         lines += _comment(COMMENTS.get(f"{service}/{name}", ""), 98).splitlines()
         sent, returned = sent + get_wire_name(request), returned + get_wire_name(response)
         lines.append(f"rpc {name}({sent}) returns ({returned});")

@@ -84,7 +84,7 @@ class _Listening:
                 break
             except OSError:
                 continue  # An earlier reply was refused.
-            self._receive(data, lambda answer, to=sender: self._answer(answer, to))  # type: ignore[misc]
+            self._receive(data, lambda reply, to=sender: self._answer(reply, to))  # type: ignore[misc]
         self._timer = self._loop.call_later(READ_INTERVAL_S, self._read)
 
     def _answer(self, data: bytes, to: tuple[str, int]) -> None:

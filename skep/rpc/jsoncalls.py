@@ -9,7 +9,7 @@ from skep.api.methods import METHODS
 from skep.errors import Rejected
 
 
-def request(method: str, data: bytes) -> bytes:
+def decode_request(method: str, data: bytes) -> bytes:
     """Convert a JSON request to MessagePack. Raise Rejected if it is invalid."""
     try:
         return codec.encode(msgspec.json.decode(data, type=METHODS[method].request))
@@ -17,6 +17,6 @@ def request(method: str, data: bytes) -> bytes:
         raise Rejected(f"invalid request: {error}") from None
 
 
-def answer(method: str, data: bytes) -> bytes:
+def encode_response(method: str, data: bytes) -> bytes:
     """Convert a MessagePack response to JSON."""
     return msgspec.json.encode(codec.decode(METHODS[method].answer, data))

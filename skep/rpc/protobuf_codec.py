@@ -26,14 +26,14 @@ def prepare() -> None:
     descriptors.pool()
 
 
-def request(method: str, data: bytes) -> bytes:
+def decode_request(method: str, data: bytes) -> bytes:
     """Convert a protobuf request to MessagePack. Raise Rejected, naming the field, if it is
     invalid.
     """
     return codec.encode(protobuf_convert.decode(METHODS[method].request, data))
 
 
-def answer(method: str, data: bytes) -> bytes:
+def encode_response(method: str, data: bytes) -> bytes:
     """Convert a MessagePack response to protobuf."""
     return protobuf_convert.encode(codec.decode(METHODS[method].answer, data))
 
@@ -51,7 +51,7 @@ class ForeignStream:
     async def send(self, frame: bytes) -> None:
         if self._calls is not None:
             frame = self._calls.answered(frame)
-        await self._stream.send(answer(self._method, frame))
+        await self._stream.send(encode_response(self._method, frame))
 
     async def receive(self) -> bytes | None:
         """Receive and convert a frame. Like `Stream.receive`, but raises Rejected if it is
@@ -61,7 +61,7 @@ class ForeignStream:
         return None if frame is None else await self._convert(self._to_msgpack, frame)
 
     def _to_msgpack(self, frame: bytes) -> bytes:
-        frame = request(self._method, frame)
+        frame = decode_request(self._method, frame)
         return frame if self._calls is None else self._calls.called(frame)
 
     async def close(self) -> None:
@@ -83,7 +83,7 @@ class _Calls:
         method, decode_error, data = full_name(call.method), None, b""
         if method in METHODS:
             try:
-                data = request(method, call.data)
+                data = decode_request(method, call.data)
             except Rejected as error:
                 # The handler rejects the empty request after it has authorized the caller.
                 decode_error = error
@@ -97,7 +97,7 @@ class _Calls:
     def _answered(self, of: CallAnswer) -> CallAnswer:
         method, decode_error = self._open.pop(of.id, ("", None))
         if of.failure is None:
-            return replace(of, data=answer(method, of.data)) if method else of
+            return replace(of, data=encode_response(method, of.data)) if method else of
         if decode_error is not None and of.failure.code == Code.INVALID_ARGUMENT.name:
             return replace(of, failure=failure_of(decode_error))
         return of

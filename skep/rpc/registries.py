@@ -41,7 +41,7 @@ def challenge_of(header: str) -> Challenge:
     return Challenge(scheme.lower(), parameters)
 
 
-async def authorization(  # noqa: PLR0913 - a request has so many parts
+async def authorization(  # noqa: PLR0913 - one argument per part of the request
     http: BoundedHttp,
     route: Route,
     url: str,

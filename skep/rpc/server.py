@@ -278,12 +278,12 @@ def _serve_foreign_call(
         if len(data) > DESCRIBED_LIMIT_BYTES:
             await gate.authorize(method)
         try:
-            request = await _convert_request(gate.meter, partial(form.request, method), data)
+            request = await _convert_request(gate.meter, partial(form.decode_request, method), data)
         except Rejected:
             await gate.authorize(method)
             raise
         await gate.authorize(method, request)
-        response = bytes(form.answer(method, await handler(request)))
+        response = bytes(form.encode_response(method, await handler(request)))
         gate.meter.hold_response_in_task(len(response))
         return response
 

@@ -64,31 +64,33 @@ class ImageBuild(NamedTuple):
         """The image reference in the built-in registry, without a digest."""
         return f"{OWN_SERVER}/{self.repository}:{self.tag}"
 
-    def called(self, place: Place) -> ImageBuild:
+    def called(self, cursor: Place) -> ImageBuild:
         """Return a copy that uses the given `image` value. Raise StackFileError if it is
         invalid.
         """
-        text = place.text().strip()
+        text = cursor.text().strip()
         try:
             tag = parse_image(text).tag if text else ""
         except Rejected as error:
-            raise place.deploy_error(f"image: {error}") from None
+            raise cursor.deploy_error(f"image: {error}") from None
         return self._replace(image=text, tag=tag or DEFAULT_TAG)
 
 
-def read_build(place: Place, service: str, stack: str, secrets: Files) -> ImageBuild:
+def read_build(cursor: Place, service: str, stack: str, secrets: Files) -> ImageBuild:
     """Parse the `build` section of the service with this full name.
 
     Raises:
         StackFileError: The section is invalid, or the stack name is not valid in an image name.
     """
     key = service.removeprefix(f"{stack}_")
-    fields = Place(as_build(place.node), place.path, place.source, place.engine).fields(keys.BUILD)
+    fields = Place(as_build(cursor.node), cursor.path, cursor.source, cursor.engine).fields(
+        keys.BUILD
+    )
     options = {name: _READERS.get(name, _plain)(child) for name, child in fields.found.items()}
     if "context" not in options:
-        options["context"] = path_of(place, ".")
+        options["context"] = path_of(cursor, ".")
     if not _PART.fullmatch(stack):
-        raise place.deploy_error(
+        raise cursor.deploy_error(
             f"cannot build images for stack '{stack[:60]}': the stack name is part of the image "
             "name, so it must be lowercase letters and digits, optionally separated by '-' or "
             "'_'; rename the stack"
@@ -110,7 +112,7 @@ def read_build(place: Place, service: str, stack: str, secrets: Files) -> ImageB
         key=key,
         options=options,
         repository=f"{stack}/{component}",
-        place=place.where(),
+        place=cursor.where(),
         secrets=build_secrets,
     )
 
@@ -149,35 +151,35 @@ def is_remote(context: str) -> bool:
     return _REMOTE.match(context) is not None
 
 
-def _plain(place: Place) -> Any:
+def _plain(cursor: Place) -> Any:
     """Read a value of any type as plain data, with variables interpolated."""
-    if place.is_list:
-        return [_plain(item) for item in place.items()]
-    if not place.is_scalar:
-        return {key.text: _plain(value) for key, value in place.entries()}
-    if not place.is_null:
-        place.text()
-    return tree_values(place.node)
+    if cursor.is_list:
+        return [_plain(item) for item in cursor.items()]
+    if not cursor.is_scalar:
+        return {key.text: _plain(value) for key, value in cursor.entries()}
+    if not cursor.is_null:
+        cursor.text()
+    return tree_values(cursor.node)
 
 
-def _context(place: Place) -> str:
+def _context(cursor: Place) -> str:
     """Read a build context: a local directory, made absolute, or a remote reference."""
-    text = place.text().strip()
-    return text if is_remote(text) else path_of(place, text)
+    text = cursor.text().strip()
+    return text if is_remote(text) else path_of(cursor, text)
 
 
-def _contexts(place: Place) -> dict[str, str]:
-    contexts = place.variables({})
+def _contexts(cursor: Place) -> dict[str, str]:
+    contexts = cursor.variables({})
     return {
-        name: text if is_remote(text) else path_of(place, text)
+        name: text if is_remote(text) else path_of(cursor, text)
         for name, text in contexts.items()
         if text is not None
     }
 
 
-def _variables(place: Place) -> dict[str, str]:
+def _variables(cursor: Place) -> dict[str, str]:
     """Read build arguments, omitting any that have no value and are not set in the environment."""
-    variables = place.variables(place.source.environ)
+    variables = cursor.variables(cursor.source.environ)
     return {name: value for name, value in variables.items() if value is not None}
 
 

@@ -63,28 +63,28 @@ def container_values(fields: Fields, read: Mapping[str, Any]) -> dict[str, Any]:
     return settings
 
 
-def _hosts(place: Place) -> tuple[str, ...]:
+def _hosts(cursor: Place) -> tuple[str, ...]:
     """Read `extra_hosts` as "name:address" strings."""
     rows: list[str] = []
-    if place.is_list:
-        for item in place.items():
+    if cursor.is_list:
+        for item in cursor.items():
             rows += item.several(_named_host)
         return tuple(dict.fromkeys(rows))
-    for key, child in place.entries():
+    for key, child in cursor.entries():
         for item in child.items() if child.is_list else [child]:
             rows += item.several(functools.partial(_address, key.text))
     return tuple(dict.fromkeys(rows))
 
 
-def _address(name: str, place: Place) -> list[str]:
-    return [_host(name, place.text())]
+def _address(name: str, cursor: Place) -> list[str]:
+    return [_host(name, cursor.text())]
 
 
-def _named_host(place: Place) -> list[str]:
-    text = place.text().strip()
+def _named_host(cursor: Place) -> list[str]:
+    text = cursor.text().strip()
     match = re.match(r"(?P<name>[^=:]+)[=:](?P<address>.+)", text)
     if not match:
-        place.refuse_deploy(
+        cursor.refuse_deploy(
             f"invalid extra host '{text[:60]}': must be HOST=ADDRESS, such as 'db=10.1.2.3'"
         )
         return [text]
@@ -98,41 +98,41 @@ def _host(name: str, address: str) -> str:
     return f"{name.strip()}:{address}"
 
 
-def _security(place: Place) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(item.attempt(_security_option, "?") for item in place.items()))
+def _security(cursor: Place) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(item.attempt(_security_option, "?") for item in cursor.items()))
 
 
-def _security_option(place: Place) -> str:
+def _security_option(cursor: Place) -> str:
     """Read a security option. Like the Docker CLI, replace a seccomp profile's path with its
     JSON.
     """
-    text = _OLD_SIGN.sub(lambda match: f"{match[1]}=", place.text().strip(), count=1)
+    text = _OLD_SIGN.sub(lambda match: f"{match[1]}=", cursor.text().strip(), count=1)
     match = _SECCOMP.fullmatch(text)
     if not match or match["file"] in _SECCOMP_WORDS or match["file"].startswith("{"):
         return text
-    path = path_of(place, match["file"])
+    path = path_of(cursor, match["file"])
     try:
-        profile = json.loads(place.file(path))
+        profile = json.loads(cursor.file(path))
     except ValueError:
-        raise place.error(f"invalid seccomp profile {path}: not valid JSON") from None
+        raise cursor.error(f"invalid seccomp profile {path}: not valid JSON") from None
     return f"seccomp={json.dumps(profile, separators=(',', ':'))}"
 
 
-def _ulimits(place: Place) -> tuple[Ulimit, ...]:
+def _ulimits(cursor: Place) -> tuple[Ulimit, ...]:
     """Read `ulimits`. Each is a single number, or a soft and a hard limit."""
     ulimits: list[Ulimit] = []
-    for key, child in place.entries():
+    for key, child in cursor.entries():
         ulimits += child.several(functools.partial(_ulimit, key.text))
     return tuple(ulimits)
 
 
-def _ulimit(name: str, place: Place) -> list[Ulimit]:
-    if place.is_scalar:
-        both = place.value(ULIMIT_SIZE)
+def _ulimit(name: str, cursor: Place) -> list[Ulimit]:
+    if cursor.is_scalar:
+        both = cursor.value(ULIMIT_SIZE)
         return [Ulimit(name=name, soft=both, hard=both)]
-    fields = place.fields(keys.ULIMIT)
+    fields = cursor.fields(keys.ULIMIT)
     if "soft" not in fields or "hard" not in fields:
-        raise place.error(
+        raise cursor.error(
             f"ulimit '{name[:40]}' must be a single number, or have both 'soft' and 'hard'"
         )
     soft, hard = (
@@ -141,31 +141,31 @@ def _ulimit(name: str, place: Place) -> list[Ulimit]:
     return [Ulimit(name=name, soft=soft, hard=hard)]
 
 
-def read_gpus(place: Place) -> tuple[DeviceRequest, ...]:
+def read_gpus(cursor: Place) -> tuple[DeviceRequest, ...]:
     """Read `gpus`, which is "all" or a list of device requests, and add the "gpu" capability."""
-    if place.is_scalar:
-        if place.text().strip() != "all":
-            raise place.error("gpus must be 'all' or a list")
+    if cursor.is_scalar:
+        if cursor.text().strip() != "all":
+            raise cursor.error("gpus must be 'all' or a list")
         return (DeviceRequest(count=ALL_DEVICES, capabilities=(_GPU,)),)
     return tuple(
         replace(request, capabilities=tuple(dict.fromkeys((*request.capabilities, _GPU))))
-        for request in read_requests(place, GPUS)
+        for request in read_requests(cursor, GPUS)
     )
 
 
-def read_requests(place: Place, of: Type = REQUESTS) -> tuple[DeviceRequest, ...]:
+def read_requests(cursor: Place, of: Type = REQUESTS) -> tuple[DeviceRequest, ...]:
     """Read device requests. A request without a count or IDs asks for all devices."""
     return tuple(
         request
         if request.device_ids or request.count is not None
         else replace(request, count=ALL_DEVICES)
-        for item in place.items()
+        for item in cursor.items()
         for request in item.several(lambda child: child.item(of))
     )
 
 
-def _block_limits(place: Place) -> tuple[BlockLimit, ...]:
-    fields = place.fields(keys.BLKIO)
+def _block_limits(cursor: Place) -> tuple[BlockLimit, ...]:
+    fields = cursor.fields(keys.BLKIO)
     limits: list[BlockLimit] = []
     for kind in (BLOCK_WEIGHT, *BLOCK_RATES):
         for item in fields[kind].several(Place.items) if kind in fields else ():
@@ -173,22 +173,22 @@ def _block_limits(place: Place) -> tuple[BlockLimit, ...]:
     return tuple(limits)
 
 
-def _block_limit(kind: str, place: Place) -> list[BlockLimit]:
+def _block_limit(kind: str, cursor: Place) -> list[BlockLimit]:
     is_weight = kind == BLOCK_WEIGHT
     name = "weight" if is_weight else "rate"
-    fields = place.fields(keys.Section(kind, frozenset(("path", name))))
+    fields = cursor.fields(keys.Section(kind, frozenset(("path", name))))
     if "path" not in fields or name not in fields:
-        raise place.error(f"{kind} requires 'path' and '{name}'")
+        raise cursor.error(f"{kind} requires 'path' and '{name}'")
     parse = (lambda text: values.integer(text, 10, 1000)) if is_weight else values.size_bytes
     rate = fields.read(name, lambda child: child.parsed(parse), None)
     path = fields.read("path", Place.text, "")
     return [] if rate is None else [BlockLimit(kind=kind, path=path, rate=rate)]
 
 
-def _pull_policy(place: Place) -> PullPolicy | None:
+def _pull_policy(cursor: Place) -> PullPolicy | None:
     """Read `pull_policy`. Return None for an image that is built locally."""
-    is_built = place.source.can_build and place.text().strip() == BUILD
-    return None if is_built else place.value(PULL_POLICY)
+    is_built = cursor.source.can_build and cursor.text().strip() == BUILD
+    return None if is_built else cursor.value(PULL_POLICY)
 
 
 READERS: Readers = {

@@ -69,10 +69,10 @@ def _add_older(fields: Fields, found: dict[str, Any], key: str, field: str) -> N
     """Apply a legacy key. If its `deploy` equivalent is also set, the values must match."""
     option = _OPTIONS[field]
 
-    def read(place: Place) -> Any:
+    def read(cursor: Place) -> Any:
         # As in Docker, -1 means an unlimited number of processes.
-        is_unlimited = key == "pids_limit" and place.text().strip() == "-1"
-        return None if is_unlimited else place.value(option.type)
+        is_unlimited = key == "pids_limit" and cursor.text().strip() == "-1"
+        return None if is_unlimited else cursor.value(option.type)
 
     value = fields.read(key, read, None)
     if value is None:
@@ -95,16 +95,16 @@ def check_replicas(fields: Fields, deployed: Fields, mode: ServiceMode) -> bool:
     explicit = [
         child for child in (deployed.get("replicas"), fields.get("scale")) if child is not None
     ]
-    for place in explicit if not mode.is_counted else ():
-        place.refuse_deploy(f"{place.name}: {NO_REPLICAS}")
+    for cursor in explicit if not mode.is_counted else ():
+        cursor.refuse_deploy(f"{cursor.name}: {NO_REPLICAS}")
     return bool(explicit) or not mode.is_counted
 
 
 def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
     """Read `x-on-disconnect`, which can be set on the service or under `deploy`."""
 
-    def read(place: Place) -> int | None:
-        return place.parsed(values.on_disconnect)
+    def read(cursor: Place) -> int | None:
+        return cursor.parsed(values.on_disconnect)
 
     key = "x-on-disconnect"
     if key not in deployed:
@@ -119,72 +119,74 @@ def _stop_after_disconnect_ns(fields: Fields, deployed: Fields) -> int | None:
     return timeout_ns
 
 
-def _restart(place: Place) -> dict[str, Any]:
-    word, colon, count = place.text().strip().partition(":")
+def _restart(cursor: Place) -> dict[str, Any]:
+    word, colon, count = cursor.text().strip().partition(":")
     condition = _CONDITIONS.get(word)
     is_counted = condition is RestartCondition.ON_FAILURE and bool(colon)
     if condition is None or (colon and not is_counted):
-        raise place.error(
+        raise cursor.error(
             "restart must be 'no', 'always', 'unless-stopped', 'on-failure' or 'on-failure:N', "
-            f"got '{place.text()[:40]}'"
+            f"got '{cursor.text()[:40]}'"
         )
-    attempts = place.parsed(lambda _: values.integer(count, 0, COUNT_LIMIT)) if is_counted else None
+    attempts = (
+        cursor.parsed(lambda _: values.integer(count, 0, COUNT_LIMIT)) if is_counted else None
+    )
     return {"task.restart.condition": condition, "task.restart.max_attempts": attempts}
 
 
-def _condition(place: Place) -> RestartCondition:
+def _condition(cursor: Place) -> RestartCondition:
     """Read `restart_policy.condition`. The values of `restart` are also accepted."""
-    word = place.text().strip().lower().replace("_", "-")
-    condition: RestartCondition = _CONDITIONS.get(word) or place.value(
+    word = cursor.text().strip().lower().replace("_", "-")
+    condition: RestartCondition = _CONDITIONS.get(word) or cursor.value(
         _OPTIONS["task.restart.condition"].type
     )
     return condition
 
 
-def _rollback_action(place: Place) -> FailureAction:
+def _rollback_action(cursor: Place) -> FailureAction:
     """Read a rollback's failure action. As in Swarm, "rollback" is treated as "pause"."""
-    action = place.choice({member.value: member for member in FailureAction})
+    action = cursor.choice({member.value: member for member in FailureAction})
     if action is not FailureAction.ROLLBACK:
         return action
-    place.warn("a failed rollback cannot be rolled back; using 'pause' instead")
+    cursor.warn("a failed rollback cannot be rolled back; using 'pause' instead")
     return FailureAction.PAUSE
 
 
-def _labels(place: Place) -> Pairs:
+def _labels(cursor: Place) -> Pairs:
     """Read service labels, dropping invalid names with a warning.
 
     As in Swarm, a list item "name: value" is treated as a label name in its entirety.
     """
-    labels = place.labels()
+    labels = cursor.labels()
     for name, _ in labels:
         if not LABEL_KEY.fullmatch(name):
             hint = f"; use {name.replace(': ', '=', 1)[:60]}" if ": " in name else ""
-            place.warn(f"ignoring invalid label name '{name[:60]}'{hint}")
+            cursor.warn(f"ignoring invalid label name '{name[:60]}'{hint}")
     return tuple(pair for pair in labels if LABEL_KEY.fullmatch(pair[0]))
 
 
-def _constraints(place: Place) -> tuple[str, ...]:
+def _constraints(cursor: Place) -> tuple[str, ...]:
     """Read placement constraints, preserving duplicates."""
     constraints: list[str] = []
-    for item in place.items():
+    for item in cursor.items():
         constraints += item.several(lambda child: child.item(CONSTRAINTS))
     return tuple(constraints)
 
 
-def _preferences(place: Place) -> tuple[str, ...]:
+def _preferences(cursor: Place) -> tuple[str, ...]:
     preferences: list[str] = []
-    for item in place.items():
+    for item in cursor.items():
         preferences += item.several(_preference)
     return tuple(preferences)
 
 
-def _preference(place: Place) -> list[str]:
-    error_count = place.source.problems.count
-    spread = place.fields(keys.PREFERENCE).get("spread")
+def _preference(cursor: Place) -> list[str]:
+    error_count = cursor.source.problems.count
+    spread = cursor.fields(keys.PREFERENCE).get("spread")
     if spread is None:
-        if place.source.problems.count > error_count:
+        if cursor.source.problems.count > error_count:
             return []
-        raise place.error(
+        raise cursor.error(
             "a placement preference requires 'spread', such as 'spread: node.labels.zone'"
         )
     text = spread.text().strip()
@@ -199,10 +201,10 @@ def _preference(place: Place) -> list[str]:
     return [text]
 
 
-def _platforms(place: Place) -> tuple[Platform, ...]:
-    system, arch, variant = place.parsed(values.platform)
+def _platforms(cursor: Place) -> tuple[Platform, ...]:
+    system, arch, variant = cursor.parsed(values.platform)
     if variant and (arch, variant) not in _ONLY_VARIANTS:
-        place.warn(
+        cursor.warn(
             f"platform variant '{variant[:40]}' is ignored: tasks can run on any {arch} node"
         )
     return (Platform(os=system, arch=arch),)

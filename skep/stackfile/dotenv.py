@@ -153,21 +153,21 @@ class _Run:
 _RAW = "raw"
 
 
-def read_env_files(place: Place) -> dict[str, str]:
+def read_env_files(cursor: Place) -> dict[str, str]:
     """Read the variables from one or more files. Later files take precedence."""
     variables: dict[str, str] = {}
-    for item in place.items() if place.is_list else [place]:
+    for item in cursor.items() if cursor.is_list else [cursor]:
         empty: dict[str, str] = {}
         variables |= item.attempt(functools.partial(_file, dict(variables)), empty)
     return variables
 
 
-def _file(before: dict[str, str], place: Place) -> dict[str, str]:
-    if place.is_scalar:
-        return _read(place, place.text(), before, is_raw=False)
-    fields = place.fields(keys.ENV_FILE)
+def _file(before: dict[str, str], cursor: Place) -> dict[str, str]:
+    if cursor.is_scalar:
+        return _read(cursor, cursor.text(), before, is_raw=False)
+    fields = cursor.fields(keys.ENV_FILE)
     if "path" not in fields:
-        raise place.error("an env file entry requires 'path'")
+        raise cursor.error("an env file entry requires 'path'")
     is_required = fields.read("required", Place.truth, True)
     file_format = fields.read("format", Place.text, "")
     if file_format not in ("", _RAW):
@@ -178,9 +178,9 @@ def _file(before: dict[str, str], place: Place) -> dict[str, str]:
     return _read(path, path.text(), before, is_raw=file_format == _RAW)
 
 
-def _is_missing(place: Place, path: str) -> bool:
+def _is_missing(cursor: Place, path: str) -> bool:
     try:
-        place.source.open(path)
+        cursor.source.open(path)
     except FileNotFoundError:
         return True
     except (OSError, ValueError):
@@ -188,20 +188,20 @@ def _is_missing(place: Place, path: str) -> bool:
     return False
 
 
-def _read(place: Place, name: str, before: dict[str, str], *, is_raw: bool) -> dict[str, str]:
-    path = path_of(place, name)
+def _read(cursor: Place, name: str, before: dict[str, str], *, is_raw: bool) -> dict[str, str]:
+    path = path_of(cursor, name)
     try:
-        text = place.file(path).decode("utf-8-sig")
+        text = cursor.file(path).decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise place.error(f"{path}: not valid UTF-8") from None
+        raise cursor.error(f"{path}: not valid UTF-8") from None
     if is_raw:
-        return read_raw(text, place.source.environ)
+        return read_raw(text, cursor.source.environ)
     try:
-        scope = {**before, **place.source.environ}
-        return read_dotenv(text, file=name, environ=scope, warn=place.source.warn)
+        scope = {**before, **cursor.source.environ}
+        return read_dotenv(text, file=name, environ=scope, warn=cursor.source.warn)
     except StackFileError as error:
         # Report the location in the stack file first. The message has the one in the env file.
-        raise place.error(str(error)) from None
+        raise cursor.error(str(error)) from None
 
 
 def read_raw(text: str, environ: Mapping[str, str]) -> dict[str, str]:

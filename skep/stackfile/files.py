@@ -82,43 +82,43 @@ class Files:
         """
         return _SECRETS if self.kind == "secret" else ""
 
-    def uses(self, place: Place) -> tuple[FileReference, ...]:
+    def uses(self, cursor: Place) -> tuple[FileReference, ...]:
         """Read a service's list of configs or secrets."""
         references: list[FileReference] = []
-        for item in place.items():
+        for item in cursor.items():
             references += item.several(self._use)
         return tuple(references)
 
-    def _use(self, place: Place) -> list[FileReference]:
-        if place.is_scalar:
-            key = place.text().strip()
-            return [FileReference(name=self._named(place, key).name, target=key)]
-        fields, settings = place.parts(CONFIGS)
+    def _use(self, cursor: Place) -> list[FileReference]:
+        if cursor.is_scalar:
+            key = cursor.text().strip()
+            return [FileReference(name=self._named(cursor, key).name, target=key)]
+        fields, settings = cursor.parts(CONFIGS)
         if "source" not in fields:
-            raise place.error(
+            raise cursor.error(
                 f"'source' is required: it names a {self.kind} in the top-level '{self.kind}s:' "
                 "section"
             )
         key = fields["source"].text().strip()
         settings["name"] = self._named(fields["source"], key).name
         settings["target"] = settings.get("target", key).removeprefix(self._folder)
-        return [place.made(CONFIGS, settings)]
+        return [cursor.made(CONFIGS, settings)]
 
-    def _named(self, place: Place, key: str) -> ReadFile:
+    def _named(self, cursor: Place, key: str) -> ReadFile:
         file = self.by_key.get(key)
         if file is None:
             hint = keys.did_you_mean(key, self.by_key) or "; add it there"
-            place.refuse_deploy(
+            cursor.refuse_deploy(
                 f"{self.kind} '{key[:60]}' is not defined in the top-level '{self.kind}s:' "
                 f"section{hint}"
             )
-            file = ReadFile(f"{self.stack_name}_{key}", place)
+            file = ReadFile(f"{self.stack_name}_{key}", cursor)
         return file
 
-    def add(self, place: Place, path: str, data: bytes) -> str:
+    def add(self, cursor: Place, path: str, data: bytes) -> str:
         """Add a local file as a config or secret, and return its full name."""
         origin = Origin("file", path)
-        relative_path = posixpath.relpath(path, place.folder) if place.folder else path
+        relative_path = posixpath.relpath(path, cursor.folder) if cursor.folder else path
         base_key = (
             re.sub("[^A-Za-z0-9_.-]+", "-", relative_path)[-KEY_LIMIT:].strip("-_.") or self.kind
         )
@@ -127,7 +127,7 @@ class Files:
             number += 1
             key = f"{base_key}_{number}"
         return self.by_key.setdefault(
-            key, ReadFile(f"{self.stack_name}_{key}", place, data, (), origin)
+            key, ReadFile(f"{self.stack_name}_{key}", cursor, data, (), origin)
         ).name
 
     def used(self, names: Set[str], elsewhere: Set[str] = frozenset()) -> list[ReadFile]:
@@ -157,15 +157,15 @@ class SentFiles:
         self.configs: list[FileReference] = []
         self.secrets: list[FileReference] = []
 
-    def take(self, place: Place, path: str, target: str) -> bool:
+    def take(self, cursor: Place, path: str, target: str) -> bool:
         """Add the file at `path` to the upload. Return False if it is missing, empty or too
         large.
         """
-        mode = place.source.file_mode(path)
+        mode = cursor.source.file_mode(path)
         if not mode:
             return False
         try:
-            data = place.source.open(path)
+            data = cursor.source.open(path)
         except OSError:
             return False
         is_public = bool(mode & stat.S_IROTH)
@@ -175,7 +175,7 @@ class SentFiles:
         files, references = (
             (self._configs, self.configs) if is_public else (self._secrets, self.secrets)
         )
-        name = files.add(place, path, data)
+        name = files.add(cursor, path, data)
         # The file must be readable by whichever user the task runs as.
         references.append(
             FileReference(name=name, target=target, mode=FILE_MODE | (mode & EXECUTABLE))
@@ -194,23 +194,23 @@ def specs_of(kind: type[F], files: Iterable[ReadFile]) -> tuple[F, ...]:
     )
 
 
-def read_configs(place: Place | None, stack_name: str) -> Files:
+def read_configs(cursor: Place | None, stack_name: str) -> Files:
     """Read the top-level `configs` section, recording any errors."""
     read = functools.partial(_file, keys.CONFIG, CONFIG_LIMIT_BYTES)
-    return Files("config", stack_name, _read(place, stack_name, read))
+    return Files("config", stack_name, _read(cursor, stack_name, read))
 
 
-def read_secrets(place: Place | None, stack_name: str) -> Files:
+def read_secrets(cursor: Place | None, stack_name: str) -> Files:
     """Read the top-level `secrets` section, recording any errors."""
     read = functools.partial(_file, keys.SECRET, SECRET_LIMIT_BYTES)
-    return Files("secret", stack_name, _read(place, stack_name, read))
+    return Files("secret", stack_name, _read(cursor, stack_name, read))
 
 
 def _read(
-    place: Place | None, stack_name: str, read: Callable[[ReadFile, str, Place], ReadFile]
+    cursor: Place | None, stack_name: str, read: Callable[[ReadFile, str, Place], ReadFile]
 ) -> dict[str, ReadFile]:
     files: dict[str, ReadFile] = {}
-    for key, value in place.several(Place.entries) if place else []:
+    for key, value in cursor.several(Place.entries) if cursor else []:
         key_cursor = Place(key, value.path, value.source, value.engine)
         default = ReadFile(f"{stack_name}_{key.text}", key_cursor)
         file = value.attempt(functools.partial(read, default, key.text), default)
@@ -219,8 +219,8 @@ def _read(
     return files
 
 
-def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, place: Place) -> ReadFile:
-    fields = place.fields(section)
+def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, cursor: Place) -> ReadFile:
+    fields = cursor.fields(section)
     is_external, old_name = fields.read("external", read_external, (False, ""))
     name = fields.read("name", Place.text, old_name)
     if is_external:
@@ -229,7 +229,7 @@ def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, place: P
     sources = [source for source in _SOURCES if source in fields]
     if len(sources) != 1:
         choices = "one of 'file', 'content', 'environment' or 'external: true'"
-        raise place.error(
+        raise cursor.error(
             f"'{key[:60]}' requires {choices}" + (", but has more than one" if sources else "")
         )
     source_cursor = fields[sources[0]]
@@ -252,51 +252,51 @@ def _file(section: keys.Section, limit: int, plain: ReadFile, key: str, place: P
     return ReadFile(name or plain.name, plain.place, data, labels, origin)
 
 
-def _template_driver(place: Place) -> bool:
+def _template_driver(cursor: Place) -> bool:
     """Read `template_driver` and return True. "golang" is the only supported driver."""
-    return place.choice({TEMPLATE_DRIVER: True})
+    return cursor.choice({TEMPLATE_DRIVER: True})
 
 
-def _check_template(section: keys.Section, data: bytes, place: Place) -> None:
+def _check_template(section: keys.Section, data: bytes, cursor: Place) -> None:
     try:
         if section is keys.CONFIG:
             check_config(ConfigSpec(name="config", data=data, is_template=True), "")
         else:
             check_secret(SecretSpec(name="secret", data=data, is_template=True), "")
     except Rejected as error:
-        place.refuse_deploy(str(error).removeprefix(f"{error.field}: "))
+        cursor.refuse_deploy(str(error).removeprefix(f"{error.field}: "))
 
 
-def _content(source: str, place: Place) -> tuple[Origin | None, bytes]:
-    text = place.text()
+def _content(source: str, cursor: Place) -> tuple[Origin | None, bytes]:
+    text = cursor.text()
     if source == "file":
-        path = path_of(place, text.strip())
-        return Origin(source, path), _file_content(place, path)
+        path = path_of(cursor, text.strip())
+        return Origin(source, path), _file_content(cursor, path)
     if source == "content":
         return Origin(source, text), text.encode()
     variable = text.strip()
-    value = place.source.environ.get(variable)
+    value = cursor.source.environ.get(variable)
     if value is None:
-        place.refuse_deploy(
+        cursor.refuse_deploy(
             f"variable '{variable[:60]}' is not set; set it in the environment or with --env-file"
         )
         return Origin(source, variable), UNKNOWN
     return Origin(source, variable), value.encode("utf-8", "surrogateescape")
 
 
-def _file_content(place: Place, path: str) -> bytes:
+def _file_content(cursor: Place, path: str) -> bytes:
     """Read a file's content. A read error prevents deployment, but not displaying the stack."""
     try:
-        return place.file(path)
+        return cursor.file(path)
     except StackFileError as error:
         error.is_readable = True
-        place.source.problems.add(error)
+        cursor.source.problems.add(error)
         return UNKNOWN
 
 
-def _check_name(name: str, place: Place) -> None:
+def _check_name(name: str, cursor: Place) -> None:
     if len(name) > NAME_LIMIT or not values.FILE_NAME.fullmatch(name):
-        raise place.error(
+        raise cursor.error(
             f"invalid name '{name[:80]}': use up to {NAME_LIMIT} letters, digits, '-', '_' and "
             "'.', starting and ending with a letter or digit"
         )

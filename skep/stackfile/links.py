@@ -49,9 +49,9 @@ class Links:
             return tree
         sections = {key.text: value for key, value in tree.entries}
         if "include" in sections:
-            place = Place(sections["include"], "include", self._source)
+            cursor = Place(sections["include"], "include", self._source)
             tree = _without(tree, "include")
-            for include in [] if place.is_null else place.items():
+            for include in [] if cursor.is_null else cursor.items():
                 # Stop at the first error, because a missing include would cause many more.
                 base = self._included(include, variables, chain)
                 tree = merged(base, tree, self._source.problems)
@@ -59,16 +59,16 @@ class Links:
 
     # ------------------------------------------------------------------------------ include
 
-    def _included(self, place: Place, variables: Variables, chain: Chain) -> nodes.Node:
-        fields = Fields({"path": place}) if place.is_scalar else place.fields(keys.INCLUDE)
+    def _included(self, cursor: Place, variables: Variables, chain: Chain) -> nodes.Node:
+        fields = Fields({"path": cursor}) if cursor.is_scalar else cursor.fields(keys.INCLUDE)
         paths = _items(fields.get("path"))
         if not paths:
-            raise place.error("an include entry requires 'path'")
+            raise cursor.error("an include entry requires 'path'")
         directory = posixpath.dirname(path_of(paths[0], paths[0].text()))
         directory = fields.read(
             "project_directory", lambda child: path_of(child, child.text()), directory
         )
-        scope = variables.beside(self._variables(place, directory, _items(fields.get("env_file"))))
+        scope = variables.beside(self._variables(cursor, directory, _items(fields.get("env_file"))))
         combined: nodes.Node | None = None
         for child in paths:
             path = path_of(child, child.text())
@@ -81,7 +81,7 @@ class Links:
         assert combined is not None
         return _without(combined, *_NOT_INCLUDED)
 
-    def _variables(self, place: Place, folder: str, env_files: list[Place]) -> Mapping[str, str]:
+    def _variables(self, cursor: Place, folder: str, env_files: list[Place]) -> Mapping[str, str]:
         """Read the variables from `env_files`, or from `.env` in the included file's directory."""
         variables: dict[str, str] = {}
         for env_file in env_files:
@@ -91,7 +91,7 @@ class Links:
         if not env_files:
             path = posixpath.join(folder, ".env")
             try:
-                text = place.file(path).decode("utf-8-sig", "replace")
+                text = cursor.file(path).decode("utf-8-sig", "replace")
             except StackFileError:
                 # The .env file is optional.
                 return variables
@@ -133,13 +133,13 @@ class Links:
         return Place(service, f"services.{name.text}", self._source)
 
     def _service(
-        self, place: Place, services: nodes.Mapping, variables: Variables, chain: Chain = ()
+        self, cursor: Place, services: nodes.Mapping, variables: Variables, chain: Chain = ()
     ) -> nodes.Node:
         """Return a service merged over the service that it extends, if any."""
-        if not _is_extended(place.node):
-            return place.node
-        extends = next(value for key, value in place.entries() if key.text == "extends")
-        overrides = _without(place.node, "extends")
+        if not _is_extended(cursor.node):
+            return cursor.node
+        extends = next(value for key, value in cursor.entries() if key.text == "extends")
+        overrides = _without(cursor.node, "extends")
         if extends.is_null:
             return overrides
         name = extends
@@ -174,13 +174,13 @@ class Links:
 
     # -------------------------------------------------------------------------------- files
 
-    def _tree(self, place: Place, path: str, folder: str) -> nodes.Node:
+    def _tree(self, cursor: Place, path: str, folder: str) -> nodes.Node:
         """Load and parse a file that the stack file references at `cursor`."""
         self._loaded += 1
         if self._loaded > LOADED_LIMIT:
-            raise place.error(f"too many included files: the limit is {LOADED_LIMIT}")
+            raise cursor.error(f"too many included files: the limit is {LOADED_LIMIT}")
         display_path = self._shown(path)
-        text = nodes.decode(place.file(path), file=display_path)
+        text = nodes.decode(cursor.file(path), file=display_path)
         self._source.folders[display_path] = folder
         return nodes.compose(text, display_path)
 
@@ -190,11 +190,11 @@ class Links:
         return posixpath.normpath(posixpath.join(self._shown_folder, relative))
 
 
-def _items(place: Place | None) -> list[Place]:
+def _items(cursor: Place | None) -> list[Place]:
     """Return the items of a list, or a single value as a one-item list."""
-    if place is None:
+    if cursor is None:
         return []
-    return place.items() if place.is_list else [place]
+    return cursor.items() if cursor.is_list else [cursor]
 
 
 def _is_extended(service: nodes.Node) -> bool:

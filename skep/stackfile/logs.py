@@ -13,12 +13,12 @@ from skep.stackfile.reader import SAY_DOCKER, Place
 OWN_DRIVERS = ("json-file", "local")
 
 
-def read_log(place: Place) -> dict[str, Any]:
+def read_log(cursor: Place) -> dict[str, Any]:
     """Read the log retention limits or the engine's log driver, keyed by spec field."""
-    fields = place.fields(keys.LOGGING)
+    fields = cursor.fields(keys.LOGGING)
     driver = fields.read("driver", Place.text, "local")
     if driver not in OWN_DRIVERS:
-        if place.engine != DOCKER:
+        if cursor.engine != DOCKER:
             raise fields["driver"].error(
                 f"log driver '{driver[:40]}' is not supported for processes; remove 'driver' to "
                 f"store logs on the node, or {SAY_DOCKER}"
@@ -30,15 +30,15 @@ def read_log(place: Place) -> dict[str, Any]:
     options = fields.get("options")
     if options is None:
         return {}
-    ignored = _notes(options) if place.engine == DOCKER else frozenset()
+    ignored = _notes(options) if cursor.engine == DOCKER else frozenset()
     log_options = [option for option in SERVICE if option.field.startswith("task.run.log.")]
     return options.fields(keys.LOG_OPTIONS, ignored).values(log_options, path="logging.options.")
 
 
-def _notes(place: Place) -> frozenset[str]:
+def _notes(cursor: Place) -> frozenset[str]:
     """Warn about the log options that do not affect retention, and return their names."""
-    ignored = [key.text for key, _ in place.entries() if key.text in keys.LOG_NOTES]
+    ignored = [key.text for key, _ in cursor.entries() if key.text in keys.LOG_NOTES]
     if ignored:
         names = ", ".join(f"'{name}'" for name in ignored)
-        place.warn(f"ignoring {names}: Skep stores the logs itself")
+        cursor.warn(f"ignoring {names}: Skep stores the logs itself")
     return frozenset(ignored)

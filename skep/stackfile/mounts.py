@@ -44,64 +44,66 @@ def read_mounts(fields: Fields, volumes: Volumes, sent: SentFiles) -> tuple[Moun
     return tuple(mounts)
 
 
-def are_volumes(place: Place) -> bool:
+def are_volumes(cursor: Place) -> bool:
     """Return whether `volumes:` lists only named volumes, which process services support too."""
-    return place.is_list and all(map(_is_volume, place.items()))
+    return cursor.is_list and all(map(_is_volume, cursor.items()))
 
 
-def _is_volume(place: Place) -> bool:
-    if isinstance(place.node, nodes.Scalar):
-        return re.match(r"[A-Za-z0-9{][^:/]*:/", place.node.text) is not None
-    if not isinstance(place.node, nodes.Mapping):
+def _is_volume(cursor: Place) -> bool:
+    if isinstance(cursor.node, nodes.Scalar):
+        return re.match(r"[A-Za-z0-9{][^:/]*:/", cursor.node.text) is not None
+    if not isinstance(cursor.node, nodes.Mapping):
         return False
-    by_key = {key.text: child.node for key, child in place.entries()}
+    by_key = {key.text: child.node for key, child in cursor.entries()}
     kind, source = by_key.get("type"), by_key.get("source")
     is_volume = kind is None or (isinstance(kind, nodes.Scalar) and kind.text == "volume")
     return is_volume and source is not None
 
 
-def _mounts(volumes: Volumes, sent: SentFiles, place: Place) -> list[Mount]:
-    mounts, source = _short(place, volumes) if place.is_scalar else _long(place, volumes)
+def _mounts(volumes: Volumes, sent: SentFiles, cursor: Place) -> list[Mount]:
+    mounts, source = _short(cursor, volumes) if cursor.is_scalar else _long(cursor, volumes)
     if not mounts or source is None or source.startswith("/"):
         return mounts
     (mount,) = mounts
     path = mount.source
-    if mount.is_read_only and sent.take(place, path, mount.target):
+    if mount.is_read_only and sent.take(cursor, path, mount.target):
         return []
     advice = ""
-    if not mount.is_read_only and place.source.file_mode(path):
+    if not mount.is_read_only and cursor.source.file_mode(path):
         advice = "; if tasks only read this file, add ':ro' to upload it to the nodes"
-    place.warn(f"{path} is a local path: it must exist on every node that runs a task{advice}")
+    cursor.warn(f"{path} is a local path: it must exist on every node that runs a task{advice}")
     return mounts
 
 
-# ---------------------------------------------------------------------------- the short form
+# ---------------------------------------------------------------------------- short syntax
 
 
-def _short(place: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
+def _short(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
     """Read a mount in the short syntax. Return it and, for a bind mount, its source as written."""
-    text = place.text().strip()
+    text = cursor.text().strip()
     if _WINDOWS.search(text):
-        raise place.error(
+        raise cursor.error(
             f"'{text[:60]}' is a Windows path, but nodes run Linux; use a path such as /srv/data"
         )
-    source, target, options = _split(place, text)
+    source, target, options = _split(cursor, text)
     is_bind = source.startswith(("/", "~", "."))
-    settings = _options(place, options, is_bind=is_bind)
+    settings = _options(cursor, options, is_bind=is_bind)
     if is_bind:
-        path = path_of(place, source)
+        path = path_of(cursor, source)
         return [Mount(kind=MountKind.BIND, target=target, source=path, **settings)], source
     anonymous = Mount(kind=MountKind.VOLUME, target=target)
     return [
-        replace(volumes.mounted(place, source, target) if source else anonymous, **settings)
+        replace(volumes.mounted(cursor, source, target) if source else anonymous, **settings)
     ], None
 
 
-def _split(place: Place, text: str) -> tuple[str, str, list[str]]:
+def _split(cursor: Place, text: str) -> tuple[str, str, list[str]]:
     """Split the short syntax into source, target and options."""
     parts = text.split(":")
     if len(parts) > 3 or not all(parts):
-        raise place.error(f"invalid mount '{text[:60]}': must be SOURCE:TARGET or SOURCE:TARGET:ro")
+        raise cursor.error(
+            f"invalid mount '{text[:60]}': must be SOURCE:TARGET or SOURCE:TARGET:ro"
+        )
     if len(parts) == 1:
         return "", parts[0], []
     if len(parts) == 2 and parts[0].startswith("/") and not parts[1].startswith("/"):
@@ -109,7 +111,7 @@ def _split(place: Place, text: str) -> tuple[str, str, list[str]]:
     return parts[0], parts[1], parts[2].split(",") if len(parts) == 3 else []
 
 
-def _options(place: Place, words: list[str], *, is_bind: bool) -> dict[str, Any]:
+def _options(cursor: Place, words: list[str], *, is_bind: bool) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     for word in words:
         if word in ("ro", "rw"):
@@ -119,10 +121,10 @@ def _options(place: Place, words: list[str], *, is_bind: bool) -> dict[str, Any]
         elif not is_bind and word == "nocopy":
             settings["is_no_copy"] = True
         elif word in _UNHEEDED:
-            place.warn(f"mount option '{word}' is ignored")
+            cursor.warn(f"mount option '{word}' is ignored")
         else:
             hint = keys.did_you_mean(word, ("ro", "rw", "nocopy", *PROPAGATIONS))
-            place.warn(f"ignoring unknown mount option '{word[:40]}'{hint}")
+            cursor.warn(f"ignoring unknown mount option '{word[:40]}'{hint}")
     return settings
 
 
@@ -154,21 +156,21 @@ def short_tmpfs(text: str) -> Mount:
     )
 
 
-# ----------------------------------------------------------------------------- the long form
+# ----------------------------------------------------------------------------- long syntax
 
 
-def _long(place: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
-    fields, settings = place.parts(MOUNTS)
+def _long(cursor: Place, volumes: Volumes) -> tuple[list[Mount], str | None]:
+    fields, settings = cursor.parts(MOUNTS)
     source, kind = settings.get("source"), settings.get("kind", MountKind.VOLUME)
     if "type" in fields and "kind" not in settings:
         # The other keys cannot be validated without a valid type.
         return [], None
     if kind is MountKind.BIND:
         if source is None:
-            raise place.error("a mount of type 'bind' requires 'source', a path on the node")
+            raise cursor.error("a mount of type 'bind' requires 'source', a path on the node")
         settings["source"] = fields["source"].attempt(lambda child: path_of(child, source), "/")
     elif kind is MountKind.VOLUME and source:
         volume = volumes.mounted(fields["source"], source, settings.get("target", ""))
         settings = {name: getattr(volume, name) for name in _OF_VOLUMES} | settings
         settings["source"] = volume.source
-    return [place.made(MOUNTS, settings)], source if kind is MountKind.BIND else None
+    return [cursor.made(MOUNTS, settings)], source if kind is MountKind.BIND else None

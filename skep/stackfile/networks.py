@@ -53,10 +53,10 @@ class Networks:
     stack_name: str
     by_key: Mapping[str, ReadNetwork]
 
-    def uses(self, place: Place | None, short_name: str) -> tuple[NetworkUse, ...]:
+    def uses(self, cursor: Place | None, short_name: str) -> tuple[NetworkUse, ...]:
         """Read a service's networks, sorted by name. Their order in the file is irrelevant."""
         # As in Docker, an empty list means the default network.
-        settings_by_key = (dict(self._named(place)) if place else {}) or {DEFAULT: {}}
+        settings_by_key = (dict(self._named(cursor)) if cursor else {}) or {DEFAULT: {}}
         attachments = {}
         for key, settings in settings_by_key.items():
             aliases = tuple(dict.fromkeys((short_name, *settings.get("aliases", ()))))
@@ -69,16 +69,16 @@ class Networks:
         network = self.by_key.get(key)
         return network.spec.name if network else f"{self.stack_name}_{key}"
 
-    def _named(self, place: Place) -> list[tuple[str, dict[str, Any]]]:
+    def _named(self, cursor: Place) -> list[tuple[str, dict[str, Any]]]:
         """Return the key of each of a service's networks, with the service's settings for it."""
         rows: list[tuple[str, dict[str, Any]]] = []
-        if place.is_list:
-            for item in place.items():
+        if cursor.is_list:
+            for item in cursor.items():
                 key = item.attempt(Place.text, DEFAULT)
                 self._check_known(key, item)
                 rows.append((key, {}))
             return rows
-        for name, child in place.entries():
+        for name, child in cursor.entries():
             key_cursor = Place(name, child.path, child.source, child.engine)
             self._check_known(name.text, key_cursor)
             parsed = (
@@ -89,11 +89,11 @@ class Networks:
             rows.append((name.text, parsed[1] if parsed else {}))
         return rows
 
-    def _check_known(self, key: str, place: Place) -> None:
+    def _check_known(self, key: str, cursor: Place) -> None:
         if key in self.by_key:
             return
         hint = keys.did_you_mean(key, self.by_key) or "; add it there"
-        place.refuse_deploy(
+        cursor.refuse_deploy(
             f"network '{key[:60]}' is not defined in the top-level 'networks:' section{hint}"
         )
 
@@ -129,14 +129,14 @@ class Networks:
         }
 
 
-def read_networks(place: Place | None, stack_name: str) -> Networks:
+def read_networks(cursor: Place | None, stack_name: str) -> Networks:
     """Read the top-level `networks` section and add the default network.
 
     Errors are recorded, and invalid values are replaced with defaults.
     """
     networks: dict[str, ReadNetwork] = {}
     empty: list[tuple[nodes.Scalar, Place]] = []
-    for key, value in place.attempt(Place.entries, empty) if place else empty:
+    for key, value in cursor.attempt(Place.entries, empty) if cursor else empty:
         entry = Place(key, value.path, value.source, value.engine)
         default = ReadNetwork(NetworkSpec(name=f"{stack_name}_{key.text}"), place=entry)
         read = functools.partial(_network, default, key.text)
@@ -155,9 +155,9 @@ def read_networks(place: Place | None, stack_name: str) -> Networks:
     return Networks(stack_name, networks)
 
 
-def _network(plain: ReadNetwork, key: str, place: Place) -> ReadNetwork:
-    error_count = place.source.problems.count
-    fields = place.fields(keys.NETWORK)
+def _network(plain: ReadNetwork, key: str, cursor: Place) -> ReadNetwork:
+    error_count = cursor.source.problems.count
+    fields = cursor.fields(keys.NETWORK)
     is_external, old_name = fields.read("external", read_external, (False, ""))
     name = fields.read("name", Place.text, old_name)
     if is_external:
@@ -180,77 +180,77 @@ def _network(plain: ReadNetwork, key: str, place: Place) -> ReadNetwork:
         labels=fields.read("labels", Place.labels, ()),
         options=options,
     )
-    if place.source.problems.count == error_count:
-        _check_whole(place, fields, spec)
+    if cursor.source.problems.count == error_count:
+        _check_whole(cursor, fields, spec)
     return ReadNetwork(spec, place=plain.place)
 
 
-def _check_whole(place: Place, fields: Fields, spec: NetworkSpec) -> None:
+def _check_whole(cursor: Place, fields: Fields, spec: NetworkSpec) -> None:
     """Run the manager's validation on the complete spec."""
     try:
         check_network(spec, "network")
     except Rejected as error:
         key = _PLACES.get(error.field.removeprefix("network."), "")
         text = str(error).removeprefix(f"{error.field}: ")
-        culprit = fields.get(key) or place
+        culprit = fields.get(key) or cursor
         raise culprit.error(f"{key}: {text}" if key else text) from None
 
 
-def read_external(place: Place) -> tuple[bool, str]:
+def read_external(cursor: Place) -> tuple[bool, str]:
     """Return whether an object is external, and its name if set with `external: {name: x}`."""
-    if place.is_scalar:
-        return place.truth(), ""
-    return True, place.fields(keys.EXTERNAL).read("name", Place.text, "")
+    if cursor.is_scalar:
+        return cursor.truth(), ""
+    return True, cursor.fields(keys.EXTERNAL).read("name", Place.text, "")
 
 
 def warn_beside_external(fields: Fields, what: str) -> None:
     """Warn about keys that have no effect on an external object."""
-    for key, place in fields.found.items():
-        if key not in _OF_EXTERNAL and not says_nothing(place):
-            place.warn(
+    for key, cursor in fields.found.items():
+        if key not in _OF_EXTERNAL and not says_nothing(cursor):
+            cursor.warn(
                 f"'{key}' is ignored because an external {what} already exists; remove this key "
                 "or 'external'"
             )
 
 
-def _check_driver(place: Place) -> None:
-    word = place.text().strip()
+def _check_driver(cursor: Place) -> None:
+    word = cursor.text().strip()
     if word == "bridge":
-        place.warn(
+        cursor.warn(
             f"bridge networks are limited to one host; using '{DRIVER}' instead, which spans all "
             "nodes"
         )
     elif word != DRIVER:
-        raise place.error(
+        raise cursor.error(
             f"driver '{word[:40]}' does not support multi-node networks; use '{DRIVER}', or "
             "remove the key"
         )
 
 
-def _check_switch(only: bool, place: Place) -> None:
-    if place.truth() is not only:
-        raise place.error("IPv6 is not supported yet; remove the key")
+def _check_switch(only: bool, cursor: Place) -> None:
+    if cursor.truth() is not only:
+        raise cursor.error("IPv6 is not supported yet; remove the key")
 
 
-def _options(place: Place) -> tuple[Pairs, bool]:
+def _options(cursor: Place) -> tuple[Pairs, bool]:
     """Return a network's driver options and whether they enable encryption."""
-    options = place.labels()
+    options = cursor.labels()
     is_encrypted = False
     for name, value in options:
         if name == ENCRYPTED:
             enabled = values.encryption(value)
             if enabled is None:
-                raise place.error(f"{ENCRYPTED} must be true or false, got '{value[:40]}'")
+                raise cursor.error(f"{ENCRYPTED} must be true or false, got '{value[:40]}'")
             is_encrypted = enabled
     return tuple(pair for pair in options if pair[0] != ENCRYPTED), is_encrypted
 
 
-def _ipam(place: Place) -> tuple[str, str]:
+def _ipam(cursor: Place) -> tuple[str, str]:
     """Read `ipam` and return the subnet and the gateway."""
-    if says_nothing(place):
+    if says_nothing(cursor):
         # Older versions of Compose write an empty section.
         return "", ""
-    fields = place.fields(keys.IPAM)
+    fields = cursor.fields(keys.IPAM)
     driver = fields.read("driver", Place.text, DEFAULT)
     if driver != DEFAULT:
         raise fields["driver"].error(
@@ -268,27 +268,27 @@ def _ipam(place: Place) -> tuple[str, str]:
     return config.read("subnet", Place.text, ""), config.read("gateway", Place.text, "")
 
 
-def _check_name(network: ReadNetwork, place: Place) -> None:
+def _check_name(network: ReadNetwork, cursor: Place) -> None:
     if problem := values.name_problem("network", network.spec.name):
-        raise place.error(problem)
+        raise cursor.error(problem)
 
 
 def _check_clashes(found: Mapping[str, ReadNetwork]) -> None:
     first: dict[str, Place] = {}
     for network in found.values():
-        place, name = network.place, network.spec.name
-        assert place is not None
+        cursor, name = network.place, network.spec.name
+        assert cursor is not None
         if name in first:
-            place.source.problems.add(
-                place.error(
+            cursor.source.problems.add(
+                cursor.error(
                     f"network '{name}' is already defined at {first[name].where()}; remove one, "
                     "or give it a different 'name'"
                 )
             )
-        first.setdefault(name, place)
+        first.setdefault(name, cursor)
 
 
-def says_nothing(place: Place) -> bool:
+def says_nothing(cursor: Place) -> bool:
     """Return whether the value is null or an empty map."""
-    node = place.node
-    return place.is_null or (isinstance(node, nodes.Mapping) and not node.entries)
+    node = cursor.node
+    return cursor.is_null or (isinstance(node, nodes.Mapping) and not node.entries)

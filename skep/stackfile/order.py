@@ -53,21 +53,21 @@ def read_order(
     dependencies: list[PlacedDependency] = []
     empty: dict[str, Place] = {}
     for name, service in services.items():
-        for target, place in service.attempt(_written, empty).items():
+        for target, cursor in service.attempt(_written, empty).items():
             read = functools.partial(_read, service=prefix + name, on=prefix + target)
-            spec = place.attempt(read, None)
+            spec = cursor.attempt(read, None)
             if spec is None or (target in left_out and not spec.is_required):
                 continue
             if target in services:
-                dependencies.append(PlacedDependency(spec, place))
+                dependencies.append(PlacedDependency(spec, cursor))
             elif not spec.is_required:
                 # Compose prints this for a service that its profiles leave out.
-                place.warn(
+                cursor.warn(
                     f"optional dependency '{target[:60]}' of service '{name}' is not defined, and "
                     "is ignored"
                 )
             else:
-                place.source.problems.add(place.error(_missing(name, target, services, left_out)))
+                cursor.source.problems.add(cursor.error(_missing(name, target, services, left_out)))
     dependencies.sort(key=lambda dependency: (dependency.spec.service, dependency.spec.on))
     _check_circles(dependencies, prefix)
     return tuple(dependencies)
@@ -76,22 +76,22 @@ def read_order(
 def _written(service: Place) -> dict[str, Place]:
     """Return a service's dependencies in the long syntax, keyed by the service depended on."""
     is_map = isinstance(service.node, nodes.Mapping)
-    by_key = {key.text: place for key, place in service.entries()} if is_map else {}
-    place = by_key.get(KEY)
-    if place is None or place.is_null:
+    by_key = {key.text: cursor for key, cursor in service.entries()} if is_map else {}
+    cursor = by_key.get(KEY)
+    if cursor is None or cursor.is_null:
         return {}
-    if place.is_scalar:
-        raise place.error(f"{KEY} must be a list of services, or a map of services to conditions")
-    for item in place.items() if place.is_list else ():
+    if cursor.is_scalar:
+        raise cursor.error(f"{KEY} must be a list of services, or a map of services to conditions")
+    for item in cursor.items() if cursor.is_list else ():
         item.text()
-    place = replace(place, node=dependencies_by_name(place.node))
-    return {key.text: child for key, child in place.entries()}
+    cursor = replace(cursor, node=dependencies_by_name(cursor.node))
+    return {key.text: child for key, child in cursor.entries()}
 
 
-def _read(place: Place, service: str, on: str) -> Dependency:
-    fields = place.fields(keys.DEPENDENCY)
+def _read(cursor: Place, service: str, on: str) -> Dependency:
+    fields = cursor.fields(keys.DEPENDENCY)
     if "condition" not in fields:
-        raise place.error(f"'condition' is required; use one of {', '.join(_CONDITIONS)}")
+        raise cursor.error(f"'condition' is required; use one of {', '.join(_CONDITIONS)}")
     return Dependency(
         service=service,
         on=on,
@@ -120,22 +120,22 @@ def _check_circles(order: Iterable[PlacedDependency], prefix: str) -> None:
     """Record an error if the dependencies form a cycle."""
     needs: dict[str, list[str]] = {}
     cursors = {}
-    for spec, place in order:
+    for spec, cursor in order:
         needs.setdefault(spec.service, []).append(spec.on)
-        cursors[spec.service, spec.on] = place
+        cursors[spec.service, spec.on] = cursor
     try:
         graphlib.TopologicalSorter(needs).prepare()
     except graphlib.CycleError as error:
         # graphlib lists each service before the one that depends on it.
         cycle = error.args[1][::-1]
-        place = cursors[cycle[0], cycle[1]]
+        cursor = cursors[cycle[0], cycle[1]]
         names = " -> ".join(name.removeprefix(prefix) for name in cycle)
-        place.source.problems.add(
-            place.error(f"circular dependency: {names}; remove one {KEY} entry")
+        cursor.source.problems.add(
+            cursor.error(f"circular dependency: {names}; remove one {KEY} entry")
         )
 
 
-# ------------------------------------------------------------------------- what others wait for
+# ------------------------------------------------------------------------- awaited services
 
 
 def completed(order: Iterable[Dependency]) -> frozenset[str]:
@@ -188,14 +188,14 @@ def _refuse_endless(fields: Fields, deployed: Fields, found: Mapping[str, Any]) 
 def warn_of_unchecked(order: Order, services: Iterable[ServiceSpec]) -> None:
     """Warn about `service_healthy` dependencies on services that have no health check."""
     health = {service.name: (service.task.run.health, service.task.engine) for service in services}
-    for spec, place in order:
+    for spec, cursor in order:
         if spec.condition is not Condition.HEALTHY or spec.on not in health:
             continue
         check, engine = health[spec.on]
         if check is None or not check.has_test:
             may_have = engine == DOCKER and (check is None or not check.test)
             caveat = " (unless its image defines one)" if may_have else ""
-            place.warn(
+            cursor.warn(
                 f"this dependency has no healthcheck{caveat}, so it is considered healthy as soon "
                 "as it starts; add 'healthcheck' to that service"
             )

@@ -7,18 +7,18 @@ import posixpath
 from skep.stackfile.reader import Place
 
 
-def path_of(place: Place, text: str) -> str:
+def path_of(cursor: Place, text: str) -> str:
     """Return an absolute path, expanding `~` and resolving against the stack file's directory."""
     if text == "~" or text.startswith("~/"):
-        home = place.source.environ.get("HOME", "")
+        home = cursor.source.environ.get("HOME", "")
         if not home:
-            raise place.error("cannot expand '~' because HOME is not set; use an absolute path")
+            raise cursor.error("cannot expand '~' because HOME is not set; use an absolute path")
         text = home + text[1:]
     if text.startswith("/"):
         return posixpath.normpath(text)
-    if not place.folder:
-        raise place.error(
+    if not cursor.folder:
+        raise cursor.error(
             f"cannot resolve relative path '{text[:60]}' because the stack has no base directory; "
             "use an absolute path"
         )
-    return posixpath.normpath(posixpath.join(place.folder, text))
+    return posixpath.normpath(posixpath.join(cursor.folder, text))

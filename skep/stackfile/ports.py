@@ -18,10 +18,10 @@ _HEADER_OPTIONS = tuple(option for option in PORTS.options if option.key.startsw
 PlacedPort = tuple[Port, Place]
 
 
-def read_ports(place: Place) -> list[PlacedPort]:
+def read_ports(cursor: Place) -> list[PlacedPort]:
     """Read the published ports, each with its position in the file."""
     ports: list[PlacedPort] = []
-    for item in place.items():
+    for item in cursor.items():
         ports += [(port, item) for port in item.several(_read)]
         if len(ports) > PORT_LIMIT:
             raise item.error(f"too many ports: a service can publish at most {PORT_LIMIT}")
@@ -51,10 +51,10 @@ def _read(item: Place) -> list[Port]:
     return [replace(port, published=number) for number in published]
 
 
-def _header(place: Place) -> dict[str, Any]:
+def _header(cursor: Place) -> dict[str, Any]:
     """Read `x-proxy-protocol`: the header sent to tasks, and whether clients send one."""
-    if place.is_scalar:
+    if cursor.is_scalar:
         send_option: Option = _HEADER_OPTIONS[0]
-        return {send_option.field: place.value(send_option.type)}
+        return {send_option.field: cursor.value(send_option.type)}
     section = keys.of_items("x-proxy-protocol", PORTS, _HEADER)
-    return place.fields(section).values(_HEADER_OPTIONS, path=_HEADER)
+    return cursor.fields(section).values(_HEADER_OPTIONS, path=_HEADER)

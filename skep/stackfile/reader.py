@@ -98,7 +98,7 @@ class Place:
     def _quoted(self) -> str:
         assert isinstance(self.node, nodes.Scalar)
         text = self.node.text
-        return "nothing" if self.is_null else f"'{text[:40]}{'…' if len(text) > 40 else ''}'"
+        return "an empty value" if self.is_null else f"'{text[:40]}{'…' if len(text) > 40 else ''}'"
 
     # ------------------------------------------------------------------------------- files
 
@@ -201,7 +201,7 @@ class Place:
     def text(self) -> str:
         """Read a string."""
         if not isinstance(self.node, nodes.Scalar) or self.is_null:
-            raise self._expected("text")
+            raise self._expected("a string")
         if self.node.error:
             raise self.node.error
         return self._usable(self.node.text)
@@ -326,8 +326,8 @@ class Place:
         if self.is_list:
             rows += [item.attempt(Place._named_text, None) for item in self.items()]
         else:
-            for key, place in self.entries():
-                rows.append(place.attempt(functools.partial(_named_entry, key.text), None))
+            for key, cursor in self.entries():
+                rows.append(cursor.attempt(functools.partial(_named_entry, key.text), None))
         return [row for row in rows if row is not None]
 
     def _named_text(self) -> tuple[str, str | None]:
@@ -340,8 +340,8 @@ class Place:
         return self._usable(name)
 
 
-def _named_entry(name: str, place: Place) -> tuple[str, str | None]:
-    return place._checked_name(name), None if place.is_null else place.text()
+def _named_entry(name: str, cursor: Place) -> tuple[str, str | None]:
+    return cursor._checked_name(name), None if cursor.is_null else cursor.text()
 
 
 def _listed(choices: tuple[str, ...]) -> str:
@@ -368,8 +368,8 @@ class Fields:
         """Read a field. Return `default` if it is absent, or if it is invalid, which is
         recorded.
         """
-        place = self.found.get(key)
-        return default if place is None else place.attempt(how, default)
+        cursor = self.found.get(key)
+        return default if cursor is None else cursor.attempt(how, default)
 
     def several(self, key: str, how: Callable[[Place], dict[str, Any]]) -> dict[str, Any]:
         """Read a field that sets several spec fields. Return {} if it is absent or invalid."""
@@ -389,11 +389,11 @@ class Fields:
         settings = {}
         for option in options:
             is_below = option.key.startswith(path)
-            place = self.found.get(option.key.removeprefix(path)) if is_below else None
-            if place is None:
+            cursor = self.found.get(option.key.removeprefix(path)) if is_below else None
+            if cursor is None:
                 continue
             read = own.get(option.field, functools.partial(Place.value, of=option.type))
-            value = place.attempt(read, None)
+            value = cursor.attempt(read, None)
             if value is None:
                 continue
             settings[option.field] = value
@@ -402,9 +402,9 @@ class Fields:
             # List items are validated individually, or later with the complete spec.
             problem = "" if isinstance(value, tuple) else option.type.problem(value)
             if value != "" and problem:
-                place.refuse_deploy(place.about(problem))
+                cursor.refuse_deploy(cursor.about(problem))
         return settings
 
     def section(self, key: str, section: keys.Section) -> Fields:
         """Return the fields of a subsection, which are empty if it is absent."""
-        return self.read(key, lambda place: place.fields(section), Fields({}))
+        return self.read(key, lambda cursor: cursor.fields(section), Fields({}))

@@ -21,7 +21,7 @@ from skep.stackfile.reader import SAY_DOCKER, Fields, Place, Readers
 NO_TEST = ("NONE",)
 
 
-def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> None:
+def check_command(cursor: Place, fields: Fields, found: Mapping[str, Any]) -> None:
     """Raise an error if a service has nothing to run. `settings` holds the values read so far."""
     words: tuple[str, ...] = ()
     for key, field in (("entrypoint", "task.run.command"), ("command", "task.run.args")):
@@ -30,8 +30,8 @@ def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> Non
             return
         words += found.get(field, ())
     image, build = fields.get("image"), fields.get("build")
-    if place.engine == DOCKER:
-        if build is not None and place.source.can_build:
+    if cursor.engine == DOCKER:
+        if build is not None and cursor.source.can_build:
             return
         if image is None and build is not None:
             raise build.deploy_error(
@@ -39,7 +39,7 @@ def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> Non
                 "deploy'; use that command, or set 'image' to an image in a registry"
             )
         if image is None:
-            raise place.deploy_error(
+            raise cursor.deploy_error(
                 "engine 'docker' requires an image; add 'image', or set 'x-engine: process' to "
                 "run the command directly on the node"
             )
@@ -54,21 +54,21 @@ def check_command(place: Place, fields: Fields, found: Mapping[str, Any]) -> Non
                 "image without command",
                 f"{SAY_DOCKER} to run the image, or add a 'command' to run directly on the node",
             )
-        raise place.deploy_error("nothing to run; add 'command'")
+        raise cursor.deploy_error("nothing to run; add 'command'")
     elif not words[0]:
-        raise place.deploy_error(
+        raise cursor.deploy_error(
             "the first word of the command must name an executable, but it is empty"
         )
 
 
-def environment(place: Place, fields: Fields) -> Pairs:
+def environment(cursor: Place, fields: Fields) -> Pairs:
     """Read a service's environment variables. `environment` overrides `env_file`.
 
     A name without a value removes the variable, unless it is set in the local environment.
     """
     from_files: dict[str, str] = fields.read("env_file", read_env_files, {})
     empty: dict[str, str | None] = {}
-    inline = fields.read("environment", lambda child: child.variables(place.source.environ), empty)
+    inline = fields.read("environment", lambda child: child.variables(cursor.source.environ), empty)
     return _set(from_files | inline)
 
 
@@ -77,33 +77,33 @@ def _set(variables: Mapping[str, str | None]) -> Pairs:
     return pairs({name: value for name, value in variables.items() if value is not None})
 
 
-def _image(place: Place) -> str:
-    return place.text().strip() if place.engine == DOCKER else place.text()
+def _image(cursor: Place) -> str:
+    return cursor.text().strip() if cursor.engine == DOCKER else cursor.text()
 
 
-def _entrypoint(place: Place) -> tuple[str, ...]:
+def _entrypoint(cursor: Place) -> tuple[str, ...]:
     """Read `entrypoint`. An empty value clears the image's entrypoint."""
-    return place.words() or (("",) if place.engine == DOCKER else ())
+    return cursor.words() or (("",) if cursor.engine == DOCKER else ())
 
 
-def _folder(place: Place) -> str:
+def _folder(cursor: Place) -> str:
     """Read `working_dir`. For processes, it can be relative to the stack file's directory."""
-    text = place.text()
-    if place.engine == DOCKER or not place.folder or "{{" in text:
+    text = cursor.text()
+    if cursor.engine == DOCKER or not cursor.folder or "{{" in text:
         return text
-    return posixpath.normpath(posixpath.join(place.folder, text))
+    return posixpath.normpath(posixpath.join(cursor.folder, text))
 
 
-def health(place: Place) -> HealthCheck:
+def health(cursor: Place) -> HealthCheck:
     """Read a service's `healthcheck` section."""
-    fields = place.fields(keys.HEALTHCHECK)
+    fields = cursor.fields(keys.HEALTHCHECK)
     if "disable" in fields and fields["disable"].attempt(Place.truth, True):
         return HealthCheck(test=NO_TEST)
     test = fields.get("test")
     # As in Docker, an empty list means "not set".
     is_inherited = test is None or (test.is_list and not test.items())
-    if is_inherited and place.engine != DOCKER:
-        raise place.needs_container(
+    if is_inherited and cursor.engine != DOCKER:
+        raise cursor.needs_container(
             "healthcheck without test",
             f"there is no image to inherit a test from: add 'test', or {SAY_DOCKER}",
         )
@@ -113,25 +113,25 @@ def health(place: Place) -> HealthCheck:
     return HealthCheck(**settings)
 
 
-def _test(place: Place) -> tuple[str, ...]:
-    if place.is_scalar:
-        return ("CMD-SHELL", place.text())
-    test = place.texts()
+def _test(cursor: Place) -> tuple[str, ...]:
+    if cursor.is_scalar:
+        return ("CMD-SHELL", cursor.text())
+    test = cursor.texts()
     match test:
         case () | ("NONE",) | ("CMD-SHELL", _):
             return test
         case ("CMD", program, *_) if program:
             return test
-    raise place.error(
+    raise cursor.error(
         "test must be a shell command string, or a list that starts with 'CMD' (followed by the "
         "executable and its arguments), 'CMD-SHELL' (followed by one string) or 'NONE'"
     )
 
 
-def _routes(place: Place) -> tuple[HttpRoute, ...]:
+def _routes(cursor: Place) -> tuple[HttpRoute, ...]:
     """Read one route or a list of them."""
     routes: dict[HttpRoute, None] = {}
-    for item in place.items() if place.is_list else (place,):
+    for item in cursor.items() if cursor.is_list else (cursor,):
         routes |= dict.fromkeys(item.several(lambda child: child.item(ROUTES)))
     return tuple(routes)
 
@@ -143,13 +143,13 @@ _OF_HOOKS: Readers = {
 }
 
 
-def _hooks(of: Type, place: Place) -> tuple[Hook, ...]:
+def _hooks(of: Type, cursor: Place) -> tuple[Hook, ...]:
     """Read a list of hooks, preserving their order and any duplicates."""
 
     def read(item: Place) -> list[Hook]:
         return [item.made(of, item.parts(of, _OF_HOOKS)[1])]
 
-    return tuple(hook for item in place.items() for hook in item.several(read))
+    return tuple(hook for item in cursor.items() for hook in item.several(read))
 
 
 READERS: Readers = {

@@ -76,15 +76,15 @@ class Parts(NamedTuple):
     completed: frozenset[str] = frozenset()
 
 
-def read_service(place: Place, name: str, parts: Parts) -> ReadService:
+def read_service(cursor: Place, name: str, parts: Parts) -> ReadService:
     """Read a service, given its full name.
 
     Errors are recorded, and invalid values are replaced with defaults.
     """
-    problems = place.source.problems
+    problems = cursor.source.problems
     error_count = problems.count
-    place = with_engine(place)
-    fields = place.fields(_section(place))
+    cursor = with_engine(cursor)
+    fields = cursor.fields(_section(cursor))
     deploy = fields.section("deploy", keys.DEPLOY)
     is_job = "x-schedule" in fields
     default_mode = ServiceMode.REPLICATED_JOB if is_job else ServiceMode.REPLICATED
@@ -92,13 +92,13 @@ def read_service(place: Place, name: str, parts: Parts) -> ReadService:
     settings |= fields.values(_OPTIONS, _READERS) | deploy_values(fields, deploy)
     if name in parts.completed:
         empty: dict[str, Any] = {}
-        settings |= place.attempt(lambda _: job_values(fields, deploy, settings), empty)
-    settings |= _values(place, fields)
-    place.attempt(lambda child: run.check_command(child, fields, settings), None)
-    build = _build(fields, settings, name, parts) if place.source.can_build else None
+        settings |= cursor.attempt(lambda _: job_values(fields, deploy, settings), empty)
+    settings |= _values(cursor, fields)
+    cursor.attempt(lambda child: run.check_command(child, fields, settings), None)
+    build = _build(fields, settings, name, parts) if cursor.source.can_build else None
     no_ports: list[PlacedPort] = []
     ports = fields.read("ports", read_ports, no_ports)
-    if place.engine == DOCKER:
+    if cursor.engine == DOCKER:
         settings |= container.container_values(fields, settings) | _mounted(fields, parts)
     elif "volumes" in fields:
         uploads = SentFiles(parts.configs, parts.secrets)
@@ -107,7 +107,7 @@ def read_service(place: Place, name: str, parts: Parts) -> ReadService:
     if "x-backup" in fields:
         commands = fields.several("x-backup", _backup_commands)
         settings["labels"] = pairs({**dict(settings["labels"]), **commands})
-    settings |= _networked(place, fields, settings, name, parts)
+    settings |= _networked(cursor, fields, settings, name, parts)
     if ports and settings.get(_MODE) == "host":
         fields["ports"].warn(
             "'ports' is ignored: the service uses the host network, so it is reachable on the "
@@ -117,15 +117,15 @@ def read_service(place: Place, name: str, parts: Parts) -> ReadService:
     settings["ports"] = tuple(port for port, _ in ports)
     if settings["mode"] is not ServiceMode.REPLICATED:
         settings.pop("fencing", None)  # Only replicated services are fenced by default.
-    spec = _made(place, name, settings)
+    spec = _made(cursor, name, settings)
     # Process services also allow templates in the command and the health check.
-    if not fields.read("x-template", Place.truth, place.engine != DOCKER):
+    if not fields.read("x-template", Place.truth, cursor.engine != DOCKER):
         spec = with_value(spec, "task.run", with_plain_braces(spec.task.run))
-    if place.engine != DOCKER:
+    if cursor.engine != DOCKER:
         fields.read("labels", _container_labels, None)
     has_explicit_replicas = check_replicas(fields, deploy, spec.mode)
     if problems.count == error_count:
-        _check_whole(place, spec)
+        _check_whole(cursor, spec)
         _warn(deploy, spec, ports)
     return ReadService(spec, ports, has_explicit_replicas, build)
 
@@ -150,28 +150,28 @@ def _build(fields: Fields, found: dict[str, Any], name: str, parts: Parts) -> Im
     return build
 
 
-def _section(place: Place) -> keys.Section:
+def _section(cursor: Place) -> keys.Section:
     """Return the keys allowed in a service. Process services can only mount named volumes."""
-    if place.engine == DOCKER or not isinstance(place.node, nodes.Mapping):
+    if cursor.engine == DOCKER or not isinstance(cursor.node, nodes.Mapping):
         return keys.SERVICE
-    by_key = {key.text: value for key, value in place.entries()}
+    by_key = {key.text: value for key, value in cursor.entries()}
     is_process = "image" not in by_key and "volumes" in by_key
     return (
         keys.SERVICE_WITH_VOLUMES if is_process and are_volumes(by_key["volumes"]) else keys.SERVICE
     )
 
 
-def _backup_commands(place: Place) -> dict[str, str]:
+def _backup_commands(cursor: Place) -> dict[str, str]:
     """Read `x-backup` as labels holding the commands that `skep volume backup` runs in a task."""
-    fields = place.fields(keys.BACKUP)
+    fields = cursor.fields(keys.BACKUP)
     return {
         BACKUP_LABEL + name: fields[name].text() for name in ("before", "after") if name in fields
     }
 
 
-def _values(place: Place, fields: Fields) -> dict[str, Any]:
+def _values(cursor: Place, fields: Fields) -> dict[str, Any]:
     """Read the settings that depend on several keys, keyed by spec field."""
-    settings: dict[str, Any] = {"task.run.env": run.environment(place, fields)}
+    settings: dict[str, Any] = {"task.run.env": run.environment(cursor, fields)}
     if "healthcheck" in fields:
         settings["task.run.health"] = fields.read("healthcheck", run.health, None)
     if "x-schedule" in fields:
@@ -179,11 +179,11 @@ def _values(place: Place, fields: Fields) -> dict[str, Any]:
     return settings | fields.several("logging", read_log)
 
 
-def _schedule(place: Place) -> Schedule:
+def _schedule(cursor: Place) -> Schedule:
     readers: Readers = {"deadline_ns": lambda child: child.parsed(values.duration_ns)}
-    settings = place.fields(keys.SCHEDULE).values(SCHEDULE, readers)
+    settings = cursor.fields(keys.SCHEDULE).values(SCHEDULE, readers)
     if "cron" not in settings:
-        raise place.error("'cron' is required, for example cron: \"0 3 * * *\"")
+        raise cursor.error("'cron' is required, for example cron: \"0 3 * * *\"")
     return Schedule(**settings)
 
 
@@ -197,11 +197,11 @@ def _mounted(fields: Fields, parts: Parts) -> dict[str, Any]:
     }
 
 
-def _made(place: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
+def _made(cursor: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
     """Build a spec from the given settings. A value of None keeps the default."""
     # A container without a stop signal uses its image's.
-    run_spec = RunSpec(stop_signal="") if place.engine == DOCKER else RunSpec()
-    spec = ServiceSpec(name=name, task=TaskSpec(run=run_spec, engine=place.engine))
+    run_spec = RunSpec(stop_signal="") if cursor.engine == DOCKER else RunSpec()
+    spec = ServiceSpec(name=name, task=TaskSpec(run=run_spec, engine=cursor.engine))
     for field, value in found.items():
         if value is not None:
             spec = with_value(spec, field, value)
@@ -212,7 +212,7 @@ def _made(place: Place, name: str, found: dict[str, Any]) -> ServiceSpec:
 
 
 def _networked(
-    place: Place, fields: Fields, found: dict[str, Any], name: str, parts: Parts
+    cursor: Place, fields: Fields, found: dict[str, Any], name: str, parts: Parts
 ) -> dict[str, Any]:
     """Read a service's networks or its network mode."""
     networks, section = parts.networks, fields.get("networks")
@@ -234,15 +234,15 @@ def _networked(
             )
         return {}
     no_uses: tuple[NetworkUse, ...] = ()
-    used = place.attempt(lambda _: networks.uses(section, short_name), no_uses)
-    if place.engine == DOCKER:
+    used = cursor.attempt(lambda _: networks.uses(section, short_name), no_uses)
+    if cursor.engine == DOCKER:
         if "ports" in fields or len(used) > 1:
-            used = _besides_bridge(place, networks, used) or networks.uses(None, short_name)
+            used = _besides_bridge(cursor, networks, used) or networks.uses(None, short_name)
         # The external networks `host`, `none` and `bridge` mean the same as `network_mode`.
         modes = [use.network for use in used if networks.is_of_the_node(use.network)]
         if modes and len(used) > 1:
-            place.source.problems.add(
-                place.error(
+            cursor.source.problems.add(
+                cursor.error(
                     f"'{modes[0]}' is a node-local network and cannot be combined with other "
                     "networks; remove them"
                 )
@@ -258,7 +258,7 @@ def _networked(
 
 
 def _besides_bridge(
-    place: Place, networks: Networks, used: tuple[NetworkUse, ...]
+    cursor: Place, networks: Networks, used: tuple[NetworkUse, ...]
 ) -> tuple[NetworkUse, ...]:
     """Return a service's networks without the external `bridge` network.
 
@@ -268,39 +268,39 @@ def _besides_bridge(
         use for use in used if use.network != BRIDGE or not networks.is_of_the_node(BRIDGE)
     )
     if remaining != used:
-        place.warn(f"network '{BRIDGE}' is a node-local network and is ignored")
+        cursor.warn(f"network '{BRIDGE}' is a node-local network and is ignored")
     return remaining
 
 
 # --------------------------------------------------------------------------------------- engine
 
 
-def with_engine(place: Place) -> Place:
+def with_engine(cursor: Place) -> Place:
     """Return the cursor with the engine from its `x-engine` key, if it has one."""
-    if isinstance(place.node, nodes.Mapping):
-        for key, value in place.entries():
+    if isinstance(cursor.node, nodes.Mapping):
+        for key, value in cursor.entries():
             if key.text == "x-engine" and not value.is_null:
-                return with_place(place, engine=value.attempt(_engine, place.engine))
-    return place
+                return with_place(cursor, engine=value.attempt(_engine, cursor.engine))
+    return cursor
 
 
-def image_without_engine(place: Place) -> Place | None:
+def image_without_engine(cursor: Place) -> Place | None:
     """Return the `image` or `build` key of a service that would default to the process engine.
 
     Such a service must run as a container, because its command is meant for the image and must not
     run directly on the node.
     """
-    if place.engine == DOCKER or not isinstance(place.node, nodes.Mapping):
+    if cursor.engine == DOCKER or not isinstance(cursor.node, nodes.Mapping):
         return None
-    by_key = {key.text: value for key, value in place.entries() if not value.is_null}
+    by_key = {key.text: value for key, value in cursor.entries() if not value.is_null}
     return None if "x-engine" in by_key else by_key.get("image", by_key.get("build"))
 
 
-def _engine(place: Place) -> str:
-    word = place.text()
+def _engine(cursor: Place) -> str:
+    word = cursor.text()
     if word not in ENGINES:
         supported = " and ".join(f"'{engine}'" for engine in ENGINES)
-        raise place.error(f"unknown engine '{word[:40]}'; the supported engines are {supported}")
+        raise cursor.error(f"unknown engine '{word[:40]}'; the supported engines are {supported}")
     return word
 
 
@@ -321,9 +321,9 @@ def _with_routes(fields: Fields, found: dict[str, Any]) -> Pairs:
     return pairs(service_labels)
 
 
-def _container_labels(place: Place) -> None:
-    if not all(name.startswith(LABEL_PREFIX) for name, _ in place.labels()):
-        place.warn(
+def _container_labels(cursor: Place) -> None:
+    if not all(name.startswith(LABEL_PREFIX) for name, _ in cursor.labels()):
+        cursor.warn(
             "'labels' applies to containers, and this service runs as a process; use "
             "deploy.labels to label the service"
         )
@@ -344,7 +344,7 @@ def _warn(deployed: Fields, spec: ServiceSpec, ports: list[PlacedPort]) -> None:
         )
 
 
-def _check_whole(place: Place, spec: ServiceSpec) -> None:
+def _check_whole(cursor: Place, spec: ServiceSpec) -> None:
     """Run the manager's validation on the complete spec."""
     try:
         check_service(spec, spec.name)
@@ -354,7 +354,7 @@ def _check_whole(place: Place, spec: ServiceSpec) -> None:
             return
         text = str(error).removeprefix(f"{error.field}: ")
         field = error.field.removeprefix(f"{spec.name}.")
-        place.source.problems.add(_blamed(place, field, text))
+        cursor.source.problems.add(_blamed(cursor, field, text))
 
 
 def _keys() -> dict[str, str]:
@@ -371,35 +371,35 @@ def _keys() -> dict[str, str]:
 _KEYS = _keys()
 
 
-def _blamed(place: Place, field: str, text: str) -> StackFileError:
+def _blamed(cursor: Place, field: str, text: str) -> StackFileError:
     """Return an error located at the key that a spec field was read from."""
     candidates = [
         candidate for candidate in _KEYS if re.match(rf"{re.escape(candidate)}(?![a-z_])", field)
     ]
     if not candidates:
-        return place.deploy_error(text)
+        return cursor.deploy_error(text)
     longest = max(candidates, key=len)
     path = _KEYS[longest]
     for name in path.split("."):
-        place = _child(place, name)
+        cursor = _child(cursor, name)
     last = re.match(r"\[([0-9]+)\]|\.([^\[\].]+)", field.removeprefix(longest))
     if last:
-        place = _child(place, last[1] or last[2])
-    return place.deploy_error(f"{path}: {text}")
+        cursor = _child(cursor, last[1] or last[2])
+    return cursor.deploy_error(f"{path}: {text}")
 
 
-def _child(place: Place, name: str) -> Place:
+def _child(cursor: Place, name: str) -> Place:
     """Return the child with this key or index, or `cursor` itself if there is none."""
-    if place.is_list:
-        items = place.items()
+    if cursor.is_list:
+        items = cursor.items()
         if name.isdecimal() and int(name) < len(items):
             return items[int(name)]
         for item in items:
             node = item.node
             if isinstance(node, nodes.Scalar) and node.text.partition("=")[0] == name:
                 return item
-    elif not place.is_scalar:
-        for key, value in place.entries():
+    elif not cursor.is_scalar:
+        for key, value in cursor.entries():
             if key.text == name:
                 return value
-    return place
+    return cursor

@@ -211,13 +211,13 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     enabled: list[tuple[nodes.Scalar, Place]] = []
     disabled: dict[str, tuple[str, ...]] = {}
     empty: tuple[str, ...] = ()
-    for key, place in fields["services"].entries():
-        profiles = place.attempt(functools.partial(_missing_profiles, key.mark), empty)
+    for key, cursor in fields["services"].entries():
+        profiles = cursor.attempt(functools.partial(_missing_profiles, key.mark), empty)
         if profiles:
             disabled[key.text] = profiles
         else:
-            enabled.append((key, place))
-    order = read_order({key.text: place for key, place in enabled}, disabled, f"{stack_name}_")
+            enabled.append((key, cursor))
+    order = read_order({key.text: cursor for key, cursor in enabled}, disabled, f"{stack_name}_")
     context = Parts(
         stack_name,
         read_networks(fields.get("networks"), stack_name),
@@ -229,14 +229,14 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     services: list[ReadService] = []
     images: list[Place] = []
     locations: dict[tuple[str, str], str] = {}
-    for key, place in enabled:
-        if "x-engine" not in fields and (image := image_without_engine(place)):
+    for key, cursor in enabled:
+        if "x-engine" not in fields and (image := image_without_engine(cursor)):
             images.append(image)
-            place = dataclasses.replace(place, engine=DOCKER)
-        parsed = place.attempt(functools.partial(_service, key, context), None)
+            cursor = dataclasses.replace(cursor, engine=DOCKER)
+        parsed = cursor.attempt(functools.partial(_service, key, context), None)
         if parsed:
             services.append(parsed)
-            locations["service", parsed.spec.name] = place.where(key.mark)
+            locations["service", parsed.spec.name] = cursor.where(key.mark)
     if images and not reading.has_containers:
         # They all have the same problem, so report it only once.
         images[0].refuse_deploy(
@@ -246,7 +246,7 @@ def _read(top: Place, reading: Reading) -> ReadStack:
             "command directly on the node"
         )
     _check_clashes(services)
-    _check_steps(services, {f"{stack_name}_{key.text}": place for key, place in enabled})
+    _check_steps(services, {f"{stack_name}_{key.text}": cursor for key, cursor in enabled})
     warn_of_unchecked(order, [service.spec for service in services])
     stack = _whole(services, locations, context, order)
     allowances = fields.read("x-previews", _read_allowances, empty)
@@ -254,7 +254,7 @@ def _read(top: Place, reading: Reading) -> ReadStack:
     return stack._replace(spec=replace(stack.spec, preview_allow=allowances, omitted=omitted))
 
 
-def _read_allowances(place: Place) -> tuple[str, ...]:
+def _read_allowances(cursor: Place) -> tuple[str, ...]:
     """Read `x-previews`, which lists the outside resources that the stack's previews can use."""
 
     def read_item(item: Place) -> str:
@@ -262,7 +262,7 @@ def _read_allowances(place: Place) -> tuple[str, ...]:
             raise item.error(problem)
         return item.text()
 
-    allow = place.fields(keys.PREVIEWS).get("allow")
+    allow = cursor.fields(keys.PREVIEWS).get("allow")
     return () if allow is None else tuple(map(read_item, allow.items()))
 
 
@@ -344,53 +344,53 @@ def _undefined(
     return frozenset(undefined)
 
 
-def _service(key: nodes.Scalar, parts: Parts, place: Place) -> ReadService:
+def _service(key: nodes.Scalar, parts: Parts, cursor: Place) -> ReadService:
     full_name = f"{parts.stack_name}_{key.text}"
     if error := values.name_problem("service", key.text):
-        place.refuse_deploy(error, key.mark)
+        cursor.refuse_deploy(error, key.mark)
     elif len(full_name) > values.NAME_LIMIT:
-        place.refuse_deploy(
+        cursor.refuse_deploy(
             f"service name '{full_name}' is {len(full_name)} characters long, but the limit is "
             f"{values.NAME_LIMIT}; shorten the stack name or the service name",
             key.mark,
         )
-    if place.is_null:
-        raise place.error(f"service '{key.text}' is empty; add 'image' or 'command'", key.mark)
-    return read_service(place, full_name, parts)
+    if cursor.is_null:
+        raise cursor.error(f"service '{key.text}' is empty; add 'image' or 'command'", key.mark)
+    return read_service(cursor, full_name, parts)
 
 
 def _check_clashes(services: list[ReadService]) -> None:
     """Record an error for each port that is published twice."""
     taken: dict[tuple[int, Protocol], list[tuple[ReadService, Port, Place]]] = {}
     for service in services:
-        for port, place in service.ports:
+        for port, cursor in service.ports:
             if port.published is None:
                 continue
             earlier = taken.setdefault((port.published, port.protocol), [])
             for owner, earlier_port, earlier_cursor in earlier:
                 if (overlap if owner is service else collide)(port, earlier_port):
-                    place.refuse_deploy(
+                    cursor.refuse_deploy(
                         f"port {port.published} is already published at {earlier_cursor.where()}; "
                         "use a different port for one of them"
                     )
                     break
             else:
-                earlier.append((service, port, place))
+                earlier.append((service, port, cursor))
 
 
-def _missing_profiles(mark: Mark, place: Place) -> tuple[str, ...]:
+def _missing_profiles(mark: Mark, cursor: Place) -> tuple[str, ...]:
     """Return a service's profiles if none of them is active, and warn at `mark`; otherwise ()."""
-    if place.is_scalar or place.is_list:
+    if cursor.is_scalar or cursor.is_list:
         return ()
-    profiles = next((child for key, child in place.entries() if key.text == "profiles"), None)
+    profiles = next((child for key, child in cursor.entries() if key.text == "profiles"), None)
     if profiles is None or profiles.is_null:
         return ()
-    active = {word.strip() for word in place.source.environ.get(PROFILES_VARIABLE, "").split(",")}
+    active = {word.strip() for word in cursor.source.environ.get(PROFILES_VARIABLE, "").split(",")}
     names = profiles.texts()
     if not names or ALL_PROFILES in active or active.intersection(names):
         return ()
-    place.source.warn(
-        f"{place.where(mark)}: skipping this service because none of its profiles is in "
+    cursor.source.warn(
+        f"{cursor.where(mark)}: skipping this service because none of its profiles is in "
         f"{PROFILES_VARIABLE}: {', '.join(names)}"
     )
     return names

@@ -34,17 +34,17 @@ class Volumes:
     stack_name: str
     by_key: Mapping[str, ReadVolume]
 
-    def mounted(self, place: Place, key: str, target: str) -> Mount:
+    def mounted(self, cursor: Place, key: str, target: str) -> Mount:
         """Return a mount of the volume with this key at `target`."""
         volume = self.by_key.get(key)
         if volume is None:
             hint = keys.did_you_mean(key, self.by_key) or (
                 f"; add it there, or use './{key}' to mount a directory"
             )
-            place.refuse_deploy(
+            cursor.refuse_deploy(
                 f"volume '{key[:60]}' is not defined in the top-level 'volumes:' section{hint}"
             )
-            volume = ReadVolume(f"{self.stack_name}_{key}", place)
+            volume = ReadVolume(f"{self.stack_name}_{key}", cursor)
         return Mount(
             kind=MountKind.VOLUME,
             target=target,
@@ -68,10 +68,10 @@ class Volumes:
                 volume.place.warn("this volume is not used by any service and will not be created")
 
 
-def read_volumes(place: Place | None, stack_name: str) -> Volumes:
+def read_volumes(cursor: Place | None, stack_name: str) -> Volumes:
     """Read the top-level `volumes` section, recording any errors."""
     volumes: dict[str, ReadVolume] = {}
-    for key, value in place.several(Place.entries) if place else []:
+    for key, value in cursor.several(Place.entries) if cursor else []:
         key_cursor = Place(key, value.path, value.source, value.engine)
         default = ReadVolume(f"{stack_name}_{key.text}", key_cursor)
         read = functools.partial(_volume, default, key.text)
@@ -81,8 +81,8 @@ def read_volumes(place: Place | None, stack_name: str) -> Volumes:
     return Volumes(stack_name, volumes)
 
 
-def _volume(plain: ReadVolume, key: str, place: Place) -> ReadVolume:
-    fields = place.fields(keys.VOLUME)
+def _volume(plain: ReadVolume, key: str, cursor: Place) -> ReadVolume:
+    fields = cursor.fields(keys.VOLUME)
     is_external, old_name = fields.read("external", read_external, (False, ""))
     name = fields.read("name", Place.text, old_name)
     is_movable = fields.read("x-movable", Place.truth, False)
@@ -102,19 +102,19 @@ def _volume(plain: ReadVolume, key: str, place: Place) -> ReadVolume:
 
 def _refuse_beside_external(fields: Fields) -> None:
     """Record an error for each key that an external volume cannot have, as Docker does."""
-    for key, place in fields.found.items():
-        if key not in ("external", "name", "x-movable") and not says_nothing(place):
-            place.source.problems.add(
-                place.error(
+    for key, cursor in fields.found.items():
+        if key not in ("external", "name", "x-movable") and not says_nothing(cursor):
+            cursor.source.problems.add(
+                cursor.error(
                     f"'{key}' cannot be set on an external volume, which already exists; remove "
                     "this key or 'external'"
                 )
             )
 
 
-def _check_name(name: str, place: Place) -> None:
+def _check_name(name: str, cursor: Place) -> None:
     # Templates are expanded on the node.
     if "{{" not in name and not VOLUME_NAME.fullmatch(name):
-        raise place.error(
+        raise cursor.error(
             f"invalid volume name '{name[:80]}': use letters, digits, '_', '.' and '-'"
         )

@@ -167,7 +167,7 @@ def tree_values(node: nodes.Node) -> Any:
     return node.text
 
 
-# --------------------------------------------------------------------------------- top of a file
+# --------------------------------------------------------------------------------- top level
 
 
 def _networks(spec: StackSpec, names: Keys) -> Values:
