@@ -187,5 +187,5 @@ _READERS: Mapping[str, Callable[[Place], Any]] = {
     "context": _context,
     "additional_contexts": _contexts,
     "args": _variables,
-    "labels": lambda place: dict(place.labels()),
+    "labels": lambda cursor: dict(cursor.labels()),
 }

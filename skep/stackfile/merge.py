@@ -26,14 +26,16 @@ Path = tuple[str, ...]
 
 _COMMANDS = {("command",), ("entrypoint",)}
 _REPLACED = {*_COMMANDS, ("healthcheck", "test")}
-_BY_NAME = {tuple(at.key.split(".")) for at in SERVICE if at.type.shape is Shape.MAP} | {
+_BY_NAME = {
+    tuple(option.key.split(".")) for option in SERVICE if option.type.shape is Shape.MAP
+} | {
     ("labels",),
     *(("build", name) for name in ("additional_contexts", "args", "labels")),
 }
 _OF_OBJECT_BY_NAME = {("labels",), ("driver_opts",)}
 _OBJECTS = ("networks", "volumes", "configs", "secrets")
 # Keys that accept either a single value or a list.
-_LISTED = {(at.key,) for at in SERVICE if at.type.shape is Shape.ONE_OR_MORE}
+_LISTED = {(option.key,) for option in SERVICE if option.type.shape is Shape.ONE_OR_MORE}
 _LISTED |= {("env_file",), ("label_file",), ("tmpfs",)}
 _SUBNETS = ("ipam", "config")
 _PORTS = ("ports",)

@@ -22,7 +22,7 @@ from skep.stackfile.reader import Fields, Place
 from skep.stackfile.variables import PROFILES_VARIABLE
 
 KEY = "depends_on"
-_CONDITIONS = {each.value: each for each in Condition}
+_CONDITIONS = {condition.value: condition for condition in Condition}
 _JOBS = {
     ServiceMode.REPLICATED: ServiceMode.REPLICATED_JOB,
     ServiceMode.GLOBAL: ServiceMode.GLOBAL_JOB,

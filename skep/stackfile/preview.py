@@ -96,15 +96,15 @@ def preview(spec: StackSpec, name: str, own: Own = ()) -> StackSpec:
     the networks, volumes, configs and secrets in `owned` are prefixed with the stack name.
     """
 
-    def named(kind: str, each: str) -> str:
-        return _own_name(spec.name, own, kind, each)
+    def named(kind: str, item: str) -> str:
+        return _own_name(spec.name, own, kind, item)
 
     return replace(
         spec,
-        services=tuple(_service(each, name, named) for each in spec.services),
+        services=tuple(_service(item, name, named) for item in spec.services),
         networks=tuple(
-            replace(each, name=named("network", each.name), subnet="", gateway="")
-            for each in spec.networks
+            replace(item, name=named("network", item.name), subnet="", gateway="")
+            for item in spec.networks
         ),
     )
 

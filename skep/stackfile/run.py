@@ -139,7 +139,7 @@ def _routes(cursor: Place) -> tuple[HttpRoute, ...]:
 _OF_HOOKS: Readers = {
     "command": Place.words,
     "working_dir": _folder,
-    "env": lambda at: _set(at.variables(at.source.environ)),
+    "env": lambda cursor: _set(cursor.variables(cursor.source.environ)),
 }
 
 

@@ -52,7 +52,7 @@ def refuse_false_tokens(manager: Machine, machine: Machine) -> None:
     token = parse_token(old)
     manager.skep("join-token", "worker", "--rotate", "-q")
     for text, problem in (
-        (JoinToken(root=b"x" * 32, secret=token.secret).text, "belongs to another cluster"),
+        (JoinToken(root=b"x" * 32, secret=token.secret).text, "it belongs to a different cluster"),
         (JoinToken(root=token.root, secret=b"x" * 32).text, "no longer accepts this token"),
         (old, "no longer accepts this token"),
     ):

@@ -167,7 +167,7 @@ def a_failed_job(on: Deployer) -> None:
 @case("g13")
 def an_endless_job(on: Deployer) -> None:
     assert on.deploy() == Exit.USAGE
-    assert "what is always restarted never completes" in on.said
+    assert "a service that always restarts never completes" in on.said
 
 
 @case("g15")
@@ -182,7 +182,7 @@ def a_failed_job_that_is_not_required(on: Deployer) -> None:
 @case("g17", "g103")
 def undefined(on: Deployer) -> None:
     assert on.deploy() == Exit.USAGE
-    assert "'app' depends on 'db', and there is no such service" in on.said
+    assert "service 'app' depends on undefined service 'db'" in on.said
 
 
 @case("g18")
@@ -225,7 +225,7 @@ def the_dependency_always_crashes(on: Deployer) -> None:
 @case("g80", "g107")
 def without_a_health_check(on: Deployer) -> None:
     assert on.deploy() == Exit.OK
-    assert "the service has no healthcheck" in on.said
+    assert "this dependency has no healthcheck" in on.said
     assert is_in_order(on.events(), "db.1 starts", "app.1 starts")
 
 

@@ -128,7 +128,7 @@ def test_what_a_handler_raises_is_what_the_caller_gets(
 def test_a_call_that_ends_without_an_answer_is_an_error() -> None:
     async def test() -> None:
         async with served() as (_, channel):
-            with pytest.raises(CallError, match="without an answer") as caught:
+            with pytest.raises(CallError, match="without a response") as caught:
                 await channel.call("test.Test/Double", b"end", deadline_s=DEADLINE_S)
             assert caught.value.code is Code.UNKNOWN
 
@@ -336,7 +336,7 @@ def test_a_cancelled_reader_keeps_nothing() -> None:
 def test_a_taken_address_is_refused() -> None:
     async def test() -> None:
         async with served() as (address, _):
-            with pytest.raises(OSError, match="can't listen"):
+            with pytest.raises(OSError, match="cannot listen"):
                 await GrpcTransport().listen(address, Service())
 
     run(test())

@@ -96,7 +96,7 @@ def test_who_has_no_certificate_of_the_cluster_gets_no_connection(tmp_path: Path
         async with served(made.credentials(Role.MANAGER, "m1")) as address:
             await refused(address, None)
             error = await refused(address, others.credentials(Role.ADMIN, "anna"))
-            assert "of a root that isn't trusted here" in error.message
+            assert "signed by an untrusted root" in error.message
             # It trusts this cluster, but has a certificate from another one with the same name.
             forged = others.credentials(Role.ADMIN, "bob")
             (forged.folder / "ca.pem").write_bytes(made.authority.roots)
@@ -122,7 +122,10 @@ def test_an_expired_certificate_is_told_to_who_has_it(tmp_path: Path) -> None:
     async def test() -> None:
         async with served(made.credentials(Role.MANAGER, "m1")) as address:
             error = await refused(address, made.credentials(Role.ADMIN, "anna", life_s=-5))
-            assert f"{address}: the certificate of admin anna has expired, if" in error.message
+            assert (
+                f"{address}: the certificate of admin anna has expired according to"
+                in error.message
+            )
 
     run(test())
 
@@ -136,7 +139,7 @@ def test_a_certificate_that_is_good_here_may_be_refused_by_a_wrong_clock(tmp_pat
             anna = made.credentials(Role.ADMIN, "anna", life_s=-5)
             anna.note = replace(anna.note, expires_ns=time.time_ns() + SECOND_NS * 1000)
             error = await refused(address, anna)
-            assert "it may refuse the certificate of admin anna" in error.message
+            assert "it may be rejecting the certificate of admin anna" in error.message
 
     run(test())
 
@@ -147,7 +150,7 @@ def test_a_server_s_expired_certificate_may_be_the_fault_of_the_clock_here(tmp_p
     async def test() -> None:
         async with served(made.credentials(Role.MANAGER, "m1", life_s=-5)) as address:
             error = await refused(address, made.credentials(Role.ADMIN, "anna"))
-            assert "set the clock if that is wrong" in error.message
+            assert "check this machine's clock" in error.message
 
     run(test())
 

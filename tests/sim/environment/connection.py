@@ -169,7 +169,7 @@ class End:
             if self._goodbye is not None:
                 return None
             if self._is_closed:
-                raise StreamBroken(f"{self._peer}: closed here")
+                raise StreamBroken(f"{self._peer}: connection closed locally")
             await self._changed()
 
     async def close(self) -> None:

@@ -187,7 +187,7 @@ class SimNetwork:
             address, self._next_port = f"{host}:{self._next_port}", self._next_port + 1
         key = _key(machine, address)
         if key in self._bindings:
-            raise OSError(f"can't listen on {address}: in use")
+            raise OSError(f"cannot listen on {address}: in use")
         self._bindings[key] = _Binding(owner, machine, service)
         self._homes[key] = machine
         return address

@@ -222,7 +222,9 @@ class FaultyTransport:
         self._check_up(address)
         if address in self.needs_identity:
             details = {NEEDS_IDENTITY: "true"}
-            raise CallError(Code.UNAVAILABLE, f"{address}: it asks for a certificate", details)
+            raise CallError(
+                Code.UNAVAILABLE, f"{address}: the server requires a client certificate", details
+            )
         if address in self.hung:
             self._cluster.advance(deadline_s)
             raise CallError(Code.DEADLINE_EXCEEDED, f"{address}: deadline exceeded")

@@ -48,19 +48,22 @@ def sent(**spec: Any) -> bytes:
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (b"\x81\xaarequest_id\xa1r", "spec: required, but absent"),
-        (sent(task=None), "spec.task: required, but absent"),
-        (sent(task={}), "spec.task.run: required, but absent"),
+        (b"\x81\xaarequest_id\xa1r", "spec: required field is missing"),
+        (sent(task=None), "spec.task: required field is missing"),
+        (sent(task={}), "spec.task.run: required field is missing"),
         (sent(replicas="3"), "spec.replicas: Expected `int`, got `str`"),
         (
             sent(ports=[{"target": 1}, {"target": 2, "protocol": "x"}]),
             "spec.ports[1].protocol: Invalid enum value 'x'",
         ),
         (sent(labels=[["a", "b", "c"]]), "spec.labels[0]: Expected `array` of length 2, got 3"),
-        (sent(replicas=1 << 63), f"spec.replicas: {1 << 63} has more than 64 bits"),
+        (
+            sent(replicas=1 << 63),
+            f"spec.replicas: {1 << 63} does not fit in a signed 64-bit integer",
+        ),
         (
             sent(ports=[{"target": 1}, {"target": (1 << 64) - 1}]),
-            f"spec.ports[1].target: {(1 << 64) - 1} has more than 64 bits",
+            f"spec.ports[1].target: {(1 << 64) - 1} does not fit in a signed 64-bit integer",
         ),
         (
             sent(task={"run": {"user": "???"}}).replace(b"???", b"\xed\xa0\x80"),

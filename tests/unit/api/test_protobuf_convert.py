@@ -84,7 +84,7 @@ def test_an_absent_part_is_refused_by_its_path(path: tuple[str, ...], field: str
     with pytest.raises(Rejected) as caught:
         protobuf_convert.decode(CreateServiceRequest, message.SerializeToString())
     assert caught.value.field == field
-    assert str(caught.value) == f"{field}: required, but absent"
+    assert str(caught.value) == f"{field}: required field is missing"
 
 
 def test_an_unknown_or_missing_enum_is_refused_by_its_path() -> None:
@@ -94,11 +94,11 @@ def test_an_unknown_or_missing_enum_is_refused_by_its_path() -> None:
     with pytest.raises(Rejected) as caught:
         protobuf_convert.decode(CreateServiceRequest, message.SerializeToString())
     assert caught.value.field == "spec.ports[1].protocol"
-    assert str(caught.value) == "spec.ports[1].protocol: 99 is not a known Protocol"
+    assert str(caught.value) == "spec.ports[1].protocol: unknown Protocol value 99"
     # A node without a role is none; a port without a protocol has the usual one.
     node: Any = descriptors.message_type(Node)()
     node.id, node.description.hostname = "n1", "n1"
-    with pytest.raises(Rejected, match="role: required, but absent"):
+    with pytest.raises(Rejected, match="role: required field is missing"):
         protobuf_convert.from_wire(Node, node)
 
 

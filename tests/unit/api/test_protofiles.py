@@ -108,7 +108,7 @@ def test_a_renamed_type_keeps_its_numbers() -> None:
     renamed = BEFORE.replace("message Row", "message Line").replace("stream Row", "stream Line")
     assert protofiles.moved(BEFORE, renamed) == []
     (found,) = protofiles.moved(BEFORE, renamed.replace("string id", "string key"))
-    assert found == "Row: 1 stands for string id, not for string key"
+    assert found == "Row: number 1 would change from string id to string key"
 
 
 def test_numbers_of_removed_fields_belong_to_present_types() -> None:
@@ -124,7 +124,7 @@ def test_nothing_is_written_that_breaks_clients(
     assert file.read_text() == protofiles.texts()[file.name]
     older = file.read_text().replace("string id = 1", "string key = 1", 1)
     file.write_text(older)
-    with pytest.raises(SystemExit, match="Put new fields at the end of their type"):
+    with pytest.raises(SystemExit, match="Add new fields at the end of their type"):
         protofiles.main()
     assert file.read_text() == older
 

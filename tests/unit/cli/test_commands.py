@@ -515,8 +515,8 @@ def test_a_wrong_stack_file_changes_nothing(shell: Shell) -> None:
     path = shell.file("services:\n  a: {command: x, cap_add: [ALL]}\n")
     assert shell.skep(f"stack deploy -c {path} s") == 2
     assert shell.err == (
-        f"skep: error: engine 'process' can't do 'cap_add' ({path}:2:19): it needs a container "
-        "engine; remove the key, or write 'x-engine: docker'\n"
+        f"skep: error: engine 'process' does not support 'cap_add' ({path}:2:19): it requires a "
+        "container engine; remove the key, or set 'x-engine: docker'\n"
     )
     assert asked(shell) == ["GetCluster", "ListNodes"]
     assert shell.skep("stack deploy -c /nowhere/x.yml s") == 2

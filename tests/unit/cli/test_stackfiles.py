@@ -106,7 +106,7 @@ def test_images_run_in_containers_where_the_default_is_processes(shell: Shell) -
         cluster.put(node, description=replace(node.description, engines=("process",)))
     path = shell.file("services: {web: {image: busybox, command: id}}")
     assert shell.skep(f"stack deploy -d -c {path}") == 2
-    assert f"{path}:1:25: an image needs a container engine, and no node has one" in shell.err
+    assert f"{path}:1:25: this image requires a container engine, but no node has one" in shell.err
     assert not cluster.all(Service)
     cluster.put(with_docker)
     assert shell.skep(f"stack deploy -d -c {path}") == 0, shell.err
@@ -121,7 +121,7 @@ def test_config_reads_images_alone_as_containers(shell: Shell) -> None:
     assert config(shell, f"--engine process -c {image}")["x-engine"] == "docker"
     process = shell.file("services: {a: {image: a, x-engine: process}}")
     assert shell.skep(f"stack config -c {process}") == 2
-    assert "engine 'process' can't do 'image alone'" in shell.err
+    assert "engine 'process' does not support 'image without command'" in shell.err
     assert "x-engine" not in config(shell, f"-c {shell.file('services: {a: {command: a}}')}")
     # With another mistake, it is told what is wrong for containers alone.
     assert shell.skep(f"stack config -c {shell.file('services: {a: {image: a, prts: []}}')}") == 2
@@ -133,11 +133,23 @@ def test_config_reads_images_alone_as_containers(shell: Shell) -> None:
 
 
 UNFIT = {
-    "no image": ("a: {environment: {A: b}}", "none is named; add 'image'"),
-    "network": ("a: {image: a, networks: [back]}", "network 'back' is not under 'networks:'"),
-    "secret": ("a: {image: a, secrets: [key]}", "secret 'key' is not under 'secrets:'"),
-    "config": ("a: {image: a, configs: [site]}", "config 'site' is not under 'configs:'"),
-    "volume": ("a: {image: a, volumes: ['data:/a']}", "volume 'data' is not under 'volumes:'"),
+    "no image": ("a: {environment: {A: b}}", "requires an image; add 'image'"),
+    "network": (
+        "a: {image: a, networks: [back]}",
+        "network 'back' is not defined in the top-level 'networks:'",
+    ),
+    "secret": (
+        "a: {image: a, secrets: [key]}",
+        "secret 'key' is not defined in the top-level 'secrets:'",
+    ),
+    "config": (
+        "a: {image: a, configs: [site]}",
+        "config 'site' is not defined in the top-level 'configs:'",
+    ),
+    "volume": (
+        "a: {image: a, volumes: ['data:/a']}",
+        "volume 'data' is not defined in the top-level 'volumes:'",
+    ),
     "node": (
         "a: {image: a, deploy: {placement: {constraints: ['node.hostname==$NONE']}}}",
         "'' is not a valid value",
@@ -188,8 +200,8 @@ def test_all_that_is_wrong_is_told_a_line_each(shell: Shell) -> None:
     second = shell.file("services:\n  web: {deploy: {replicas: x}, user: [a]}\n", "over.yml")
     assert shell.skep(f"stack deploy -c {first} -c {second}") == 2
     assert shell.err == (
-        f"skep: error: {second}:2:28: replicas: 'x' is not a whole number\n"
-        f"skep: error: {second}:2:38: user must be text, but this is a list\n"
+        f"skep: error: {second}:2:28: replicas: 'x' is not a whole number\nskep: error: "
+        f"{second}:2:38: user must be text, got a list\n"
     )
     assert shell.cluster.transport.methods() == ["GetCluster", "ListNodes"]
     assert shell.skep(f"up {second}") == 2
@@ -256,7 +268,7 @@ def test_variables_that_can_not_be_read_are_refused(shell: Shell) -> None:
     assert shell.err == "skep: error: /nowhere/x: No such file or directory\n"
     path = shell.file("A='1", "bad.env")
     assert shell.skep(f"stack deploy -c {first} --env-file {path}") == 2
-    assert shell.err == f"skep: error: {path}:1:3: the quote ' is never closed; add another\n"
+    assert shell.err == f"skep: error: {path}:1:3: unterminated quoted value; add a closing '\n"
     assert shell.skep(f"stack deploy -c {shell.folder}") == 2
     assert shell.err == f"skep: error: {shell.folder}: Is a directory\n"
 
@@ -294,7 +306,7 @@ def test_an_odd_line_beside_the_stack_file_stops_nothing(shell: Shell) -> None:
     env = shell.file("A=1\nthis is odd\nB=$(x) 5$\n", ".env")
     path = shell.file("services: {web: {command: 'run $A $B'}}")
     assert config(shell, f"-c {path}")["services"]["web"]["command"] == ["run", "1", "$$(x)", "5$$"]
-    assert "'=' is missing after 'this'; the line is left out" in shell.err
+    assert "missing '=' after 'this'; skipping this line" in shell.err
     assert shell.skep(f"stack config --env-file {env} -c {path}") == 2
 
 
@@ -336,18 +348,18 @@ def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) 
     text = "services:\n  a: {command: x, links: [b]}\n  b: {command: x, links: [a]}\n"
     line = f"stack deploy -d -c {shell.file(text)}"
     assert shell.skep(line) == 0, shell.err
-    assert shell.err.count("'links' has no effect here") == 1
+    assert shell.err.count("mount option 'links' is ignored") == 1
     assert "shop.yml:2:19: 'links'" in shell.err
     assert "(and at 1 other place)" in shell.err
     shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
     assert shell.skep(line) == 0
     assert "'links' has" not in shell.err
-    assert "'attach' has no effect here" in shell.err
+    assert "mount option 'attach' is ignored" in shell.err
     assert "1 warning is the same as at the last deploy; 'skep stack config' shows" in shell.err
     # Of a file that can't be deployed, all are shown.
     shell.file(f"{text}  d: {{portz: 1}}\n")
     assert shell.skep(line) == 2
-    assert shell.err.count("'links' has no effect here") == 2
+    assert shell.err.count("mount option 'links' is ignored") == 2
 
 
 def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None:

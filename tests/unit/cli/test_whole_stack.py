@@ -406,7 +406,7 @@ def test_a_preview_runs_beside_its_stack_for_a_while(shell: Shell) -> None:
     assert shell.skep("stack ls") == 0
     assert [line.partition(" in ")[1] for line in shell.out.splitlines()] == ["", "", " in "]
     for options, words in (
-        ("--preview A/B", "can't be a preview's name, which begins its host names"),
+        ("--preview A/B", "it is used in host names, so use up to 32 lowercase letters"),
         ("--expires 2d", "--expires is for previews"),
         ("--allow network:proxy", "--allow is for previews"),
         ("--preview pr-1 --allow proxy", "'proxy' is not an allowance"),

@@ -99,7 +99,7 @@ def test_a_missing_identity_is_reported_at_once(cluster: InProcessCluster) -> No
     cluster.transport.needs_identity = set(ADDRESSES)
 
     async def script(sdk: Cluster) -> None:
-        with pytest.raises(PermissionDenied, match="asks for a certificate"):
+        with pytest.raises(PermissionDenied, match="requires a client certificate"):
             await sdk.services.create(SPEC)
         # It could still be one that has just been started.
         cluster.transport.needs_identity, cluster.transport.down = {M1, M2}, {M3}

@@ -123,7 +123,7 @@ def test_a_node_that_joins_finds_the_root_and_its_token_s_certificate() -> None:
     root, own = certificates.find(chain, root=pin, public=public)
     assert root == found.certificate
     assert certificates.read_caller(own).identity.name == found.worker_join.id
-    with pytest.raises(Rejected, match="another cluster"):
+    with pytest.raises(Rejected, match="a different cluster"):
         certificates.find(chain, root=certificates.digest(other.certificate), public=public)
     with pytest.raises(Rejected, match="no longer accepts this token"):
         certificates.find(chain, root=pin, public=PUBLIC)

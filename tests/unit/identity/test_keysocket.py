@@ -28,7 +28,7 @@ def test_a_running_manager_decrypts_its_key_for_other_programs(tmp_path: Path) -
     folder = Identities(tmp_path).make(Role.MANAGER, "m1")
     plain = Credentials(folder).present
     protect_private_key(folder / "key.pem", SECRET, is_encrypted=True)
-    with pytest.raises(Locked, match="unlock the manager: skep unlock"):
+    with pytest.raises(Locked, match="to unlock it, run: skep unlock"):
         Credentials(folder)
 
     async def body() -> None:

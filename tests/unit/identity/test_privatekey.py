@@ -26,7 +26,7 @@ def test_it_is_encrypted_and_readable_again_and_stays_the_same_key(tmp_path: Pat
         assert b"ENCRYPTED" in path.read_bytes()
         assert path.stat().st_mode & 0o777 == 0o600
         assert readable_key(path.read_bytes(), SECRET) == plain
-    with pytest.raises(PrivateKeyUnreadable, match=r"private key can't be read"):
+    with pytest.raises(PrivateKeyUnreadable, match=r"cannot read the manager's private key"):
         readable_key(path.read_bytes(), bytes(32))
     for _ in range(2):
         protect_private_key(path, SECRET, is_encrypted=False)

@@ -127,15 +127,19 @@ def test_what_is_shown_can_be_deployed_again() -> None:
 def test_names_of_images_have_small_letters() -> None:
     assert load("services: {Web_-1: {build: .}}").builds[0].repository == "shop/web-1"
     text = "services: {web: {build: .}}"
-    assert "stack 'Shop' can't have images of its own" in refusal(text, name="Shop")
+    assert "cannot build images for stack 'Shop'" in refusal(text, name="Shop")
 
 
 @pytest.mark.parametrize(
     ("lines", "expected"),
     [
         ("build: {contxt: .}", "did you mean 'context'?"),
-        ("build: {secrets: [a]}", "secret 'a' has no content under 'secrets:'"),
-        ("image: a, pull_policy: build", "nothing says how the image is built"),
+        (
+            "build: {secrets: [a]}",
+            "build secret 'a' is undefined or external; define its content in the top-level "
+            "'secrets:' section",
+        ),
+        ("image: a, pull_policy: build", "pull_policy 'build' requires a 'build' section"),
         ("build: ., image: A", "'A' is not an image name"),
     ],
 )
@@ -146,5 +150,5 @@ def test_a_mistake_is_reported_at_its_place(lines: str, expected: str) -> None:
 
 
 def test_elsewhere_an_image_is_needed() -> None:
-    with pytest.raises(StackFileError, match="'skep deploy', on the machine where it runs"):
+    with pytest.raises(StackFileError, match="images are built locally by 'skep deploy'"):
         read(texts("services: {web: {build: .}}"), Reading({}, name="shop", folder="/srv"))

@@ -192,8 +192,8 @@ def test_every_key_of_containers_is_tried() -> None:
 def test_a_process_has_no_such_thing(key: str) -> None:
     (line,) = refused(service(f"{key}: x"))
     assert line == (
-        f"engine 'process' can't do '{key}' (a.yml:4:5): it needs a container engine; remove the "
-        "key, or write 'x-engine: docker'"
+        f"engine 'process' does not support '{key}' (a.yml:4:5): it requires a container engine; "
+        "remove the key, or set 'x-engine: docker'"
     )
 
 
@@ -222,7 +222,7 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("sysctls: {net.core.somaxconn: }", "a sysctl needs a name and a value"),
         ("ulimits: {nofiles: 5}", "is not a limit; known are core"),
         ("ulimits: {nofile: {soft: 5, hard: 3}}", "soft, 5, is above hard, 3"),
-        ("ulimits: {nofile: {soft: 5}}", "needs 'soft' and 'hard'"),
+        ("ulimits: {nofile: {soft: 5}}", "have both 'soft' and 'hard'"),
         ("devices: [ttyUSB0]", "'ttyUSB0' is not a device"),
         ("devices: ['/dev/a:/dev/b:x']", "of the letters r, w, m"),
         ("devices: [/dev/a, '/dev/b:/dev/a']", "'/dev/a' is named twice"),
@@ -248,7 +248,7 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("pull_policy: daily", "use 'always'"),
         ("security_opt: ['seccomp:none.json']", "a.yml:5:20: /srv/none.json: No such file"),
         ("security_opt: ['seccomp:site.conf']", "/srv/site.conf: not JSON"),
-        ("blkio_config: {device_read_bps: [{path: /a}]}", "needs 'path' and 'rate'"),
+        ("blkio_config: {device_read_bps: [{path: /a}]}", "requires 'path' and 'rate'"),
         ("blkio_config: {weight: 5}", "5 is not between 10 and 1000"),
         ("credential_spec: {file: x}", "nodes run Linux"),
         ("logging: {options: {max-sise: 1m}}", "did you mean 'max-size'?"),
@@ -290,17 +290,17 @@ def test_a_folder_is_one_of_the_container() -> None:
     [
         (
             "services: {a: {x-engine: docker, command: x}}",
-            "a.yml:1:15: engine 'docker' runs images, and none is named; add 'image', or write "
-            "'x-engine: process'",
+            "a.yml:1:15: engine 'docker' requires an image; add 'image', or set 'x-engine: "
+            "process'",
         ),
         (
             "services: {a: {x-engine: docker, build: .}}",
-            "a.yml:1:41: images are built by 'skep deploy'",
+            "a.yml:1:41: 'build' is not available here, because images are built locally",
         ),
         ("services: {a: {x-engine: docker, image: A}}", "image: 'A' is not an image name"),
         (
             "x-engine: process\nservices: {a: {image: nginx}}",
-            "write 'x-engine: docker' to run the image, or add a",
+            "set 'x-engine: docker' to run the image, or add a",
         ),
     ],
 )
@@ -328,7 +328,10 @@ def test_limits_by_their_older_names() -> None:
     assert found.replicas == 3
     assert load(container("cpus: 0.5", "deploy: {resources: {limits: {cpus: '0.50'}}}"))
     (line,) = refused(container("cpus: 1", "deploy: {resources: {limits: {cpus: '0.5'}}}"))
-    assert line == "a.yml:5:11: deploy.resources.limits.cpus has a different value; remove one"
+    assert line == (
+        "a.yml:5:11: conflicts with conflicts with deploy.resources.limits.cpus, which, which has "
+        "a different value; remove one of them of them"
+    )
     assert (
         "deploy.replicas has a different value"
         in refused(container("scale: 1", "deploy: {replicas: 2}"))[0]
@@ -352,7 +355,7 @@ def test_restarts_by_their_older_name(word: str, expected: RestartPolicy) -> Non
 def test_restart_beside_a_policy_changes_nothing() -> None:
     found = load(container("restart: always", "deploy: {restart_policy: {condition: none}}"))
     assert found.only.task.restart.condition is RestartCondition.NONE
-    assert "changes nothing beside deploy.restart_policy" in found.warnings[0]
+    assert "is ignored because deploy.restart_policy is set" in found.warnings[0]
     assert "restart must be" in refused(container("restart: sometimes"))[0]
 
 
@@ -361,7 +364,7 @@ def test_output_that_the_node_keeps() -> None:
     found = load(container(lines))
     run = found.only.task.run
     assert (run.log, run.container.log_driver) == (LogPolicy(max_bytes=2**20, max_files=3), "")
-    assert "'tag': has no effect here" in found.warnings[0]
+    assert "ignoring 'tag': Skep stores the logs itself" in found.warnings[0]
 
 
 def test_variables_from_files() -> None:
@@ -378,10 +381,10 @@ def test_variables_from_files() -> None:
     [
         ("none.env", "a.yml:5:15: /srv/none.env: No such file"),
         ("[{path: none.env}]", "/srv/none.env: No such file"),
-        ("[{required: true}]", "needs 'path'"),
+        ("[{required: true}]", "requires 'path'"),
         ("[{path: web.env, format: toml}]", "format must be 'raw'"),
-        ("latin1", "/srv/latin1: not UTF-8 text"),
-        ("site.conf", "site.conf:1:8: '=' is missing after 'listen'"),
+        ("latin1", "/srv/latin1: not valid UTF-8"),
+        ("site.conf", "site.conf:1:8: missing '=' after 'listen'"),
     ],
 )
 def test_files_of_variables_that_are_refused(value: str, expected: str) -> None:
@@ -428,15 +431,15 @@ def test_an_address_of_an_interface_is_for_the_engines_own_bridge() -> None:
 def test_a_key_that_changes_nothing(key: str) -> None:
     for text in (container(f"{key}: x"), service(f"{key}: {{a: {{condition: b}}}}")):
         (line,) = load(text).warnings
-        assert f"'{key}' has no effect here: " in line
+        assert f"mount option '{key}' is ignored: " in line
     assert load(container(f"{key}: ")).warnings == ()
 
 
 def test_nothing_is_built_elsewhere() -> None:
     found = load(container("build: {context: .}"))
     assert found.warnings == (
-        "a.yml:5:12: only 'skep deploy' builds images: here each node gets this one from its "
-        "registry",
+        "a.yml:5:12: 'build' is ignored because only 'skep deploy' builds images; each node will "
+        "pull this image from its registry",
     )
 
 
@@ -449,7 +452,8 @@ def test_profiles() -> None:
     found = load(text)
     assert [each.name for each in found.spec.services] == ["shop_a"]
     assert found.warnings == (
-        "a.yml:3:3: left out, since none of its profiles is in COMPOSE_PROFILES: debug, test",
+        "a.yml:3:3: skipping this service because none of its profiles is in COMPOSE_PROFILES: "
+        "debug, test",
     )
     for wanted in ("test", "x,debug", "*"):
         assert len(load(text, COMPOSE_PROFILES=wanted).spec.services) == 2

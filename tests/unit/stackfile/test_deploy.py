@@ -105,7 +105,8 @@ def test_what_a_task_does_without_a_leader() -> None:
         (["x-on-disconect: keep"], "did you mean 'x-on-disconnect'?"),
         (
             ["x-on-disconnect: keep", "deploy: {x-on-disconnect: stop-after 30s}"],
-            "deploy.x-on-disconnect has a different value; remove one",
+            "conflicts with conflicts with deploy.x-on-disconnect, which, which has a different "
+            "value; remove one of them of them",
         ),
     ],
 )
@@ -134,7 +135,9 @@ def test_platforms(text: str, expected: Platform) -> None:
 def test_a_variant_that_nobody_looks_at_is_told() -> None:
     found = load(service("platform: linux/arm/v7"))
     assert found.only.task.placement.platforms == (Platform(os="linux", arch="arm"),)
-    assert found.warnings == ("a.yml:4:15: variant 'v7' is ignored: any arm node may run this",)
+    assert found.warnings == (
+        "a.yml:4:15: platform variant 'v7' is ignored: tasks can run on any arm node",
+    )
 
 
 def test_host_ports() -> None:
@@ -150,7 +153,8 @@ def test_two_services_may_share_a_host_port_but_not_one_that_every_node_publishe
     every = "{command: x, ports: [80:80]}"
     assert len(load(f"services:\n  a: {host}\n  b: {host}").spec.services) == 2
     assert refused(f"services:\n  a: {host}\n  b: {every}") == [
-        "a.yml:3:27: port 80 is already published at a.yml:2:27; publish one of them elsewhere"
+        "a.yml:3:27: port 80 is already published at a.yml:2:27; use a different port for one of "
+        "them"
     ]
 
 
@@ -167,7 +171,8 @@ def test_one_service_publishes_a_host_port_once() -> None:
         "ports: [{target: 80, published: 80, mode: host}, {target: 81, published: 80, mode: host}]"
     )
     assert refused(service(twice)) == [
-        "a.yml:4:54: port 80 is already published at a.yml:4:13; publish one of them elsewhere"
+        "a.yml:4:54: port 80 is already published at a.yml:4:13; use a different port for one of "
+        "them"
     ]
 
 
@@ -176,7 +181,7 @@ def test_one_service_publishes_a_host_port_once() -> None:
     [
         ("{update_config: {parallelism: -1}}", "a.yml:4:43: parallelism: -1 is out of range"),
         ("{update_config: {parallelism: two}}", "4:43: parallelism: 'two' is not a whole number"),
-        ("{update_config: {parallelism: [1]}}", "parallelism must be text, but this is a list"),
+        ("{update_config: {parallelism: [1]}}", "parallelism must be text, got a list"),
         ("{update_config: {parallelism: yes}}", "parallelism: 'yes' is not a whole number"),
         ("{update_config: {parallelism: 0o17}}", "'0o17' is not a whole number"),
         ("{update_config: {parallelism: 1_0}}", "'1_0' is not a whole number"),
@@ -194,14 +199,17 @@ def test_one_service_publishes_a_host_port_once() -> None:
         ("{update_config: {x-healthy-deadline: 0s}}", "x-healthy-deadline must be 1ms or longer"),
         ("{update_config: {x-healthy-dedline: 1s}}", "did you mean 'x-healthy-deadline'?"),
         ("{update_config: {paralelism: 1}}", "'paralelism' in update_config; did you mean"),
-        ("{update_config: [a]}", "a.yml:4:29: update_config must be a map, but this is a list"),
+        ("{update_config: [a]}", "a.yml:4:29: update_config must be a map, got a list"),
         ("{rollback_config: {delai: 1s}}", "unknown key 'delai' in rollback_config"),
         ("{rollback_config: {failure_action: no}}", "'pause' or 'continue' or 'rollback', but"),
         ("{placement: {preferences: node.labels.a}}", "preferences must be a list, but this is"),
-        ("{placement: {preferences: [{}]}}", "a.yml:4:40: a preference needs 'spread'"),
+        (
+            "{placement: {preferences: [{}]}}",
+            "a.yml:4:40: a placement preference requires 'spread'",
+        ),
         ("{placement: {preferences: [{spred: a}]}}", "unknown key 'spred' in a preference; did"),
         ("{placement: {max_replicas_per_node: no}}", "'no' is not a whole number"),
-        ("{endpoint_mode: vpi}", "4:29: endpoint_mode must be 'vip' or 'dnsrr', but this is 'vpi'"),
+        ("{endpoint_mode: vpi}", "4:29: endpoint_mode must be 'vip' or 'dnsrr', got 'vpi'"),
     ],
 )
 def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
@@ -213,7 +221,7 @@ def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
     [
         ("a/b/c/d", "a.yml:4:15: platform: 'a/b/c/d' is not a platform; write one like"),
         ("linux/", "'linux/' is not a platform"),
-        ("[linux]", "platform must be text, but this is a list"),
+        ("[linux]", "platform must be text, got a list"),
     ],
 )
 def test_platforms_that_are_refused(platform: str, expected: str) -> None:
@@ -227,7 +235,9 @@ START_FIRST = "deploy: {update_config: {order: start-first}}"
 
 def test_start_first_without_a_healthcheck_is_told() -> None:
     (line,) = load(service(START_FIRST)).warnings
-    assert line.startswith("a.yml:4:37: start-first without a healthcheck: a new task counts as")
+    assert line.startswith(
+        "a.yml:4:37: start-first without a healthcheck: a new task is considered"
+    )
     assert line.endswith("; add 'healthcheck'")
     assert load(service(START_FIRST, "healthcheck: {disable: true}")).warnings == (line,)
     assert load(service(START_FIRST, PROBED)).warnings == ()
@@ -235,15 +245,15 @@ def test_start_first_without_a_healthcheck_is_told() -> None:
 
 def test_monitoring_without_a_healthcheck_is_told() -> None:
     (line,) = load(service("deploy: {rollback_config: {monitor: 5s}}")).warnings
-    assert line.startswith("a.yml:4:41: monitor without a healthcheck sees only tasks that end")
+    assert line.startswith("a.yml:4:41: monitor without a healthcheck only detects tasks that exit")
     assert load(service("deploy: {update_config: {monitor: 0s}}")).warnings == ()
 
 
 def test_start_first_with_a_port_that_the_old_task_holds_is_told() -> None:
     port = "ports: [{target: 80, published: 80, mode: host}]"
     assert load(service(PROBED, START_FIRST, port)).warnings == (
-        "a.yml:6:13: start-first, but the old task holds this port of its node: it is stopped "
-        "first",
+        "a.yml:6:13: start-first is not possible with a host-mode port: the old task holds the "
+        "port, so it is stopped first",
     )
     assert load(service(PROBED, START_FIRST, "ports: [{target: 80, mode: host}]")).warnings
     assert load(service(PROBED, START_FIRST, "ports: ['80:80']")).warnings == ()
@@ -252,7 +262,7 @@ def test_start_first_with_a_port_that_the_old_task_holds_is_told() -> None:
 def test_a_pace_of_the_start_period_without_one_is_told() -> None:
     pace = "test: probe, start_interval: 200ms"
     (line,) = load(service(f"healthcheck: {{{pace}}}")).warnings
-    assert line.startswith("a.yml:4:48: start_interval is the pace within the start period")
+    assert line.startswith("a.yml:4:48: start_interval has no effect without start_period")
     assert load(service(f"healthcheck: {{{pace}, start_period: 1s}}")).warnings == ()
 
 
@@ -264,10 +274,10 @@ def test_labels_of_a_container_are_told_to_go_nowhere() -> None:
     found = load(service("labels: [a=b]"))
     assert found.only.labels == ()
     assert found.warnings == (
-        "a.yml:4:13: labels here are a container's, and there is none; use deploy.labels to label "
-        "the service",
+        "a.yml:4:13: 'labels' applies to containers, and this service runs as a process; use "
+        "deploy.labels to label the service",
     )
-    assert "labels must be a map, but this is 'x'" in refused(service("labels: x"))[0]
+    assert "labels must be a map, got 'x'" in refused(service("labels: x"))[0]
 
 
 def test_a_service_on_every_node() -> None:

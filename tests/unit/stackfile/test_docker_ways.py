@@ -104,11 +104,11 @@ def test_what_becomes_external_keeps_nothing_but_its_name(kind: str) -> None:
 def test_what_stands_beside_external_is_told() -> None:
     text = container("networks: [n]", top="networks: {n: {external: true, driver: overlay}}")
     assert load(text).warnings == (
-        "a.yml:6:40: 'driver' has no effect here: an external network is there already; remove "
-        "this, or 'external'",
+        "a.yml:6:40: 'driver' is ignored because an external network already exists; remove this "
+        "key or 'external'",
     )
     text = container("volumes: ['v:/v']", top="volumes: {v: {external: true, driver: local}}")
-    assert "an external volume is there already" in refused(text)[0]
+    assert "cannot be set on an external volume" in refused(text)[0]
 
 
 # ------------------------------------------------------------- what was refused without need
@@ -118,7 +118,7 @@ def test_a_rollback_that_is_to_be_rolled_back_is_paused() -> None:
     found = load(container("deploy: {rollback_config: {failure_action: rollback}}"))
     assert found.only.rollback.failure_action is FailureAction.PAUSE
     assert found.warnings == (
-        "a.yml:5:48: a failed rollback can't be rolled back, so it is paused",
+        "a.yml:5:48: a failed rollback cannot be rolled back; using 'pause' instead",
     )
 
 
@@ -145,11 +145,11 @@ def test_health_checks_that_say_nothing_are_the_images_own() -> None:
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("networks: {default: {ipv4_address: 10.0.0.5}}", "'ipv4_address' has no effect here"),
+        ("networks: {default: {ipv4_address: 10.0.0.5}}", "mount option 'ipv4_address' is ignored"),
         ("mac_address: 02:42:ac:11:65:43", "assigns MAC addresses"),
         (
             "deploy: {labels: ['a.b: c']}",
-            "'a.b: c' is not a valid label name, and is ignored; write a.b=c",
+            "ignoring invalid label name 'a.b: c'; write a.b=c",
         ),
         (
             "deploy: {placement: {preferences: [{spread: node.os}]}}",
@@ -157,9 +157,9 @@ def test_health_checks_that_say_nothing_are_the_images_own() -> None:
         ),
         (
             "deploy: {resources: {reservations: {generic_resources: [{kind: gpu}]}}}",
-            "'generic_resources' has no effect here",
+            "mount option 'generic_resources' is ignored",
         ),
-        ("volumes: ['/a:/b:r0']", "'r0' is not a mount option and has no effect here"),
+        ("volumes: ['/a:/b:r0']", "ignoring unknown mount option 'r0'"),
     ],
 )
 def test_what_swarm_does_not_heed_is_told(line: str, warning: str) -> None:
@@ -171,7 +171,7 @@ def test_what_swarm_does_not_heed_is_told(line: str, warning: str) -> None:
 def test_a_bridge_of_one_machine_spans_all_of_them() -> None:
     found = load(container("networks: [n]", top="networks: {n: {driver: bridge}}"))
     assert found.spec.networks[0].driver == "overlay"
-    assert "a bridge is of one machine" in found.warnings[0]
+    assert "bridge networks are limited to one host" in found.warnings[0]
 
 
 def test_the_bridge_of_a_node_beside_ports_and_other_networks() -> None:
@@ -191,7 +191,7 @@ def test_network_mode_bridge_beside_ports() -> None:
     assert [use.network for use in found.only.task.networks] == ["shop_default"]
     assert [port.target for port in found.only.ports] == [80]
     (warning,) = found.warnings
-    assert warning.startswith("a.yml:5:19: has no effect here: published ports lead to tasks")
+    assert warning.startswith("a.yml:5:19: network_mode is ignored: published ports route to tasks")
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_conditions_by_their_other_names(word: str, condition: RestartCondition)
 def test_ports_of_a_service_with_its_nodes_network_are_told_to_do_nothing() -> None:
     found = load(container("network_mode: host", "ports: ['80:80']"))
     assert (found.only.ports, found.only.task.run.container.network_mode) == ((), "host")
-    assert "a.yml:6:12: has no effect here" in found.warnings[0]
+    assert "a.yml:6:12: 'ports' is ignored" in found.warnings[0]
 
 
 def test_labels_of_engines_are_constraints() -> None:

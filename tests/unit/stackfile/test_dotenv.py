@@ -58,24 +58,27 @@ def test_odd_lines_may_be_left_out() -> None:
     found = read_dotenv(text, file=".env", environ={}, warn=lines.append, skips_odd_lines=True)
     assert found == {"A": "1", "D": "4"}
     assert [line.partition(" ")[0] for line in lines] == [".env:2:4:", ".env:3:3:", ".env:4:3:"]
-    assert all(line.endswith("; the line is left out") for line in lines)
+    assert all(line.endswith("; skipping this line") for line in lines)
 
 
 def test_an_unset_variable_is_told_once_with_its_place() -> None:
     lines: list[str] = []
     read_dotenv("A=1\nB=$NO\nC=$NO", file=".env", environ={}, warn=lines.append)
-    assert lines == [".env:2:3: variable 'NO' is not set; it becomes empty"]
+    assert lines == [".env:2:3: variable 'NO' is not set; defaulting to an empty string"]
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("A=1\n=2", ".env:2:1: no variable; write NAME=value, or '#' before a comment"),
-        ("A=1\nB x", ".env:2:3: '=' is missing after 'B'"),
-        ("A='1", ".env:1:3: the quote ' is never closed; add another"),
-        ('A="1\n', '.env:1:3: the quote " is never closed; add another'),
-        ("A='1''2'", ".env:1:6: no variable; write NAME=value, or '#' before a comment"),
-        ("A=${x", ".env:1:3: '${' is never closed; add '}', or write '$$' for a dollar sign"),
+        ("A=1\n=2", ".env:2:1: invalid line; use NAME=value, or start a comment with '#'"),
+        ("A=1\nB x", ".env:2:3: missing '=' after 'B'"),
+        ("A='1", ".env:1:3: unterminated quoted value; add a closing '"),
+        ('A="1\n', '.env:1:3: unterminated quoted value; add a closing "'),
+        ("A='1''2'", ".env:1:6: invalid line; use NAME=value, or start a comment with '#'"),
+        (
+            "A=${x",
+            ".env:1:3: unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign",
+        ),
         ("A=" + "x" * 2**20, ".env:1:1: more than 1048576 characters"),
     ],
 )

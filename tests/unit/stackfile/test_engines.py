@@ -28,6 +28,6 @@ def test_images_are_refused_once_where_no_node_runs_containers() -> None:
     text = IMAGE_WITH_COMMAND.replace("b: {", "b: {image: busybox, ")
     with pytest.raises(StackFileError) as caught:
         read(texts(text), Reading({}, name="shop", has_containers=False))
-    assert str(caught.value).startswith("a.yml:1:23: an image needs a container engine")
-    assert "write 'x-engine: process'" in str(caught.value)
+    assert str(caught.value).startswith("a.yml:1:23: this image requires a container engine")
+    assert "set 'x-engine: process'" in str(caught.value)
     assert caught.value.others == ()

@@ -176,10 +176,16 @@ BOMB = "\n".join(
         ((BOMB,), "aliases expand this"),
         (("services: {a: {command: x}}", BOMB), "aliases expand this"),
         (("services: {a: {command: '" + "${A:-" * 20_000 + "'}}",), "nested more than 16 deep"),
-        (("services: {a: {command: '" + "$" * 1_000_001 + "{'}}",), "write '$$' for a dollar sign"),
-        (("services: {a: {command: [" + "$A, " * 20_000 + "]}}",), "it can't be empty"),
-        (("a: 1\nb: 2\na: 3",), "f0:3:1: key 'a' is defined twice (first: f0:1:1)"),
-        (("x: 1", "a: 1\na: 3"), "f1:2:1: key 'a' is defined twice (first: f1:1:1)"),
+        (
+            ("services: {a: {command: '" + "$" * 1_000_001 + "{'}}",),
+            "use '$$' for a literal dollar sign",
+        ),
+        (
+            ("services: {a: {command: [" + "$A, " * 20_000 + "]}}",),
+            "must name an executable, but it is empty",
+        ),
+        (("a: 1\nb: 2\na: 3",), "f0:3:1: duplicate key 'a' (first defined at f0:1:1)"),
+        (("x: 1", "a: 1\na: 3"), "f1:2:1: duplicate key 'a' (first defined at f1:1:1)"),
     ],
 )
 def test_what_could_take_for_ever_is_over_soon(files: tuple[str, ...], expected: str) -> None:

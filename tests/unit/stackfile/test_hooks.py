@@ -138,7 +138,10 @@ def test_the_jobs_are_written_back_as_steps() -> None:
 
 def test_a_service_with_the_name_of_a_step() -> None:
     (error,) = refused(f"{APP}  web-pre-start-2: {{image: a}}")
-    assert "runs as the job 'shop_web-pre-start-2', and there is a service of that name" in error
+    assert (
+        "runs as the job 'shop_web-pre-start-2', but a service with that name already exists"
+        in error
+    )
 
 
 def test_a_name_that_is_too_long_for_a_step() -> None:

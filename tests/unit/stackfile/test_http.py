@@ -38,7 +38,7 @@ def test_routes(text: str, expected: tuple[HttpRoute, ...]) -> None:
         ("a_b.org", "'a_b.org' is no host name such as shop.example.org"),
         ("{host: a.org, path: 'x'}", "'x' is no path such as /api"),
         ("{host: a.org, path: '/`)'}", "'/`)' is no path such as /api"),
-        ("{host: a.org, tls: yes}", "tls must be 'none' or 'auto', but this is 'yes'"),
+        ("{host: a.org, tls: yes}", "tls must be 'none' or 'auto', got 'yes'"),
         ("{host: a.org, name: b}", "unknown key 'name' in x-http"),
     ],
 )

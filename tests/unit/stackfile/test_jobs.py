@@ -50,7 +50,7 @@ def test_a_service_with_a_schedule_is_a_job(lines: list[str]) -> None:
         ("x-schedule: {cron: '@daily', overlap: skip}", "overlap must be 'forbid' or 'allow' or"),
         ("x-schedule: {cron: '@daily', deadline: 0s}", "deadline: must be"),
         ("x-schedule: {cron: '@daily', history: 0}", "history"),
-        ("x-schedule: {zone: UTC}", "cron is missing; write one such as"),
+        ("x-schedule: {zone: UTC}", "'cron' is required, for example"),
         ("x-schedule: {cron: '@daily', tz: UTC}", "unknown key 'tz' in x-schedule"),
         ("x-shedule: {cron: '@daily'}", "did you mean 'x-schedule'?"),
     ],

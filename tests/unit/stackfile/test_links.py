@@ -124,9 +124,12 @@ def test_files_without_replaced_variables_are_put_together_as_well() -> None:
         ),
         (
             {"a.yml": "include: b.yml"},
-            "shop/a.yml:1:10: include must be a list, but this is 'b.yml'",
+            "shop/a.yml:1:10: include must be a list, got 'b.yml'",
         ),
-        ({"a.yml": "include: [{env_file: x}]"}, "shop/a.yml:1:11: an included file needs 'path'"),
+        (
+            {"a.yml": "include: [{env_file: x}]"},
+            "shop/a.yml:1:11: an include entry requires 'path'",
+        ),
         (
             {"a.yml": "include: [b.yml]", "b.yml": "include: [c.yml]", "c.yml": "include: [b.yml]"},
             "shop/c.yml:1:11: /srv/b.yml includes itself; remove one 'include'",
@@ -137,11 +140,11 @@ def test_files_without_replaced_variables_are_put_together_as_well() -> None:
         ),
         (
             {"a.yml": "services: {a: {image: a, extends: bb}, bbb: {image: b}}"},
-            "shop/a.yml:1:35: there is no service 'bb' to extend; did you mean 'bbb'?",
+            "shop/a.yml:1:35: cannot extend service 'bb': not found; did you mean 'bbb'?",
         ),
         (
             {"a.yml": "services: {a: {image: a, extends: {file: b.yml}}}"},
-            "shop/a.yml:1:35: 'extends' needs 'service', the name of the service to extend",
+            "shop/a.yml:1:35: 'extends' requires 'service', the name of the service to extend",
         ),
         (
             {"a.yml": "services: {a: {image: a, extends: b}, b: {image: b, extends: a}}"},
@@ -156,4 +159,7 @@ def test_what_is_wrong_with_them(files: Mapping[str, str], error: str) -> None:
 def test_files_that_include_each_other_many_times_are_refused() -> None:
     files = {f"{n}.yml": f"include: [{n + 1}.yml, ./{n + 1}.yml]" for n in range(20)}
     files["20.yml"] = "services: {a: {image: a}}"
-    assert "more than 500 files are included" in refused(files | {"a.yml": "include: [0.yml]"})[0]
+    assert (
+        "too many included files: the limit is 500"
+        in refused(files | {"a.yml": "include: [0.yml]"})[0]
+    )

@@ -91,7 +91,8 @@ def test_ports_are_merged_by_what_they_publish() -> None:
 
 def test_a_port_that_two_files_publish_for_different_targets_names_both() -> None:
     assert refused(service("ports: ['80:80']"), service("ports: ['80:81']")) == [
-        "b.yml:4:13: port 80 is already published at a.yml:4:13; publish one of them elsewhere"
+        "b.yml:4:13: port 80 is already published at a.yml:4:13; use a different port for one of "
+        "them"
     ]
 
 
@@ -166,8 +167,8 @@ def test_errors_name_the_file_that_the_value_came_from() -> None:
     assert refused(base, over) == [
         "a.yml:4:24: replicas: 'x' is not a whole number",
         "a.yml:5:24: stop_grace_period: '10' has no unit; write '10s' if seconds are meant",
-        "b.yml:4:37: order must be 'stop-first' or 'start-first', but this is 'x'",
-        "b.yml:5:22: variable 'A' must be set: why; set it in the environment or an --env-file",
+        "b.yml:4:37: order must be 'stop-first' or 'start-first', got 'x'",
+        "b.yml:5:22: variable 'A' must be set: why; set it in the environment or with --env-file",
     ]
 
 
@@ -180,13 +181,13 @@ def test_what_only_the_whole_shows_is_told_where_it_stands() -> None:
 
 def test_forms_that_do_not_fit_are_refused_with_both_places() -> None:
     assert refused(service("deploy: {replicas: 1}"), service("deploy: [a]"))[0] == (
-        "b.yml:4:13: deploy is a list here, but a map at a.yml:4:13, and can't be merged with it; "
-        "write it in the same form, or tag it '!override' to replace it"
+        "b.yml:4:13: cannot merge deploy: it is a list here, but a map at a.yml:4:13; use the "
+        "same form in both files, or tag it with '!override' to replace it"
     )
     # Of a key that is refused anyway, nothing more is said; nor of one that is not ours.
     assert refused(service("volumes: [a:/b]"), service("volumes: {a: b}")) == [
-        "engine 'process' can't do 'volumes' (b.yml:4:5): it needs a container engine; remove the "
-        "key, or write 'x-engine: docker'"
+        "engine 'process' does not support 'volumes' (b.yml:4:5): it requires a container engine; "
+        "remove the key, or set 'x-engine: docker'"
     ]
     assert load("x-a: 1\n" + service(), "x-a: [b]").only
 
@@ -215,7 +216,10 @@ def test_networks_in_both_forms_are_merged() -> None:
         NetworkUse(network="shop_default", aliases=("a",)),
     )
     (line,) = refused(service("networks: [default]"), service("networks: {back: }"))
-    assert line == "b.yml:4:16: network 'back' is not under 'networks:' of the file; add it there"
+    assert line == (
+        "b.yml:4:16: network 'back' is not defined in the top-level 'networks:' section; add "
+        "it there"
+    )
 
 
 def test_what_files_say_of_a_network_is_merged() -> None:
@@ -247,13 +251,15 @@ def test_what_files_say_of_a_network_is_merged() -> None:
     )
     third = "networks: {default: {ipam: {config: [{subnet: 10.8.0.0/24}]}}}"
     assert refused(first, third, service()) == [
-        "b.yml:1:38: a network has one subnet, of IPv4 addresses; remove the others"
+        "b.yml:1:38: only one IPv4 subnet per network is supported; remove the others"
     ]
 
 
 def test_no_more_files_than_anybody_keeps_apart() -> None:
     files = [StackText(f"{number}.yml", service()) for number in range(33)]
-    with pytest.raises(StackFileError, match=r"^32\.yml:1:1: more than 32 files for one stack"):
+    with pytest.raises(
+        StackFileError, match=r"^32\.yml:1:1: too many files: a stack can have at most 32"
+    ):
         read(files, Reading({}, name="shop"))
     assert read(files[:32], Reading({}, name="shop")).spec.services
 
@@ -262,7 +268,9 @@ def test_files_that_are_too_much_together_are_refused() -> None:
     count = NODE_LIMIT // 1000 // 2 + 1
     big = f"x-b: &b [{', '.join('a' * 1000)}]\nx-c: [{', '.join(['*b'] * count)}]\n"
     other = big.replace("x-", "x-other-")
-    assert refused(big + service(), other)[0].startswith("a.yml:1:1: merging the files makes more")
+    assert refused(big + service(), other)[0].startswith(
+        "a.yml:1:1: the merged files exceed the limit"
+    )
 
 
 # ------------------------------------------------------------------------- all that is wrong
@@ -275,14 +283,14 @@ def test_all_that_is_wrong_is_told_ten_at_a_time() -> None:
     assert len(found) == 4
     found = refused(service(*lines))
     assert len(found) == 11
-    assert found[-1] == "2 more; fix these first"
+    assert found[-1] == "2 more not shown; fix the errors above first"
 
 
 def test_a_name_that_can_not_be_is_told_once() -> None:
     with pytest.raises(StackFileError) as caught:
         read(texts(service("user: [a]")), Reading({}, fallback_name="a b"))
     assert str(caught.value).startswith("a.yml:1:1: 'a b' is not a valid stack name; use up to")
-    assert caught.value.others == ("a.yml:4:11: user must be text, but this is a list",)
+    assert caught.value.others == ("a.yml:4:11: user must be text, got a list",)
 
 
 def test_a_mistake_that_an_alias_repeats_is_told_once() -> None:

@@ -45,7 +45,9 @@ def test_networks_that_nobody_is_on_are_not_made() -> None:
         """
     found = load(text)
     assert [network.name for network in found.spec.networks] == ["shop_front"]
-    assert found.warnings == ("a.yml:1:21: no service uses this network, so it isn't created",)
+    assert found.warnings == (
+        "a.yml:1:21: this network is not used by any service and will not be created",
+    )
 
 
 def test_a_service_goes_by_its_short_name_and_its_aliases() -> None:
@@ -115,10 +117,10 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
     [
         (
             "{driver: macvlan}",
-            "a.yml:1:30: driver 'macvlan' doesn't create networks that span nodes",
+            "a.yml:1:30: driver 'macvlan' does not support multi-node networks",
         ),
-        ("{driver: [a]}", "a.yml:1:30: driver must be text, but this is a list"),
-        ("{driver_opts: {encrypted: maybe}}", "encrypted must be true or false, but this is 'm"),
+        ("{driver: [a]}", "a.yml:1:30: driver must be text, got a list"),
+        ("{driver_opts: {encrypted: maybe}}", "encrypted must be true or false, got 'm"),
         ("{enable_ipv6: true}", "a.yml:1:35: IPv6 is not supported yet"),
         ("{enable_ipv4: false}", "IPv6 is not supported yet"),
         ("{attachable: 2}", "attachable must be true or false"),
@@ -129,7 +131,7 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ("{nam: x}", "unknown key 'nam' in a network; did you mean 'name'?"),
         ("{ipam: {driver: x}}", "a.yml:1:37: ipam driver 'x' is not supported"),
         ("{ipam: {options: {a: b}}}", "'options' is not supported"),
-        ("{ipam: {config: {subnet: 10.1.0.0/16}}}", "config must be a list, but this is a map"),
+        ("{ipam: {config: {subnet: 10.1.0.0/16}}}", "config must be a list, got a map"),
         ("{ipam: {config: [{subnet: 10.1.0.0}]}}", "10.1.0.0 is a /32; take one from"),
         (
             "{ipam: {config: [{subnet: 10.1.2.3/24}]}}",
@@ -145,7 +147,7 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ("{ipam: {config: [{ip_range: 10.1.0.0/24}]}}", "'ip_range' is not supported; give"),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/24}, {subnet: 'fd00::/64'}]}}",
-            "a network has one subnet, of IPv4 addresses; remove the others",
+            "only one IPv4 subnet per network is supported; remove the others",
         ),
         (
             "{ipam: {config: [{subnet: 10.1.0.0/30}]}}",
@@ -157,7 +159,7 @@ def test_driver_options(says: str, options: object, is_encrypted: bool) -> None:
         ),
         ("{name: ingress}", "a.yml:1:28: name: 'ingress' is the cluster's own network"),
         ("{driver_opts: {a b: c}}", "a.yml:1:35: driver_opts: 'a b' is not a valid label name"),
-        ("[a]", "a.yml:1:21: default must be a map, but this is a list"),
+        ("[a]", "a.yml:1:21: default must be a map, got a list"),
     ],
 )
 def test_networks_that_are_refused(network: str, expected: str) -> None:
@@ -173,8 +175,8 @@ def test_networks_that_are_refused(network: str, expected: str) -> None:
 def test_networks_of_one_name_are_refused_with_both_places() -> None:
     text = f"networks: {{a: {{name: shop_b}}, b: }}\n{service('networks: [a, b]')}"
     assert refused(text) == [
-        "a.yml:1:31: network 'shop_b' is defined twice (first: a.yml:1:12); remove "
-        "one, or give it another 'name'"
+        "a.yml:1:31: network 'shop_b' is already defined at a.yml:1:12; remove one, or give it a "
+        "different 'name'"
     ]
 
 
@@ -183,13 +185,18 @@ def test_networks_of_one_name_are_refused_with_both_places() -> None:
     [
         (
             "[bakc]",
-            "a.yml:5:16: network 'bakc' is not under 'networks:' of the file; did you mean 'back'?",
+            "a.yml:5:16: network 'bakc' is not defined in the top-level 'networks:' section; did "
+            "you mean 'back'?",
         ),
-        ("{bakc: }", "a.yml:5:16: network 'bakc' is not under"),
-        ("[other]", "a.yml:5:16: network 'other' is not under 'networks:' of the file; add it"),
-        ("x", "networks must be a map, but this is 'x'"),
-        ("[[a]]", "a.yml:5:16: networks[0] must be text, but this is a list"),
-        ("{back: [x]}", "back must be a map, but this is a list"),
+        ("{bakc: }", "a.yml:5:16: network 'bakc' is not defined"),
+        (
+            "[other]",
+            "a.yml:5:16: network 'other' is not defined in the top-level 'networks:' section; add "
+            "it",
+        ),
+        ("x", "networks must be a map, got 'x'"),
+        ("[[a]]", "a.yml:5:16: networks[0] must be text, got a list"),
+        ("{back: [x]}", "back must be a map, got a list"),
         ("{back: {aliases: x}}", "aliases must be a list"),
         ("{back: {aliases: ['a b']}}", "a.yml:5:33: aliases: 'a b' is not a valid DNS name"),
         ("{back: {alias: [a]}}", "unknown key 'alias' in back; did you mean"),

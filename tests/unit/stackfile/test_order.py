@@ -72,14 +72,17 @@ def test_nothing_to_wait_for(line: str) -> None:
     [
         (
             "depends_on: [dbs]",
-            "a.yml:2:34: 'app' depends on 'dbs', and there is no such service; did",
+            "a.yml:2:34: service 'app' depends on undefined service 'dbs'; did",
         ),
         ("depends_on: {db: {condition: ready}}", "condition must be 'service_started' or 'serv"),
         ("depends_on: {db: {condition: service_started, wait: 1}}", "unknown key 'wait' in a dep"),
-        ("depends_on: {db: {restart: true}}", "a.yml:2:38: condition is missing; write one of"),
+        ("depends_on: {db: {restart: true}}", "a.yml:2:38: 'condition' is required; use one of"),
         ("depends_on: {db: }", "must be a map, but this is nothing"),
         ("depends_on: {db: {condition: service_started, restart: 2}}", "must be true or false"),
-        ("depends_on: db", "depends_on must be a list of services, or a map with a condition"),
+        (
+            "depends_on: db",
+            "depends_on must be a list of services, or a map of services to conditions",
+        ),
         ("depends_on: [app]", "in a circle: app -> app"),
     ],
 )
@@ -91,7 +94,7 @@ def test_what_is_refused(line: str, problem: str) -> None:
 def test_a_circle_is_named_whole() -> None:
     text = file("depends_on: [b]", b="depends_on: [c, d]", c="depends_on: [app]", d="")
     [found] = refused(text)
-    first, *others = found.partition("in a circle: ")[2].partition(";")[0].split(" -> ")
+    first, *others = found.partition("circular dependency: ")[2].partition(";")[0].split(" -> ")
     assert others[-1] == first
     # It may begin anywhere.
     assert " -> ".join(others + others).count("app -> b -> c") >= 1
@@ -101,7 +104,7 @@ def test_a_circle_is_named_whole() -> None:
 def test_services_that_profiles_leave_out() -> None:
     db = "profiles: [data, all]"
     [found] = refused(file(db=db))
-    assert "'db', which is left out, since none of its profiles is in COMPOSE_PROFILES" in found
+    assert "'db', which is disabled because none of its profiles is in COMPOSE_PROFILES" in found
     assert "data, all" in found
     assert order(load(file(db=db), COMPOSE_PROFILES="data")) == ["shop_app STARTED shop_db"]
     optional = "depends_on: {db: {condition: service_started, required: false}}"
@@ -109,7 +112,10 @@ def test_services_that_profiles_leave_out() -> None:
     # Compose prints such a file without the service, but with the dependency.
     printed = load(file(optional.replace("db:", "other:")))
     assert printed.spec.dependencies == ()
-    assert "there is no service 'other', without which 'app' can do" in printed.warnings[0]
+    assert (
+        "optional dependency 'other' of service 'app' is not defined, and is ignored"
+        in printed.warnings[0]
+    )
     # What is left out itself needs nothing.
     assert load(file("profiles: [x], depends_on: [y]")).spec.dependencies == ()
 
@@ -199,29 +205,40 @@ def test_such_a_job_may_run_twice_if_it_says_so() -> None:
 @pytest.mark.parametrize("word", ["always", "unless-stopped"])
 def test_what_is_always_restarted_never_completes(word: str) -> None:
     [found] = refused(file(COMPLETED, job=f"restart: {word}"))
-    assert "a.yml:3:30: other services wait for the completion of this one, and what" in found
+    assert (
+        "a.yml:3:30: other services wait for this service to complete, but a service that" in found
+    )
 
 
 def test_a_job_with_a_schedule_does_not_complete_when_it_is_deployed() -> None:
     [found] = refused(file(COMPLETED, job="x-schedule: {cron: '@daily'}"))
-    assert "a job with a schedule doesn't run when it is deployed" in found
+    assert "a scheduled job does not run on deploy" in found
 
 
 def test_update_policies_of_such_a_job_have_no_effect() -> None:
     found = load(file(COMPLETED, job="deploy: {update_config: {order: start-first, delay: 5s}}"))
     assert job_of(found).update == UpdatePolicy()
     [warning] = found.warnings
-    assert "has no effect here" in warning
-    assert "jobs have no updates" in warning
+    assert "this section is ignored" in warning
+    assert "jobs do not have rolling updates" in warning
 
 
 @pytest.mark.parametrize(
     ("line", "warnings"),
     [
         ("healthcheck: {test: ready}", []),
-        ("healthcheck: {interval: 5s}", ["no healthcheck, unless its image has one, and counts"]),
-        ("init: true", ["no healthcheck, unless its image has one, and counts as healthy"]),
-        ("healthcheck: {disable: true}", ["the service has no healthcheck, and counts as healthy"]),
+        (
+            "healthcheck: {interval: 5s}",
+            ["no healthcheck (unless its image defines one), and counts"],
+        ),
+        (
+            "init: true",
+            ["no healthcheck (unless its image defines one), so it is considered healthy"],
+        ),
+        (
+            "healthcheck: {disable: true}",
+            ["this dependency has no healthcheck, so it is considered healthy"],
+        ),
     ],
 )
 def test_health_without_a_check(line: str, warnings: list[str]) -> None:

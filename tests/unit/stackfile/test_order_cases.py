@@ -15,13 +15,13 @@ PATH = shared("reference") / "order-cases.jsonl"
 LINES = PATH.read_text("utf-8").splitlines() if PATH.is_file() else []
 CASES = {case["id"]: case for case in map(json.loads, LINES)}
 REFUSED = {
-    "g13": "what is always restarted never completes",
-    "g17": "'app' depends on 'db', and there is no such service",
+    "g13": "a service that always restarts never completes",
+    "g17": "service 'app' depends on undefined service 'db'",
     "g18": "none of its profiles is in COMPOSE_PROFILES: data",
     "g21": "in a circle: a -> b -> a",
     "g68": "'service:db' is the network of another",
     "g101": "condition must be 'service_started' or 'service_healthy' or 'service_completed_succ",
-    "g103": "'app' depends on 'db', and there is no such service",
+    "g103": "service 'app' depends on undefined service 'db'",
 }
 pytestmark = pytest.mark.skipif(not CASES, reason=f"{PATH} is missing")
 

@@ -153,7 +153,7 @@ def test_a_stack_without_a_name_has_that_of_its_file() -> None:
 )
 def test_names_fit_into_host_names(name: str, better: str) -> None:
     problem = name_problem(name)
-    assert "can't be a preview's name" in problem
+    assert "invalid preview name" in problem
     assert better in problem
     assert (", such as" in problem) == bool(better)
     assert name_problem("pr-12") == name_problem("7") == ""

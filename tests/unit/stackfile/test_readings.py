@@ -62,7 +62,10 @@ AS_SWARM = {
 # Taken by a tool that only prints, but refused here: what the message says, and why.
 REFUSED = {
     "Y36": ("begins with 0, which some read as octal", "a number that is read in two ways"),
-    "Y46": ("a second document begins", "Compose merges documents, Swarm drops all but the first"),
+    "Y46": (
+        "multiple YAML documents are not supported",
+        "Compose merges documents, Swarm drops all but the first",
+    ),
     "D06": ("must be 1ms or longer", "Docker's engine refuses it"),
     "D07": ("is not a duration", "Docker's engine refuses it"),
     "M06": ("memory must be 4M or more", "Swarm's managers refuse it"),

@@ -51,7 +51,7 @@ def problems(*paths: Path, engine: str = "process") -> list[str]:
 
 def check(line: str, lines: dict[str, list[str]]) -> None:
     """What a problem says of a key stands at the place it names."""
-    if re.fullmatch(r"[0-9]+ more; fix these first", line):
+    if re.fullmatch(r"[0-9]+ more not shown; fix the errors above first", line):
         return
     found = re.search(r"(?P<file>[\w.-]+):(?P<line>[0-9]+):(?P<column>[0-9]+)", line)
     assert found, line
@@ -59,7 +59,7 @@ def check(line: str, lines: dict[str, list[str]]) -> None:
     assert 1 <= int(found["column"]) <= len(text) + 1, line
     rest = text[int(found["column"]) - 1 :]
     key = re.search(
-        r"can't do '([\w-]+)' \(|: '([\w-]+)' is not supported|unknown key '(.+?)'", line
+        r"does not support '([\w-]+)' \(|: '([\w-]+)' is not supported|unknown key '(.+?)'", line
     )
     if key:
         assert rest.lstrip("\"'").startswith(next(filter(None, key.groups()))), line
@@ -76,7 +76,7 @@ def test_a_real_file(path: Path) -> None:
 
 # What is still wrong with their networks: drivers of one machine, and parts of a stack that are
 # meant to be laid over the rest of it.
-LEFT = re.compile(r"driver 'bridge'|'network_mode'|network '(elk|app-net)' is not under")
+LEFT = re.compile(r"driver 'bridge'|'network_mode'|network '(elk|app-net)' is not defined")
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
@@ -89,12 +89,13 @@ def test_networks_and_protocols_of_a_real_file(path: Path, monkeypatch: pytest.M
 # Why a file is no stack of containers by itself: Docker refuses it too, or it is for laying over
 # another; nothing is built here; and what Skep hasn't got yet.
 NO_STACK = re.compile(
-    r"engine 'docker' runs images, and none is named|is not under '(networks|secrets):'|"
+    r"engine 'docker' requires an image|"
+    r"is not defined in the top-level '(networks|secrets):'|"
     r"'\$' is not followed|'service:elasticsearch' is the network of another|"
-    r"depends on '[\w-]+', and there is no such service"
+    r"depends on undefined service '[\w-]+'"
 )
 NOT_HERE = re.compile(
-    r"images are built by 'skep deploy'|driver 'bridge'|names an address to listen on|"
+    r"images are built locally by 'skep deploy'|driver 'bridge'|names an address to listen on|"
     r"a Windows path"
 )
 # Fewer would be a loss; these are all that say nothing of the above.

@@ -75,6 +75,6 @@ def test_all_else_stays_a_mount_of_the_node() -> None:
     assert not found.configs
     assert len(warnings) == 4
     assert warnings[-1] == (
-        "a.yml:9:9: /srv/nginx.conf is a local path: it must exist on each node that runs a task; "
-        "if tasks only read it, add ':ro', and they are sent the file"
+        "a.yml:9:9: /srv/nginx.conf is a local path: it must exist on every node that runs a "
+        "task; if tasks only read this file, add ':ro' to upload it to the nodes"
     )

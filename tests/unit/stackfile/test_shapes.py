@@ -130,7 +130,7 @@ def test_a_scalar_key(path: str) -> None:
         text, place = with_value(path, value)
         found = refused(text)
         name = path.rpartition(".")[2]
-        assert found == [f"{place}{name} must be text, but this is {kind}"]
+        assert found == [f"{place}{name} must be text, got {kind}"]
 
 
 @pytest.mark.parametrize("value", ODD)
@@ -192,7 +192,7 @@ def test_a_map_key(path: str) -> None:
     for value in ("a", "[a]", "yes", "1", "[]"):
         text, place = with_value(path, value)
         (line,) = refused(text)
-        assert line.startswith(f"{place}{path.rpartition('.')[2]} must be a map, but this is ")
+        assert line.startswith(f"{place}{path.rpartition('.')[2]} must be a map, got ")
 
 
 @pytest.mark.parametrize("path", BOTH)
@@ -208,4 +208,4 @@ def test_a_ports_key(key: str) -> None:
     (line,) = refused(text)
     column = text.splitlines()[2].index("[a]") + 1
     shape = "a map" if key == "x-proxy-protocol" else "text"
-    assert line == f"a.yml:3:{column}: {key} must be {shape}, but this is a list"
+    assert line == f"a.yml:3:{column}: {key} must be {shape}, got a list"

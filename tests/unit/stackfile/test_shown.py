@@ -27,28 +27,28 @@ def shown(*files: StackText) -> Shown:
 IMAGE = "image: nginx:1"
 # Lines of the service, what stands at the top, the service as it is shown, and the error.
 CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
-    "no image": (["environment: {A: b}"], "", {"environment": {"A": "b"}}, "none is named"),
-    "image to build": (["build: ."], "", {}, "images are built by 'skep deploy'"),
+    "no image": (["environment: {A: b}"], "", {"environment": {"A": "b"}}, "requires an image"),
+    "image to build": (["build: ."], "", {}, "images are built locally by 'skep deploy'"),
     "empty image": (['image: ""'], "", {}, "runs images; name one"),
     "network": ([IMAGE, "networks: [back]"], "", {"networks": {"back": None}}, "network 'back'"),
     "aliases": (
         [IMAGE, "networks: {back: {aliases: [db]}}"],
         "",
         {"networks": {"back": {"aliases": ["db"]}}},
-        "network 'back' is not under 'networks:'",
+        "network 'back' is not defined in the top-level 'networks:'",
     ),
     "volume": (
         [IMAGE, "volumes: ['data:/data']"],
         "",
         {"volumes": [{"type": "volume", "source": "data", "target": "/data"}]},
-        "volume 'data' is not under 'volumes:'",
+        "volume 'data' is not defined in the top-level 'volumes:'",
     ),
-    "secret": ([IMAGE, "secrets: [key]"], "", {"secrets": ["key"]}, "secret 'key' is not under"),
+    "secret": ([IMAGE, "secrets: [key]"], "", {"secrets": ["key"]}, "secret 'key' is not defined"),
     "config": (
         [IMAGE, "configs: [{source: site, target: /site}]"],
         "",
         {"configs": [{"source": "site", "target": "/site"}]},
-        "config 'site' is not under",
+        "config 'site' is not defined",
     ),
     "secret's file": (
         [IMAGE, "secrets: [key]"],

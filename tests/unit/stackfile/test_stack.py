@@ -247,7 +247,7 @@ def test_an_unset_variable_is_told() -> None:
     load: list[str] = []
     files = [StackText("f", "services: {a: {command: 'x $NO'}}")]
     stackfile.read(files, Reading({}, name="s", warn=load.append))
-    assert load == ["f:1:28: variable 'NO' is not set; it becomes empty"]
+    assert load == ["f:1:28: variable 'NO' is not set; defaulting to an empty string"]
 
 
 def with_service(*lines: str) -> str:
@@ -259,24 +259,27 @@ def with_service(*lines: str) -> str:
     [
         (
             "cap_add: [NET_ADMIN]",
-            "engine 'process' can't do 'cap_add' (s.yml:4:5): it needs a container engine; "
-            "remove the key, or write 'x-engine: docker'",
+            "engine 'process' does not support 'cap_add' (s.yml:4:5): it requires a container "
+            "engine; remove the key, or set 'x-engine: docker'",
         ),
-        ("privileged: true", "engine 'process' can't do 'privileged' (s.yml:4:5)"),
-        ("volumes: [./a:/b]", "engine 'process' can't do 'volumes' (s.yml:4:5)"),
+        ("privileged: true", "engine 'process' does not support 'privileged' (s.yml:4:5)"),
+        ("volumes: [./a:/b]", "engine 'process' does not support 'volumes' (s.yml:4:5)"),
         ("volumes_from: [b]", "s.yml:4:5: 'volumes_from' is not supported; name a volume"),
         ("provider: b", "s.yml:4:5: 'provider' is not supported; remove the key"),
         ("deploy: {mode: all}", "s.yml:4:20: mode must be 'replicated' or 'global' or"),
         ("enviroment: {}", "unknown key 'enviroment' in a service; did you mean 'environment'?"),
         ("frobnicate: 1", "s.yml:4:5: unknown key 'frobnicate' in a service; remove it"),
         ("x-engin: process", "unknown key 'x-engin' in a service; did you mean 'x-engine'?"),
-        ("x-engine: rocket", "there is no engine 'rocket'; there are 'process' and 'docker'"),
+        (
+            "x-engine: rocket",
+            "unknown engine 'rocket'; the supported engines are 'process' and 'docker'",
+        ),
         ("deploy: {replica: 1}", "unknown key 'replica' in deploy; did you mean 'replicas'?"),
         ("deploy: {replicas: -1}", "replicas: -1 is out of range"),
         ("deploy: {replicas: 1.5}", "replicas: '1.5' is not a whole number"),
-        ("deploy: [a]", "s.yml:4:13: deploy must be a map, but this is a list"),
-        ("user: [a]", "s.yml:4:11: user must be text, but this is a list"),
-        ("ports: 80", "ports must be a list, but this is '80'"),
+        ("deploy: [a]", "s.yml:4:13: deploy must be a map, got a list"),
+        ("user: [a]", "s.yml:4:11: user must be text, got a list"),
+        ("ports: 80", "ports must be a list, got '80'"),
         ("ports: ['0:80']", "s.yml:4:13: ports[0]: port 0 is out of range"),
         ("ports: ['80:70000']", "port 70000 is out of range; ports are 1 to 65535"),
         ("ports: ['80:x']", "'x' is not a port number; a port is '8080:80'"),
@@ -305,8 +308,8 @@ def with_service(*lines: str) -> str:
         ("ports: [{target: 80, host_ip: 1.2.3}]", "host_ip: '1.2.3' is not an address"),
         ("stop_grace_period: 10", "stop_grace_period: '10' has no unit; write '10s'"),
         ("stop_signal: SIGTREM", "'SIGTREM' is not a signal"),
-        ("healthcheck: {interval: 1s}", "can't do 'healthcheck without test'"),
-        ("healthcheck: {test: [curl, x]}", "s.yml:4:25: test must be a line for the shell"),
+        ("healthcheck: {interval: 1s}", "does not support 'healthcheck without test'"),
+        ("healthcheck: {test: [curl, x]}", "s.yml:4:25: test must be a shell command string"),
         ("healthcheck: {test: x, interval: 1us}", "interval must be 1ms or longer"),
         ("healthcheck: {test: x, retries: -1}", "retries: -1 is out of range"),
         ("healthcheck: {disable: maybe}", "disable must be true or false"),
@@ -323,7 +326,7 @@ def with_service(*lines: str) -> str:
         ("environment: ['=x']", "write NAME=value"),
         ("environment: [[a]]", "must be text, but this is a list"),
         ("entrypoint: 'x ${A:?no tag}'", "variable 'A' must be set: no tag"),
-        ("working_dir: ${}", "s.yml:4:18: '${' is not followed by a variable's name"),
+        ("working_dir: ${}", "s.yml:4:18: '${' must be followed by a variable name"),
         ("user: !rest null", "tag '!rest' is not supported"),
     ],
 )
@@ -335,37 +338,43 @@ def test_a_service_is_refused(line: str, expected: str) -> None:
     ("text", "expected"),
     [
         ("", "s.yml:1:1: the file is empty"),
-        ("- a", "s.yml:1:1: the file must be a map, but this is a list"),
-        ("hello", "the file must be a map, but this is 'hello'"),
+        ("- a", "s.yml:1:1: the file must be a map, got a list"),
+        ("hello", "the file must be a map, got 'hello'"),
         ("version: '3'", "the stack has no services"),
         ("services: {}", "the stack has no services"),
         ("services: {a: }", "s.yml:1:12: service 'a' is empty"),
-        ("services: {a: {image: nginx, x-engine: process}}", "can't do 'image alone' (s.yml:1:23)"),
+        (
+            "services: {a: {image: nginx, x-engine: process}}",
+            "does not support 'image without command' (s.yml:1:23)",
+        ),
         ("services: {a: {user: me}}", "nothing to run; add 'command'"),
         ("services: {a: {command: []}}", "nothing to run"),
-        ("services: {a: {command: ['']}}", "it can't be empty"),
+        ("services: {a: {command: ['']}}", "must name an executable, but it is empty"),
         ("services: {a/b: {command: x}}", "'a/b' is not a valid service name"),
         ("services: {" + "a" * 62 + "!: {command: x}}", "is not a valid service name"),
         ("services: {" + "a" * 60 + ": {command: x}}", "the limit is 63"),
         ("service: {a: {command: x}}", "s.yml:1:1: unknown key 'service' in the file; did you"),
         ("services: {a: {command: x}}\nvolumes: {v: 1}", "s.yml:2:14: v must be a map, but"),
         ("services: {a: {command: x}}\nconfigs: {v: }", "s.yml:2:14: v must be a map, but"),
-        ("a: 1\na: 2", "s.yml:2:1: key 'a' is defined twice (first: s.yml:1:1)"),
-        ("a: [", "s.yml:1:5: not YAML"),
-        ("services:\n  a: [\n\n", "s.yml:2:7: not YAML"),
+        ("a: 1\na: 2", "s.yml:2:1: duplicate key 'a' (first defined at s.yml:1:1)"),
+        ("a: [", "s.yml:1:5: invalid YAML"),
+        ("services:\n  a: [\n\n", "s.yml:2:7: invalid YAML"),
         ("a: b: c", "s.yml:1:5: not YAML: mapping values are not allowed"),
-        ("a:\n\tb: 1", "; the line begins with a tab, and must begin with blanks"),
+        ("a:\n\tb: 1", "; indent with spaces, not tabs"),
         ("a:\n  b: 1\n c: 1", "s.yml:3:2: not YAML: while parsing a block mapping, did not find "),
-        ("a:\n  b: 1\n c: 1", "; keys that belong together begin at the same column"),
+        (
+            "a:\n  b: 1\n c: 1",
+            "; check the indentation: sibling keys must start in the same column",
+        ),
         ("a: \x07", "s.yml:1:4: character '\\x07' is not allowed"),
         ("a: \ud800", "character '\\ud800' is not allowed"),
         ("a: *b", "'*b' has no '&b' before it"),
         ("a: &a [*a]", "'*a' stands inside '&a' itself"),
-        ("[a]: b", "a key must be a word"),
-        ("<<: 1", "'<<' takes a map"),
-        ("a: 1\n---\nb: 2", "a second document begins"),
+        ("[a]: b", "a key must be a non-empty string"),
+        ("<<: 1", "the value of '<<' must be a map"),
+        ("a: 1\n---\nb: 2", "multiple YAML documents are not supported"),
         ("a: " + "[" * 40 + "]" * 40, "nested more than 32 deep"),
-        ("a: " + "x" * 1048576, "1048579 bytes, but a stack file may have no more than 1048576"),
+        ("a: " + "x" * 1048576, "1048579 bytes, but a stack file is limited to 1048576"),
     ],
 )
 def test_a_file_is_refused(text: str, expected: str) -> None:
@@ -382,7 +391,8 @@ def test_a_port_published_twice_names_both_places() -> None:
               - "8079-8080:79-80"
         """
     assert refusal(text) == (
-        "s.yml:6:9: port 8080 is already published at s.yml:2:27; publish one of them elsewhere"
+        "s.yml:6:9: port 8080 is already published at s.yml:2:27; use a different port for one of "
+        "them"
     )
 
 
@@ -413,4 +423,4 @@ def test_encodings(data: bytes) -> None:
 def test_an_unknown_encoding_is_refused_with_its_place() -> None:
     with pytest.raises(StackFileError) as caught:
         decode(b"a: 1\nb: \xff", file="f.yml")
-    assert str(caught.value) == "f.yml:2:4: not utf-8 text; save the file as UTF-8"
+    assert str(caught.value) == "f.yml:2:4: the file is not valid utf-8; save it as UTF-8"

@@ -100,7 +100,7 @@ def test_relative_paths_are_told(source: str, path: str) -> None:
     found = load(text, HOME="/home/me")
     assert found.only.task.run.mounts == (bind(path, "/c"),)
     assert found.warnings == (
-        f"a.yml:5:15: {path} is a local path: it must exist on each node that runs a task",
+        f"a.yml:5:15: {path} is a local path: it must exist on every node that runs a task",
     )
 
 
@@ -109,7 +109,9 @@ def test_volumes_may_have_templates_and_go_unused() -> None:
         container("volumes: ['d:/c']", top="volumes: {d: {name: 'd-{{.Task.Slot}}'}, e: }")
     )
     assert found.only.task.run.mounts == (volume("d-{{.Task.Slot}}", "/c"),)
-    assert found.warnings == ("a.yml:6:42: no service uses this volume, so it isn't created",)
+    assert found.warnings == (
+        "a.yml:6:42: this volume is not used by any service and will not be created",
+    )
 
 
 @pytest.mark.parametrize(
@@ -132,9 +134,9 @@ def test_memory(text: str, expected: Mount) -> None:
     [
         (
             "volumes: ['datta:/c']",
-            "a.yml:5:15: volume 'datta' is not under 'volumes:' of the file; did",
+            "a.yml:5:15: volume 'datta' is not defined in the top-level 'volumes:' section; did",
         ),
-        ("volumes: ['x:/c']", "add it there, or write './x' for a folder"),
+        ("volumes: ['x:/c']", "add it there, or use './x' to mount a directory"),
         ("volumes: ['data:c']", "a.yml:5:15: volumes: 'c' must start with /"),
         ("volumes: ['data:/']", "over a container's root"),
         (
@@ -144,7 +146,7 @@ def test_memory(text: str, expected: Mount) -> None:
         ("volumes: ['data:/c:rw:x']", "is not understood"),
         (r"volumes: ['C:\x:/c']", "nodes run Linux"),
         (r"volumes: ['data:C:\x']", "nodes run Linux"),
-        ("volumes: ['~/a:/c']", "HOME, which is not set"),
+        ("volumes: ['~/a:/c']", "because HOME is not set"),
         ("volumes: [{type: npipe, source: a, target: /c}]", "it is for Windows"),
         (
             "volumes: [{type: cluster, source: a, target: /c}]",
@@ -157,7 +159,7 @@ def test_memory(text: str, expected: Mount) -> None:
             "volumes: [{type: vol, source: a, target: /c}]",
             "type: 'vol' is not one of volume, bind, tmpfs and",
         ),
-        ("volumes: [{type: bind, target: /c}]", "needs 'source'"),
+        ("volumes: [{type: bind, target: /c}]", "requires 'source'"),
         ("volumes: [{type: bind, source: /a}]", "'target' is missing"),
         (
             "volumes: [{type: bind, source: /a, target: /c, volume: {nocopy: true}}]",
@@ -173,7 +175,7 @@ def test_memory(text: str, expected: Mount) -> None:
             "volumes: [{source: data, target: /c, volume: {subpath: ../a}}]",
             "must be a relative path without '..'",
         ),
-        ("tmpfs: '/c:siez=5'", "'siez=5' is not a tmpfs option"),
+        ("tmpfs: '/c:siez=5'", "invalid tmpfs option 'siez=5'"),
         ("tmpfs: [/c, /c]", "something is mounted at /c already"),
     ],
 )
@@ -185,10 +187,13 @@ def test_a_mount_is_refused(line: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("top", "expected"),
     [
-        ("{d: {external: true, driver: x}}", "a.yml:5:39: an external volume is there already"),
+        (
+            "{d: {external: true, driver: x}}",
+            "a.yml:5:39: 'driver' cannot be set on an external volume",
+        ),
         ("{d: {drivre: x}}", "unknown key 'drivre' in a volume; did you mean 'driver'?"),
         ("{d: {name: 'a b'}}", "'a b' is not a valid volume name"),
-        ("{d: x}", "d must be a map, but this is 'x'"),
+        ("{d: x}", "d must be a map, got 'x'"),
         ("[d]", "volumes must be a map"),
     ],
 )
@@ -252,10 +257,10 @@ def test_what_no_service_uses_is_not_made() -> None:
     found = load(container(top=FILES), WHO="you", KEY="k")
     assert (found.read.configs, found.read.secrets) == ((), ())
     assert found.warnings == (
-        "a.yml:6:3: no service uses this config, so it isn't created",
-        "a.yml:7:3: no service uses this config, so it isn't created",
-        "a.yml:11:3: no service uses this secret, so it isn't created",
-        "a.yml:12:3: no service uses this secret, so it isn't created",
+        "a.yml:6:3: this config is not used by any service and will not be created",
+        "a.yml:7:3: this config is not used by any service and will not be created",
+        "a.yml:11:3: this secret is not used by any service and will not be created",
+        "a.yml:12:3: this secret is not used by any service and will not be created",
     )
 
 
@@ -268,9 +273,12 @@ def test_modes_are_octal(mode: str) -> None:
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("configs: [sit]", "a.yml:5:15: config 'sit' is not under 'configs:' of the file; did you"),
-        ("secrets: [site]", "secret 'site' is not under 'secrets:'"),
-        ("configs: [{target: /a}]", "'source' is missing"),
+        (
+            "configs: [sit]",
+            "a.yml:5:15: config 'sit' is not defined in the top-level 'configs:' section; did you",
+        ),
+        ("secrets: [site]", "secret 'site' is not defined in the top-level 'secrets:'"),
+        ("configs: [{target: /a}]", "'source' is required"),
         ("configs: [{source: site, uid: me}]", "'me' is not a whole number"),
         ("configs: [{source: site, mode: '888'}]", "'888' is not a file mode"),
         (
@@ -293,16 +301,16 @@ def test_a_use_is_refused(line: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("config", "expected"),
     [
-        ("{}", "'c' needs one of 'file', 'content' and 'environment', or 'external: true'"),
-        ("{file: site.conf, content: x}", "and only one"),
+        ("{}", "'c' needs one of 'file', 'content', 'environment' or 'external: true'"),
+        ("{file: site.conf, content: x}", "but has more than one"),
         ("{file: none}", "a.yml:5:21: /srv/none: No such file"),
         ("{file: empty}", "'c' is empty"),
-        ("{file: large}", "a.yml:5:21: /srv/large: larger than 1000 KiB, which is the limit"),
+        ("{file: large}", "a.yml:5:21: /srv/large: file exceeds the limit of 1000 KiB"),
         ("{environment: NO}", "variable 'NO' is not set"),
         ("{content: x, template_driver: jinja}", "template_driver must be 'golang', but this is"),
         ("{content: '{{.x}}', template_driver: golang}", "a.yml:5:24: unknown template {{.x}}"),
         ("{content: x, name: 'a b'}", "'a b' can't be a name"),
-        ("x", "c must be a map, but this is 'x'"),
+        ("x", "c must be a map, got 'x'"),
     ],
 )
 def test_a_config_is_refused(config: str, expected: str) -> None:
@@ -312,7 +320,7 @@ def test_a_config_is_refused(config: str, expected: str) -> None:
 
 def test_a_secret_may_be_smaller_than_a_config() -> None:
     (found,) = refused(container(top="secrets: {c: {environment: KEY}}"), KEY="x" * 512001)
-    assert "'c' has 512001 bytes, but a secret may have no more than 512000 (500 KiB)" in found
+    assert "'c' is 512001 bytes, but a secret is limited to 512000 bytes (500 KiB)" in found
 
 
 def test_processes_have_named_volumes_and_services_commands_around_backups() -> None:

@@ -29,9 +29,9 @@ services:
 def test_one_warning_per_variable_at_its_very_place() -> None:
     found = load(SCRIPT % ("ONE}", "TWO}", "ONE}$THREE"))
     assert found.warnings == (
-        "a.yml:6:21: variable 'ONE' is not set; it becomes empty",
-        "a.yml:10:13: variable 'TWO' is not set; it becomes empty",
-        "a.yml:16:23: variable 'THREE' is not set; it becomes empty",
+        "a.yml:6:21: variable 'ONE' is not set; defaulting to an empty string",
+        "a.yml:10:13: variable 'TWO' is not set; defaulting to an empty string",
+        "a.yml:16:23: variable 'THREE' is not set; defaulting to an empty string",
     )
     assert found.only.task.run.args == ("sh", "-c", "echo $HOME\né echo  \n")
     assert found.only.task.run.env == (("NOTE", "folded text $ and \n"), ("WIDE", "one $ two "))
@@ -39,16 +39,16 @@ def test_one_warning_per_variable_at_its_very_place() -> None:
 
 def test_errors_are_at_the_dollar_sign_too() -> None:
     assert refused(SCRIPT % ("A:?}", "B!}", "C")) == [
-        "a.yml:6:21: variable 'A' must be set; set it in the environment or an --env-file",
-        "a.yml:10:13: '${B' is followed by '!'; write '${NAME}', '${NAME:-default}' or "
+        "a.yml:6:21: variable 'A' must be set; set it in the environment or with --env-file",
+        "a.yml:10:13: unexpected '!' after '${B'; use '${NAME}', '${NAME:-default}' or "
         "'${NAME:?message}'",
-        "a.yml:16:17: '${' is never closed; add '}', or write '$$' for a dollar sign",
+        "a.yml:16:17: unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign",
     ]
 
 
 def test_a_variable_inside_a_default_has_its_own_place() -> None:
     found = load(service("user: x${A:-${B}}"))
-    assert found.warnings == ("a.yml:4:17: variable 'B' is not set; it becomes empty",)
+    assert found.warnings == ("a.yml:4:17: variable 'B' is not set; defaulting to an empty string",)
 
 
 def test_windows_line_ends_move_no_place() -> None:
@@ -91,7 +91,7 @@ def test_a_service_may_be_called_like_a_map_of_names() -> None:
 
 def test_where_dollar_signs_can_not_be_told_apart_the_scalar_is_named() -> None:
     found = load(service('user: "\\x24$A $B"'))
-    assert found.warnings == ("a.yml:4:11: variable 'B' is not set; it becomes empty",)
+    assert found.warnings == ("a.yml:4:11: variable 'B' is not set; defaulting to an empty string",)
     assert found.only.task.run.user == "$A "
 
 
@@ -106,9 +106,13 @@ def test_what_is_empty_is_a_value() -> None:
 @pytest.mark.parametrize(
     ("line", "environ", "expected"),
     [
-        ("user: $A", {"A": "\udcff"}, "a.yml:4:11: holds bytes that are not UTF-8"),
-        ("environment: [A]", {"A": "\udcff"}, "a.yml:4:18: holds bytes that are not UTF-8"),
-        ('user: "\\0"', {}, "a.yml:4:11: holds a NUL character, which no program can take"),
+        ("user: $A", {"A": "\udcff"}, "a.yml:4:11: holds invalid UTF-8"),
+        ("environment: [A]", {"A": "\udcff"}, "a.yml:4:18: holds invalid UTF-8"),
+        (
+            'user: "\\0"',
+            {},
+            "a.yml:4:11: the value contains a NUL character, which cannot be passed to a process",
+        ),
     ],
 )
 def test_what_no_program_can_take(line: str, environ: dict[str, str], expected: str) -> None:

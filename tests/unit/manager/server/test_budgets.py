@@ -111,7 +111,10 @@ def test_oversized_requests_are_rejected_in_every_encoding(tmp_path: Path) -> No
         async with foreign.channel(stage, dora) as channel:
             for request, problem in (
                 (long, "the GetNode request is too large"),
-                (GetRequest(ref="x" * FOREIGN_LIMIT_BYTES), "the limit for protobuf and JSON"),
+                (
+                    GetRequest(ref="x" * FOREIGN_LIMIT_BYTES),
+                    "exceeds the limit of .* for protobuf and JSON",
+                ),
             ):
                 with pytest.raises(grpc.aio.AioRpcError, match=problem):
                     await foreign.call(channel, f"{CONTROL}GetNode", request)

@@ -78,7 +78,7 @@ def test_calls_are_answered_in_protobuf(tmp_path: Path) -> None:
             assert service.spec == service_spec(name="web")
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await admin.unary_unary(f"/{CREATE}")(without_task("db"), timeout=DEADLINE_S)
-            assert caught.value.details() == "spec.task: required, but absent"
+            assert caught.value.details() == "spec.task: required field is missing"
             assert ("skep-field", "spec.task") in tuple(caught.value.trailing_metadata() or ())
 
     run(tmp_path, test)
@@ -143,7 +143,7 @@ def test_calls_within_a_stream_are_protobuf_too(tmp_path: Path) -> None:
         assert protobuf_convert.decode(Service, found[2].data).spec.name == "web"
         failures = [found[id_].failure for id_ in (3, 4)]
         assert [(each.code, each.message) for each in failures if each] == [
-            ("INVALID_ARGUMENT", "spec.task: required, but absent"),
+            ("INVALID_ARGUMENT", "spec.task: required field is missing"),
             ("UNIMPLEMENTED", "unknown method 'Nothing'"),
         ]
 

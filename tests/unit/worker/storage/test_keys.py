@@ -88,5 +88,5 @@ def test_confined_glusterfs_key_is_not_a_node_identity(tmp_path: Path) -> None:
         # Connect to an unconfined node that trusts only the first root.
         connect(key_directory, tmp_path)
         connect(tmp_path, key_directory)
-        with pytest.raises(Rejected, match="names no identity"):
+        with pytest.raises(Rejected, match="does not contain an identity"):
             certificates.read_caller(chain)
