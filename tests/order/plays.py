@@ -196,7 +196,7 @@ def left_out(on: Deployer) -> None:
 @case("g21")
 def a_circle(on: Deployer) -> None:
     assert on.deploy() == Exit.USAGE
-    assert "in a circle: a -> b -> a" in on.said
+    assert "circular dependency: a -> b -> a" in on.said
 
 
 @case("g23")

@@ -267,7 +267,7 @@ def test_a_stack_is_checked_without_its_file() -> None:
     on = cluster("services: {a: {image: box}, b: {image: box}}")
     spec = read_files(on.files, (), {}).spec
     circle = (Dependency(service="s_a", on="s_b"), Dependency(service="s_b", on="s_a"))
-    with pytest.raises(Rejected, match="in a circle: s_a -> s_b -> s_a"):
+    with pytest.raises(Rejected, match="circular dependency: s_a -> s_b -> s_a"):
         on.stage.deploy(replace(spec, dependencies=circle))
     with pytest.raises(Rejected, match="'s_c' is not a service of this stack"):
         on.stage.deploy(replace(spec, dependencies=(Dependency(service="s_a", on="s_c"),)))

@@ -21,7 +21,7 @@ def test_a_full_inbox_that_refuses_says_whose_it_is() -> None:
     mailbox: Mailbox[int] = Mailbox("scheduler", limit=2)
     mailbox.send(1)
     mailbox.send(2)
-    with pytest.raises(InboxFull, match="scheduler: mailbox is full (2 messages)"):
+    with pytest.raises(InboxFull, match=r"scheduler: mailbox is full \(2 messages\)"):
         mailbox.send(3)
     assert (len(mailbox), mailbox.deepest) == (2, 2)
     assert issubclass(InboxFull, Retryable)

@@ -90,7 +90,7 @@ def test_wrong_messages_are_refused_by_the_path_of_the_field(data: bytes, says: 
     ids=["empty", "malformed", "deep", "deep in an unknown field", "an endless list"],
 )
 def test_what_is_no_message_is_refused(data: bytes) -> None:
-    with pytest.raises(Rejected, match="not a GetRequest: "):
+    with pytest.raises(Rejected, match="invalid GetRequest: "):
         codec.decode(GetRequest, data)
 
 

@@ -91,12 +91,24 @@ def test_changes_that_no_client_notices(old: str, new: str) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "says"),
     [
-        ("optional int64 size = 3", "string name = 3", "Row: 3 stands for int64 size"),
-        ("  map<string, string> labels = 5;\n", "", "Row: 5 stands for map<string, string> labels"),
-        ("  reserved 2;\n", "  string new = 2;\n", "Row: 2 stands for a removed field"),
-        ("int64 size", "string size", "Row: 3 stands for int64 size"),
-        ("repeated Node", "Node", "Row: 4 stands for repeated Node nodes"),
-        ("COLOUR_RED", "COLOUR_BLUE", "Colour: 1 stands for COLOUR_RED"),
+        (
+            "optional int64 size = 3",
+            "string name = 3",
+            "Row: number 3 would change from int64 size",
+        ),
+        (
+            "  map<string, string> labels = 5;\n",
+            "",
+            "Row: number 5 would change from map<string, string> labels",
+        ),
+        (
+            "  reserved 2;\n",
+            "  string new = 2;\n",
+            "Row: number 2 would change from a removed field",
+        ),
+        ("int64 size", "string size", "Row: number 3 would change from int64 size"),
+        ("repeated Node", "Node", "Row: number 4 would change from repeated Node nodes"),
+        ("COLOUR_RED", "COLOUR_BLUE", "Colour: number 1 would change from COLOUR_RED"),
     ],
 )
 def test_changes_that_break_clients_are_found(old: str, new: str, says: str) -> None:

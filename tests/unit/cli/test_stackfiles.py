@@ -154,7 +154,7 @@ UNFIT = {
         "a: {image: a, deploy: {placement: {constraints: ['node.hostname==$NONE']}}}",
         "'' is not a valid value",
     ),
-    "host": ("a: {image: a, extra_hosts: ['db:$NONE']}", "not a host with an address"),
+    "host": ("a: {image: a, extra_hosts: ['db:$NONE']}", "invalid extra host"),
     "port": ("a: {image: a, ports: ['80:80', '80:81']}", "port 80 is already published"),
 }
 
@@ -201,7 +201,7 @@ def test_all_that_is_wrong_is_told_a_line_each(shell: Shell) -> None:
     assert shell.skep(f"stack deploy -c {first} -c {second}") == 2
     assert shell.err == (
         f"skep: error: {second}:2:28: replicas: 'x' is not a whole number\nskep: error: "
-        f"{second}:2:38: user must be text, got a list\n"
+        f"{second}:2:38: user must be a string, got a list\n"
     )
     assert shell.cluster.transport.methods() == ["GetCluster", "ListNodes"]
     assert shell.skep(f"up {second}") == 2
@@ -315,7 +315,7 @@ def test_an_unset_variable_is_named_before_the_error_that_it_causes(shell: Shell
     assert shell.skep(f"stack deploy -c {shell.file(stack)} s") == 2
     warnings, _, error = shell.err.partition("skep: error: ")
     assert "variable 'NO' is not set" in warnings
-    assert "'a-' can't be a name" in error
+    assert "invalid name 'a-'" in error
 
 
 def test_a_folder_s_own_files_are_found_as_by_compose(
@@ -348,18 +348,18 @@ def test_a_warning_is_shown_once_and_not_again_at_the_next_deploy(shell: Shell) 
     text = "services:\n  a: {command: x, links: [b]}\n  b: {command: x, links: [a]}\n"
     line = f"stack deploy -d -c {shell.file(text)}"
     assert shell.skep(line) == 0, shell.err
-    assert shell.err.count("mount option 'links' is ignored") == 1
+    assert shell.err.count("'links' is ignored") == 1
     assert "shop.yml:2:19: 'links'" in shell.err
     assert "(and at 1 other place)" in shell.err
     shell.file(f"# moved\n{text}  c: {{command: x, attach: true}}\n")
     assert shell.skep(line) == 0
     assert "'links' has" not in shell.err
-    assert "mount option 'attach' is ignored" in shell.err
+    assert "'attach' is ignored" in shell.err
     assert "1 warning is the same as at the last deploy; 'skep stack config' shows" in shell.err
     # Of a file that can't be deployed, all are shown.
     shell.file(f"{text}  d: {{portz: 1}}\n")
     assert shell.skep(line) == 2
-    assert shell.err.count("mount option 'links' is ignored") == 2
+    assert shell.err.count("'links' is ignored") == 2
 
 
 def test_a_stack_returns_to_an_earlier_revision_as_a_whole(shell: Shell) -> None:

@@ -109,7 +109,7 @@ def test_a_token_s_secret_stands_for_its_key() -> None:
     assert len(secret) == 32
     assert certificates.public_key(certificates.key_from_secret(secret)) == PUBLIC
     for nothing in (bytes(32), b"\xff" * 32):
-        with pytest.raises(Rejected, match="no key"):
+        with pytest.raises(Rejected, match="invalid key secret"):
             certificates.key_from_secret(nothing)
 
 
@@ -127,7 +127,7 @@ def test_a_node_that_joins_finds_the_root_and_its_token_s_certificate() -> None:
         certificates.find(chain, root=certificates.digest(other.certificate), public=public)
     with pytest.raises(Rejected, match="no longer accepts this token"):
         certificates.find(chain, root=pin, public=PUBLIC)
-    with pytest.raises(Rejected, match="no manager"):
+    with pytest.raises(Rejected, match="not a Skep manager"):
         certificates.find((b"nonsense",), root=pin, public=public)
 
 

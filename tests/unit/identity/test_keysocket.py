@@ -53,4 +53,4 @@ def test_a_manager_runs_without_the_socket(
     manager = Identities(tmp_path).credentials(Role.MANAGER, "m1")
     (manager.folder / KEY_SOCKET / "in the way").mkdir(parents=True)
     uvloop.run(serve_key(manager.folder, lambda: manager.present.key))
-    assert "not served" in caplog.text
+    assert "failed to listen" in caplog.text

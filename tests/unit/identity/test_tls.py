@@ -176,5 +176,7 @@ def test_a_node_without_its_identity_says_what_to_do(
             path.write_bytes(b"\xffgarbage")
         case "folder":
             path.mkdir()
-    with pytest.raises(Rejected, match=r"can't be used: .*skep leave --force, then skep join"):
+    with pytest.raises(
+        Rejected, match=r"cannot load the node identity .*skep leave --force, then skep join"
+    ):
         open_identity(folder)

@@ -215,8 +215,8 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ),
         ("network_mode: weave", "'weave' is not 'host', 'none' or 'bridge'"),
         ("dns: ns.example.com", "'ns.example.com' is not an IP address"),
-        ("extra_hosts: [db]", "a.yml:5:19: 'db' is not a host with an address"),
-        ("extra_hosts: {db: example.com}", "'db:example.com' is not a host with an address"),
+        ("extra_hosts: [db]", "a.yml:5:19: invalid extra host 'db'"),
+        ("extra_hosts: {db: example.com}", "'db:example.com' is invalid extra host"),
         ("cap_add: [NET_ADMN]", "a.yml:5:15: cap_add: 'NET_ADMN' is not a capability"),
         ("sysctls: {kernel.panic: 1}", "sysctls: isn't a per-container sysctl"),
         ("sysctls: {net.core.somaxconn: }", "a sysctl needs a name and a value"),
@@ -247,7 +247,7 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("pull_policy: build", "images are built where the stack file says how"),
         ("pull_policy: daily", "use 'always'"),
         ("security_opt: ['seccomp:none.json']", "a.yml:5:20: /srv/none.json: No such file"),
-        ("security_opt: ['seccomp:site.conf']", "/srv/site.conf: not JSON"),
+        ("security_opt: ['seccomp:site.conf']", "/srv/site.conf: not valid JSON"),
         ("blkio_config: {device_read_bps: [{path: /a}]}", "requires 'path' and 'rate'"),
         ("blkio_config: {weight: 5}", "5 is not between 10 and 1000"),
         ("credential_spec: {file: x}", "nodes run Linux"),
@@ -329,11 +329,11 @@ def test_limits_by_their_older_names() -> None:
     assert load(container("cpus: 0.5", "deploy: {resources: {limits: {cpus: '0.50'}}}"))
     (line,) = refused(container("cpus: 1", "deploy: {resources: {limits: {cpus: '0.5'}}}"))
     assert line == (
-        "a.yml:5:11: conflicts with conflicts with deploy.resources.limits.cpus, which, which has "
-        "a different value; remove one of them of them"
+        "a.yml:5:11: conflicts with deploy.resources.limits.cpus, which has "
+        "a different value; remove one of them"
     )
     assert (
-        "deploy.replicas has a different value"
+        "conflicts with deploy.replicas"
         in refused(container("scale: 1", "deploy: {replicas: 2}"))[0]
     )
 
@@ -431,7 +431,7 @@ def test_an_address_of_an_interface_is_for_the_engines_own_bridge() -> None:
 def test_a_key_that_changes_nothing(key: str) -> None:
     for text in (container(f"{key}: x"), service(f"{key}: {{a: {{condition: b}}}}")):
         (line,) = load(text).warnings
-        assert f"mount option '{key}' is ignored: " in line
+        assert f"'{key}' is ignored: " in line
     assert load(container(f"{key}: ")).warnings == ()
 
 

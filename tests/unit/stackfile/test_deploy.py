@@ -105,8 +105,8 @@ def test_what_a_task_does_without_a_leader() -> None:
         (["x-on-disconect: keep"], "did you mean 'x-on-disconnect'?"),
         (
             ["x-on-disconnect: keep", "deploy: {x-on-disconnect: stop-after 30s}"],
-            "conflicts with conflicts with deploy.x-on-disconnect, which, which has a different "
-            "value; remove one of them of them",
+            "conflicts with deploy.x-on-disconnect, which has a different "
+            "value; remove one of them",
         ),
     ],
 )
@@ -181,7 +181,7 @@ def test_one_service_publishes_a_host_port_once() -> None:
     [
         ("{update_config: {parallelism: -1}}", "a.yml:4:43: parallelism: -1 is out of range"),
         ("{update_config: {parallelism: two}}", "4:43: parallelism: 'two' is not a whole number"),
-        ("{update_config: {parallelism: [1]}}", "parallelism must be text, got a list"),
+        ("{update_config: {parallelism: [1]}}", "parallelism must be a string, got a list"),
         ("{update_config: {parallelism: yes}}", "parallelism: 'yes' is not a whole number"),
         ("{update_config: {parallelism: 0o17}}", "'0o17' is not a whole number"),
         ("{update_config: {parallelism: 1_0}}", "'1_0' is not a whole number"),
@@ -190,19 +190,19 @@ def test_one_service_publishes_a_host_port_once() -> None:
         ("{update_config: {delay: 1:30}}", "delay: '1:30' is not a duration"),
         ("{update_config: {delay: -1s}}", "delay: '-1s' is not a duration"),
         ("{update_config: {monitor: 99999h}}", "monitor must not be longer than ten years"),
-        ("{update_config: {failure_action: stop}}", "'pause' or 'continue' or 'rollback', but"),
+        ("{update_config: {failure_action: stop}}", "'pause' or 'continue' or 'rollback', got"),
         ("{update_config: {max_failure_ratio: 1.5}}", "'1.5' is not a share between 0 and 1"),
         ("{update_config: {max_failure_ratio: nan}}", "'nan' is not a share"),
         ("{update_config: {max_failure_ratio: -0.1}}", "'-0.1' is not a share"),
         ("{update_config: {max_failure_ratio: 10%}}", "'10%' is a percentage; write 0.25 for"),
-        ("{update_config: {order: start_first}}", "'stop-first' or 'start-first', but"),
+        ("{update_config: {order: start_first}}", "'stop-first' or 'start-first', got"),
         ("{update_config: {x-healthy-deadline: 0s}}", "x-healthy-deadline must be 1ms or longer"),
         ("{update_config: {x-healthy-dedline: 1s}}", "did you mean 'x-healthy-deadline'?"),
         ("{update_config: {paralelism: 1}}", "'paralelism' in update_config; did you mean"),
         ("{update_config: [a]}", "a.yml:4:29: update_config must be a map, got a list"),
         ("{rollback_config: {delai: 1s}}", "unknown key 'delai' in rollback_config"),
-        ("{rollback_config: {failure_action: no}}", "'pause' or 'continue' or 'rollback', but"),
-        ("{placement: {preferences: node.labels.a}}", "preferences must be a list, but this is"),
+        ("{rollback_config: {failure_action: no}}", "'pause' or 'continue' or 'rollback', got"),
+        ("{placement: {preferences: node.labels.a}}", "preferences must be a list, got"),
         (
             "{placement: {preferences: [{}]}}",
             "a.yml:4:40: a placement preference requires 'spread'",
@@ -221,7 +221,7 @@ def test_what_is_refused_under_deploy(deploy: str, expected: str) -> None:
     [
         ("a/b/c/d", "a.yml:4:15: platform: 'a/b/c/d' is not a platform; write one like"),
         ("linux/", "'linux/' is not a platform"),
-        ("[linux]", "platform must be text, got a list"),
+        ("[linux]", "platform must be a string, got a list"),
     ],
 )
 def test_platforms_that_are_refused(platform: str, expected: str) -> None:

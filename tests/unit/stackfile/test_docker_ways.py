@@ -145,19 +145,19 @@ def test_health_checks_that_say_nothing_are_the_images_own() -> None:
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("networks: {default: {ipv4_address: 10.0.0.5}}", "mount option 'ipv4_address' is ignored"),
+        ("networks: {default: {ipv4_address: 10.0.0.5}}", "'ipv4_address' is ignored"),
         ("mac_address: 02:42:ac:11:65:43", "assigns MAC addresses"),
         (
             "deploy: {labels: ['a.b: c']}",
-            "ignoring invalid label name 'a.b: c'; write a.b=c",
+            "ignoring invalid label name 'a.b: c'; use a.b=c",
         ),
         (
             "deploy: {placement: {preferences: [{spread: node.os}]}}",
-            "'node.os' is not a node label",
+            "'node.os' is ignored because it is not a node label",
         ),
         (
             "deploy: {resources: {reservations: {generic_resources: [{kind: gpu}]}}}",
-            "mount option 'generic_resources' is ignored",
+            "'generic_resources' is ignored",
         ),
         ("volumes: ['/a:/b:r0']", "ignoring unknown mount option 'r0'"),
     ],

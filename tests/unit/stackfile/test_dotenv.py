@@ -79,7 +79,7 @@ def test_an_unset_variable_is_told_once_with_its_place() -> None:
             "A=${x",
             ".env:1:3: unterminated '${'; add a closing '}', or use '$$' for a literal dollar sign",
         ),
-        ("A=" + "x" * 2**20, ".env:1:1: more than 1048576 characters"),
+        ("A=" + "x" * 2**20, ".env:1:1: file exceeds the limit of 1048576 characters"),
     ],
 )
 def test_what_is_refused(text: str, expected: str) -> None:

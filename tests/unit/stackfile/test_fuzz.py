@@ -170,12 +170,15 @@ BOMB = "\n".join(
 @pytest.mark.parametrize(
     ("files", "expected"),
     [
-        ((DEEP,), "nested more than 32 deep"),
+        ((DEEP,), "nested more than 32 levels deep"),
         # PyYAML has a limit of its own, which is met first.
         (("[" * 100_000,), "exceeded maximum nesting depth"),
         ((BOMB,), "aliases expand this"),
         (("services: {a: {command: x}}", BOMB), "aliases expand this"),
-        (("services: {a: {command: '" + "${A:-" * 20_000 + "'}}",), "nested more than 16 deep"),
+        (
+            ("services: {a: {command: '" + "${A:-" * 20_000 + "'}}",),
+            "nested more than 16 levels deep",
+        ),
         (
             ("services: {a: {command: '" + "$" * 1_000_001 + "{'}}",),
             "use '$$' for a literal dollar sign",

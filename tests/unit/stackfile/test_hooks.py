@@ -146,7 +146,7 @@ def test_a_service_with_the_name_of_a_step() -> None:
 
 def test_a_name_that_is_too_long_for_a_step() -> None:
     error, _ = refused(APP.replace("  web:", f"  {'w' * 50}:"))
-    assert "and the limit is 63" in error
+    assert "but the limit is 63" in error
 
 
 def test_a_later_file_adds_hooks() -> None:

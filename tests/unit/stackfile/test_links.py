@@ -132,7 +132,7 @@ def test_files_without_replaced_variables_are_put_together_as_well() -> None:
         ),
         (
             {"a.yml": "include: [b.yml]", "b.yml": "include: [c.yml]", "c.yml": "include: [b.yml]"},
-            "shop/c.yml:1:11: /srv/b.yml includes itself; remove one 'include'",
+            "shop/c.yml:1:11: circular include: /srv/b.yml includes itself; remove one 'include'",
         ),
         (
             {"a.yml": "include: [b.yml]", "b.yml": "services: {a: {image: a, portz: 1}}"},
@@ -148,7 +148,7 @@ def test_files_without_replaced_variables_are_put_together_as_well() -> None:
         ),
         (
             {"a.yml": "services: {a: {image: a, extends: b}, b: {image: b, extends: a}}"},
-            "shop/a.yml:1:35: service 'b' extends itself; remove one 'extends'",
+            "shop/a.yml:1:35: circular 'extends': service 'b' extends itself; remove one 'extends'",
         ),
     ],
 )

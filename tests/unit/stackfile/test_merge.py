@@ -290,7 +290,7 @@ def test_a_name_that_can_not_be_is_told_once() -> None:
     with pytest.raises(StackFileError) as caught:
         read(texts(service("user: [a]")), Reading({}, fallback_name="a b"))
     assert str(caught.value).startswith("a.yml:1:1: 'a b' is not a valid stack name; use up to")
-    assert caught.value.others == ("a.yml:4:11: user must be text, got a list",)
+    assert caught.value.others == ("a.yml:4:11: user must be a string, got a list",)
 
 
 def test_a_mistake_that_an_alias_repeats_is_told_once() -> None:

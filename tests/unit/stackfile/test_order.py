@@ -77,13 +77,13 @@ def test_nothing_to_wait_for(line: str) -> None:
         ("depends_on: {db: {condition: ready}}", "condition must be 'service_started' or 'serv"),
         ("depends_on: {db: {condition: service_started, wait: 1}}", "unknown key 'wait' in a dep"),
         ("depends_on: {db: {restart: true}}", "a.yml:2:38: 'condition' is required; use one of"),
-        ("depends_on: {db: }", "must be a map, but this is nothing"),
+        ("depends_on: {db: }", "must be a map, got an empty value"),
         ("depends_on: {db: {condition: service_started, restart: 2}}", "must be true or false"),
         (
             "depends_on: db",
             "depends_on must be a list of services, or a map of services to conditions",
         ),
-        ("depends_on: [app]", "in a circle: app -> app"),
+        ("depends_on: [app]", "circular dependency: app -> app"),
     ],
 )
 def test_what_is_refused(line: str, problem: str) -> None:
@@ -229,7 +229,7 @@ def test_update_policies_of_such_a_job_have_no_effect() -> None:
         ("healthcheck: {test: ready}", []),
         (
             "healthcheck: {interval: 5s}",
-            ["no healthcheck (unless its image defines one), and counts"],
+            ["no healthcheck (unless its image defines one), so it is"],
         ),
         (
             "init: true",

@@ -130,7 +130,7 @@ def test_a_scalar_key(path: str) -> None:
         text, place = with_value(path, value)
         found = refused(text)
         name = path.rpartition(".")[2]
-        assert found == [f"{place}{name} must be text, got {kind}"]
+        assert found == [f"{place}{name} must be a string, got {kind}"]
 
 
 @pytest.mark.parametrize("value", ODD)
@@ -180,7 +180,7 @@ def test_a_list_key(path: str) -> None:
     assert load(with_value(path, "[]")[0])
     for value in ("a", "{a: b}", "yes", "1"):
         text, place = with_value(path, value)
-        assert refused(text)[0].startswith(f"{place}{path.rpartition('.')[2]} must be a list, but")
+        assert refused(text)[0].startswith(f"{place}{path.rpartition('.')[2]} must be a list, got")
     for value in ("[null]", "[[a]]"):
         text, place = with_value(path, value)
         line = place.replace(place.split(":")[2], str(int(place.split(":")[2]) + 1))
@@ -207,5 +207,5 @@ def test_a_ports_key(key: str) -> None:
     text, _ = with_value("ports", f"[{{{target}{key}: [a]}}]")
     (line,) = refused(text)
     column = text.splitlines()[2].index("[a]") + 1
-    shape = "a map" if key == "x-proxy-protocol" else "text"
+    shape = "a map" if key == "x-proxy-protocol" else "a string"
     assert line == f"a.yml:3:{column}: {key} must be {shape}, got a list"

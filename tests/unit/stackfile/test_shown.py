@@ -83,7 +83,7 @@ CASES: dict[str, tuple[list[str], str, dict[str, Any], str]] = {
         [IMAGE, "extra_hosts: ['db:$ADDRESS']"],
         "",
         {"extra_hosts": ["db:"]},
-        "not a host with an address",
+        "invalid extra host",
     ),
     "little memory": (
         [IMAGE, "deploy: {resources: {limits: {memory: 1K}}}"],

@@ -106,8 +106,8 @@ def test_what_is_empty_is_a_value() -> None:
 @pytest.mark.parametrize(
     ("line", "environ", "expected"),
     [
-        ("user: $A", {"A": "\udcff"}, "a.yml:4:11: holds invalid UTF-8"),
-        ("environment: [A]", {"A": "\udcff"}, "a.yml:4:18: holds invalid UTF-8"),
+        ("user: $A", {"A": "\udcff"}, "a.yml:4:11: the value contains invalid UTF-8"),
+        ("environment: [A]", {"A": "\udcff"}, "a.yml:4:18: the value contains invalid UTF-8"),
         (
             'user: "\\0"',
             {},

@@ -279,7 +279,7 @@ def test_every_budget_is_enforced_on_decoding() -> None:
             limit = getattr(budget, dimension)
             over = codec.encode(wrap(path, build(annotation, **{dimension: limit + 1})))
             if budget.is_exact or len(over) > (budgets.get_message_budget(root) or 0):
-                with pytest.raises(Rejected, match="the limit is"):
+                with pytest.raises(Rejected, match="exceeds the limit of"):
                     codec.decode(root, over)
             else:
                 fitting = wrap(path, build(annotation, **{dimension: limit}))
