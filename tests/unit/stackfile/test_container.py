@@ -216,7 +216,7 @@ def test_a_shape_that_no_setting_has(key: str, value: str) -> None:
         ("network_mode: weave", "'weave' is not 'host', 'none' or 'bridge'"),
         ("dns: ns.example.com", "'ns.example.com' is not an IP address"),
         ("extra_hosts: [db]", "a.yml:5:19: invalid extra host 'db'"),
-        ("extra_hosts: {db: example.com}", "'db:example.com' is invalid extra host"),
+        ("extra_hosts: {db: example.com}", "'db:example.com' is not a host with an address"),
         ("cap_add: [NET_ADMN]", "a.yml:5:15: cap_add: 'NET_ADMN' is not a capability"),
         ("sysctls: {kernel.panic: 1}", "sysctls: isn't a per-container sysctl"),
         ("sysctls: {net.core.somaxconn: }", "a sysctl needs a name and a value"),
