@@ -157,10 +157,15 @@ def stacks(draw: st.DrawFn) -> StackSpec:
         if services:
             ports = ()
         mode = draw(st.sampled_from(spec.ServiceMode))
+        task = replace(draw(tasks), networks=draw(uses(name, sorted([*made, *outer]))))
+        schedule = draw(st.none() | schedules) if mode.is_job else None
+        if schedule and schedule.overlap is Overlap.ALLOW:
+            # Validation rejects overlapping runs of a job that stops on disconnect.
+            task = replace(task, stop_after_disconnect_ns=None)
         services.append(
             spec.ServiceSpec(
                 name=f"s_{name}",
-                task=replace(draw(tasks), networks=draw(uses(name, sorted([*made, *outer])))),
+                task=task,
                 labels=draw(LABELS),
                 mode=mode,
                 replicas=draw(st.integers(0, 9)) if mode.is_counted else 1,
@@ -170,7 +175,7 @@ def stacks(draw: st.DrawFn) -> StackSpec:
                 max_concurrent=draw(st.none() | st.integers(1, 9))
                 if mode is spec.ServiceMode.REPLICATED_JOB
                 else None,
-                schedule=draw(st.none() | schedules) if mode.is_job else None,
+                schedule=schedule,
                 endpoint_mode=draw(modes) if not ports else spec.EndpointMode.VIP,
                 exposed=draw(st.lists(exposed, max_size=2, unique=True).map(tuple)),
             )
