@@ -1,4 +1,4 @@
-"""Fixtures that netproxy's tests share."""
+"""Shared fixtures for the netproxy tests."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from tests.support import forked
 
 @pytest.fixture(scope="module")
 def forked_parts() -> Iterator[None]:
-    """netproxy's relay workers and DNS processes are forks, since starting Python would take most
-    of their processor time. Tests of these processes themselves start real ones."""
+    """Fork the relay workers and DNS processes instead of starting them from scratch.
+
+    Python startup would account for most of their CPU time. Tests of the processes themselves still
+    start real ones.
+    """
     forked.ensure_server()
     with forked.forking_for_netproxy():
         yield

@@ -1,4 +1,4 @@
-"""A test cluster for netproxies: in-memory managers, real sockets on loopback addresses."""
+"""A test cluster for netproxies, with in-memory managers and real sockets on loopback."""
 
 from __future__ import annotations
 
@@ -66,15 +66,15 @@ BOTH_LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
     "uvloop": uvloop.new_event_loop,
 }
-# netproxy runs on uvloop. Its option `--loop asyncio` is tested with relayed TCP connections, and
-# with everything else by `make test SUITE=fuzz-long`.
+# netproxy runs on uvloop. By default only the relayed TCP tests cover `--loop asyncio`; `make test
+# SUITE=fuzz-long` covers it everywhere else.
 LOOPS = tuple(BOTH_LOOPS) if os.environ.get("SKEP_FUZZ") == "long" else ("uvloop",)
 
 _numbers = itertools.count(1)
 
 
 def fresh_host() -> str:
-    """An unused loopback address."""
+    """Return an unused loopback address."""
     number = next(_numbers)
     block, page = 160 + os.getpid() % 64, os.getpid() // 64 % 128 * 2 + number // 250
     return f"127.{block}.{page}.{number % 250 + 1}"
@@ -82,25 +82,25 @@ def fresh_host() -> str:
 
 @functools.cache
 def _identities() -> tuple[tempfile.TemporaryDirectory[str], Identities]:
-    folder = tempfile.TemporaryDirectory()
-    return folder, Identities(Path(folder.name), CLUSTER)
+    directory = tempfile.TemporaryDirectory()
+    return directory, Identities(Path(directory.name), CLUSTER)
 
 
 def new_credentials(
     node_id: str, role: Role = Role.WORKER, life_s: float | None = None
 ) -> Credentials:
-    """CA of the test cluster."""
+    """Issue new credentials from the test cluster's CA."""
     return _identities()[1].credentials(role, node_id, life_s)
 
 
 @functools.cache
 def credentials(node_id: str, role: Role = Role.WORKER) -> Credentials:
-    """Credentials of a node, the same across restarts."""
+    """Return a node's credentials, which stay the same across restarts."""
     return new_credentials(node_id, role)
 
 
 def run(loop_name: str, work: Coroutine[Any, Any, Any]) -> None:
-    """Run a coroutine on a loop of that kind; anything left open is an error."""
+    """Run a coroutine on the named kind of event loop, and fail if it leaks anything."""
     with asyncio.Runner(loop_factory=BOTH_LOOPS[loop_name]) as runner:
         errors: list[str] = []
         runner.get_loop().set_exception_handler(lambda _, context: errors.append(repr(context)))
@@ -115,9 +115,9 @@ def run(loop_name: str, work: Coroutine[Any, Any, Any]) -> None:
 
 async def eventually(condition: Callable[[], object], within_s: float = DEADLINE_S) -> None:
     """Poll until `condition` holds."""
-    until = asyncio.get_running_loop().time() + within_s
+    deadline = asyncio.get_running_loop().time() + within_s
     while not condition():
-        assert asyncio.get_running_loop().time() < until, "it never came true"
+        assert asyncio.get_running_loop().time() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.002)
 
 
@@ -145,7 +145,7 @@ class MemoryStream:
         return await self._inbox.get()
 
     async def until_read(self) -> None:
-        """Wait until the other end has taken all that was sent."""
+        """Wait until the other end has received everything that was sent."""
         await eventually(self._outbox.empty)
 
     async def close(self) -> None:
@@ -155,7 +155,7 @@ class MemoryStream:
 
 
 class Conversation:
-    """The manager's end of one stream: a netproxy's messages, and a way to answer."""
+    """The manager's end of one stream. It records a netproxy's messages and sends updates."""
 
     def __init__(self, stream: MemoryStream) -> None:
         self.stream = stream
@@ -196,22 +196,29 @@ class FakeManager:
         conversation.is_over = True
 
     async def keep_alive(self) -> None:
-        """Send signs of life, as a real manager does: on a busy machine, a netproxy would leave
-        this one while another node's changes are applied."""
+        """Send keepalives, as a real manager does.
+
+        Otherwise, on a busy machine, a netproxy could disconnect while another node is applying
+        changes.
+        """
         while True:
             await asyncio.sleep(KEEPALIVE_S)
-            for each in self.conversations:
-                if not each.is_over:
-                    await each.send(EndpointUpdate(from_version=each.version, version=each.version))
+            for conversation in self.conversations:
+                if not conversation.is_over:
+                    await conversation.send(
+                        EndpointUpdate(
+                            from_version=conversation.version, version=conversation.version
+                        )
+                    )
 
     async def follower(self, node_id: str, number: int = 0) -> Conversation:
-        """The `number`-th stream of a node."""
+        """Wait for the `number`-th stream of a node and return it."""
 
-        def found() -> list[Conversation]:
+        def sessions() -> list[Conversation]:
             return [c for c in self.conversations if c.node_id == node_id]
 
-        await eventually(lambda: len(found()) > number)
-        return found()[number]
+        await eventually(lambda: len(sessions()) > number)
+        return sessions()[number]
 
 
 class MemoryTransport:
@@ -295,7 +302,7 @@ class MemoryDisk:
 
 
 class SkippingClock(LoopClock):
-    """The loop's clock, which can be advanced."""
+    """The event loop's clock, with the ability to skip ahead."""
 
     def __init__(self) -> None:
         self._skipped_s = 0.0
@@ -305,10 +312,10 @@ class SkippingClock(LoopClock):
         return Monotonic(super().now() + self._skipped_s)
 
     async def sleep(self, delay_s: float) -> None:
-        until = self.now() + delay_s
-        while (left_s := until - self.now()) > 0.0:
+        deadline = self.now() + delay_s
+        while (remaining_s := deadline - self.now()) > 0.0:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
+                async with asyncio.timeout(remaining_s):
                     await self._skip.wait()
 
     def skip(self, seconds: float) -> None:
@@ -335,7 +342,7 @@ def make_env(transport: MemoryTransport, disk: MemoryDisk, clock: LoopClock | No
 
 
 class Netproxy:
-    """A netproxy of a test cluster, in this process, on its own loopback address."""
+    """An in-process netproxy of a test cluster, with a dedicated loopback address."""
 
     def __init__(
         self,
@@ -382,10 +389,10 @@ class Netproxy:
         return await self.plane.apply(snapshot)
 
     def lose(self, node_ids: Collection[NodeId] | None) -> None:
-        """None of them is ever unreachable."""
+        """Do nothing, because no node in this cluster is ever unreachable."""
 
     def route(self, files: RouterFiles) -> None:
-        """There is no router."""
+        """Do nothing, because this cluster has no router."""
 
     async def diagnose(self, question: NetworkQuestion) -> Diagnosis:
         return Diagnosis(
@@ -468,7 +475,7 @@ class FakeTask:
 
 
 def of_web(totals: Totals) -> Counts:
-    """What was counted of connections to the published port of the service "web"."""
+    """Return the counters for the published port of the "web" service."""
     return totals.services.get(("web", "ingress")) or Counts("web", "ingress")
 
 
@@ -503,7 +510,7 @@ def complete(
 
 @contextlib.asynccontextmanager
 async def cluster(*names: str) -> AsyncIterator[tuple[FakeManager, list[Netproxy]]]:
-    """A manager and the netproxies that follow it."""
+    """Start a manager and netproxies that watch it."""
     manager = FakeManager()
     async with contextlib.AsyncExitStack() as stack:
         stack.callback(asyncio.create_task(manager.keep_alive()).cancel)
@@ -526,7 +533,7 @@ async def publish(manager: FakeManager, nodes: list[Netproxy], update: EndpointU
 
 
 async def request_name(address: tuple[str, int]) -> str:
-    """Connect and return the task that answered, or "" if the connection was reset."""
+    """Connect and return the name of the responding task, or "" if the connection was reset."""
     try:
         async with asyncio.timeout(DEADLINE_S):
             reader, writer = await asyncio.open_connection(*address)
@@ -542,5 +549,5 @@ async def request_name(address: tuple[str, int]) -> str:
 
 def reset_on_close(writer: asyncio.StreamWriter) -> None:
     """Make closing send an RST, as the kernel does for a process killed with unread data."""
-    of = writer.get_extra_info("socket")
-    of.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock = writer.get_extra_info("socket")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

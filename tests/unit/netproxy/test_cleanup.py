@@ -1,4 +1,4 @@
-"""`netproxy --clean` as run on a node: processes on a lab node."""
+"""Tests for `netproxy --clean`, run as real processes on a lab node."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ from tests.support.identities import Identities
 from tests.support.netns import Lab, lab, needs_namespaces
 
 START_S = 30.0
-# No other test that runs in parallel has a task of that name.
+# No other test that runs in parallel uses this task name.
 TASK = "t-cleaning"
 
 
 class Node:
-    """A node with its own state folder and ID."""
+    """A node with its own state directory and ID."""
 
-    def __init__(self, machine: Lab | None, folder: Path, node_id: str) -> None:
+    def __init__(self, machine: Lab | None, directory: Path, node_id: str) -> None:
         self._machine = machine
-        self._folder = folder
-        self.state = folder / "netproxy"
+        self._folder = directory
+        self.state = directory / "netproxy"
         self.node_id = node_id
-        self.socket = folder / "attach.sock"
-        self.identity = Identities(folder / "identities").make(Role.WORKER, node_id)
+        self.socket = directory / "attach.sock"
+        self.identity = Identities(directory / "identities").make(Role.WORKER, node_id)
         self.address = machine.address("n1") if machine else "127.0.0.1"
 
     def arguments(self, *more: str, **changed: str) -> list[str]:
@@ -58,14 +58,14 @@ class Node:
         return [sys.executable, "-P", "-m", "skep.netproxy.main", *flags]
 
     def clean(self, *more: str, **changed: str) -> subprocess.CompletedProcess[str]:
-        words = self.arguments("--clean", *more, **changed)
+        command = self.arguments("--clean", *more, **changed)
         enter = ("nsenter", f"--net={self._machine.path('n1')}", "--") if self._machine else ()
-        process = Fork((*enter, *words), os.environ)
+        process = Fork((*enter, *command), os.environ)
         output, errors = process.communicate(60)
-        return subprocess.CompletedProcess(words, process.returncode, output, errors)
+        return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
     def start(self) -> subprocess.Popen[str]:
-        """A netproxy that takes its worker's calls."""
+        """Start a netproxy and wait until it accepts calls from its worker."""
         assert self._machine is not None
         process = self._machine.start(self._machine.path("n1"), *self.arguments())
         asyncio.run(asyncio.wait_for(self._is_up(process), START_S))
@@ -93,23 +93,23 @@ class Node:
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
     with lab(1) as machine:
-        made = Node(machine, tmp_path, f"{machine.name}-n1")
+        new_node = Node(machine, tmp_path, f"{machine.name}-n1")
         try:
-            yield made
+            yield new_node
         finally:
             for process in machine._processes:
                 process.kill()
                 process.wait()
-            made.clean("--force")
+            new_node.clean("--force")
 
 
 @needs_namespaces()
 def test_all_leftovers_of_a_node_are_removed_once_it_is_idle(node: Node) -> None:
     process = node.start()
-    refused = node.clean("--force")
-    assert refused.returncode == 2
-    assert "another netproxy is already running" in refused.stderr
-    # Nor may a second one run with another state folder.
+    rejected = node.clean("--force")
+    assert rejected.returncode == 2
+    assert "another netproxy is already running" in rejected.stderr
+    # A second netproxy with another state directory is rejected too.
     elsewhere = node.clean("--force", state_dir=f"{node.state}-2")
     assert elsewhere.returncode == 2
     assert f"another netproxy for node {node.node_id} is already running" in elsewhere.stderr
@@ -118,62 +118,62 @@ def test_all_leftovers_of_a_node_are_removed_once_it_is_idle(node: Node) -> None
 
     inside = subprocess.Popen(["nsenter", f"--net={node.attached.namespace}", "sleep", "100"])
     try:
-        refused = node.clean()
-        assert refused.returncode == 2
-        assert f"tasks are still running on this node: {TASK} (pid {inside.pid})" in refused.stderr
+        rejected = node.clean()
+        assert rejected.returncode == 2
+        assert f"tasks are still running on this node: {TASK} (pid {inside.pid})" in rejected.stderr
     finally:
         inside.kill()
         inside.wait()
 
-    looked = node.clean("--dry-run")
-    assert looked.returncode == 0
-    assert f"would remove: network namespace of task {TASK}" in looked.stdout
+    dry_run = node.clean("--dry-run")
+    assert dry_run.returncode == 0
+    assert f"would remove: network namespace of task {TASK}" in dry_run.stdout
     assert Path(node.attached.namespace).exists()
 
-    done = node.clean()
-    assert done.returncode == 0, done.stderr
-    said = done.stdout.splitlines()
-    assert "removed: DNS process" in said
-    assert f"removed: network namespace of task {TASK}" in said
-    assert any(line.startswith("removed: network namespace /run/skep/") for line in said)
+    result = node.clean()
+    assert result.returncode == 0, result.stderr
+    lines = result.stdout.splitlines()
+    assert "removed: DNS process" in lines
+    assert f"removed: network namespace of task {TASK}" in lines
+    assert any(line.startswith("removed: network namespace /run/skep/") for line in lines)
     assert not Path("/run/skep", node.node_id).exists()
 
-    again = node.clean()
-    assert (again.returncode, again.stdout) == (0, "")
+    repeated = node.clean()
+    assert (repeated.returncode, repeated.stdout) == (0, "")
 
 
 @pytest.fixture
-def quiet(tmp_path: Path) -> Node:
-    """A relay-plane node whose last netproxy had one task attached."""
-    made = Node(None, tmp_path, "n-quiet")
+def relay_node(tmp_path: Path) -> Node:
+    """Return a relay-plane node whose last netproxy had one task attached."""
+    new_node = Node(None, tmp_path, "n-quiet")
     request = AttachRequest(task_id=TaskId("skt-t7"), service_id=ServiceId("s"), service_name="web")
     saved = SavedAttachments(
         format=1,
         cluster_id=ClusterId("c1"),
-        node_id=NodeId(made.node_id),
+        node_id=NodeId(new_node.node_id),
         attached=(Attached(request=request, set_number=0),),
     )
-    made.state.mkdir()
-    (made.state / "attachments").write_bytes(encode(saved))
-    return made
+    new_node.state.mkdir()
+    (new_node.state / "attachments").write_bytes(encode(saved))
+    return new_node
 
 
-def test_running_task_without_namespace_is_found_by_its_environment(quiet: Node) -> None:
+def test_running_task_without_namespace_is_found_by_its_environment(relay_node: Node) -> None:
     environ = {**os.environ, "SKEP_TASK_ID": "skt-t7"}
     task = subprocess.Popen(["sleep", "100"], env=environ)
     try:
-        refused = quiet.clean()
-        assert refused.returncode == 2
-        assert f"tasks are still running on this node: skt-t7 (pid {task.pid})" in refused.stderr
-        assert quiet.clean("--force").returncode == 0
-        assert not (quiet.state / "attachments").exists()
+        rejected = relay_node.clean()
+        assert rejected.returncode == 2
+        assert f"tasks are still running on this node: skt-t7 (pid {task.pid})" in rejected.stderr
+        assert relay_node.clean("--force").returncode == 0
+        assert not (relay_node.state / "attachments").exists()
     finally:
         task.kill()
         task.wait()
 
 
-def test_cleaning_options_require_clean(quiet: Node) -> None:
-    words = quiet.arguments("--dry-run")
-    done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=60)
-    assert done.returncode == 2
-    assert "--dry-run and --force can only be used with --clean" in done.stderr
+def test_cleanup_options_require_clean(relay_node: Node) -> None:
+    command = relay_node.arguments("--dry-run")
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert result.returncode == 2
+    assert "--dry-run and --force can only be used with --clean" in result.stderr

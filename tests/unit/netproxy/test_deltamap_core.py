@@ -1,4 +1,4 @@
-"""DeltaMap: mappings that know how they differ from their predecessor."""
+"""Tests for DeltaMap, a mapping that tracks how it differs from its predecessor."""
 
 from __future__ import annotations
 
@@ -11,33 +11,35 @@ CHANGES = st.dictionaries(st.sampled_from("abcd"), st.none() | st.text("xy", max
 
 
 @given(st.lists(CHANGES, max_size=6))
-def test_successor_knows_its_changes(steps: list[dict[str, str | None]]) -> None:
-    now: DeltaMap[str, str] = DeltaMap()
+def test_successor_tracks_its_changes(steps: list[dict[str, str | None]]) -> None:
+    current: DeltaMap[str, str] = DeltaMap()
     plain: dict[str, str] = {}
-    all_of_them = [now]
+    history = [current]
     for changes in steps:
-        before, was = now, dict(plain)
-        now = now.after(changes)
+        before, previous = current, dict(plain)
+        current = current.after(changes)
         for key, value in changes.items():
             if value is None:
                 plain.pop(key, None)
             else:
                 plain[key] = value
-        assert (before, now) == (was, plain)
-        assert (now is before) == (plain == was)
-        differing = {key for key in was.keys() | plain.keys() if was.get(key) != plain.get(key)}
-        assert set(changed(before, now)) == differing
-        all_of_them.append(now)
-    # More than one step apart, backwards or unrelated: all entries are compared.
-    for one in all_of_them:
-        for other in (*all_of_them, dict(plain)):
-            found = changed(one, other)
-            differing = {k for k in one.keys() | other.keys() if one.get(k) != other.get(k)}
-            assert differing <= set(found)
-            assert len(set(found)) == len(list(found))
+        assert (before, current) == (previous, plain)
+        assert (current is before) == (plain == previous)
+        differing = {
+            key for key in previous.keys() | plain.keys() if previous.get(key) != plain.get(key)
+        }
+        assert set(changed(before, current)) == differing
+        history.append(current)
+    # For maps that are several steps apart, reversed or unrelated, all entries are compared.
+    for first in history:
+        for second in (*history, dict(plain)):
+            changed_keys = changed(first, second)
+            differing = {k for k in first.keys() | second.keys() if first.get(k) != second.get(k)}
+            assert differing <= set(changed_keys)
+            assert len(set(changed_keys)) == len(list(changed_keys))
 
 
 def test_equal_but_different_object_counts_as_changed() -> None:
-    one, other = ("a", "b"), tuple("ab")
-    assert changed({1: one}, {1: one}) == []
-    assert changed({1: one}, {1: other}) == [1]
+    first, second = ("a", "b"), tuple("ab")
+    assert changed({1: first}, {1: first}) == []
+    assert changed({1: first}, {1: second}) == [1]

@@ -1,4 +1,4 @@
-"""The network facts a node reports when it registers."""
+"""Tests for the network attributes that a node reports when it registers."""
 
 from __future__ import annotations
 
@@ -12,21 +12,25 @@ from skep.netproxy.adapters import workercalls
 
 def test_planes_report_missing_features(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    notes = dict(workercalls.relay_notes())
-    assert notes.pop("network.subnets") == "8"
-    assert all("root" in note for note in notes.values())
+    attributes = dict(workercalls.relay_notes())
+    assert attributes.pop("network.subnets") == "8"
+    assert all("root" in value for value in attributes.values())
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    notes = dict(workercalls.relay_notes())
+    attributes = dict(workercalls.relay_notes())
     assert (
-        notes["network.encryption"]
+        attributes["network.encryption"]
         == "none: the data plane runs in user space; start with --plane kernel"
     )
-    assert notes["network.plane"].endswith("start with --plane kernel")
+    assert attributes["network.plane"].endswith("start with --plane kernel")
     assert not can_encrypt(workercalls.relay_notes())
 
 
 def test_kernel_plane_reports_its_backend() -> None:
-    can = (("network.encryption", "wireguard by the kernel"), ("network.wireguard-key", "k"))
-    notes = workercalls.kernel_notes(["virtual addresses by bpf", "ports by nft"], can)
+    encryption = (("network.encryption", "wireguard by the kernel"), ("network.wireguard-key", "k"))
+    attributes = workercalls.kernel_notes(["virtual addresses by bpf", "ports by nft"], encryption)
     subnets = ("network.subnets", "8")
-    assert notes == (*can, ("network.plane", "virtual addresses by bpf, ports by nft"), subnets)
+    assert attributes == (
+        *encryption,
+        ("network.plane", "virtual addresses by bpf, ports by nft"),
+        subnets,
+    )

@@ -1,4 +1,4 @@
-"""The Prometheus metrics of both planes."""
+"""Tests for the Prometheus metrics of both data planes."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class _Supervisor:
 
 
 def shown(relay: _Relay, stats: Stats | None = None) -> dict[str, float]:
-    """Return the samples by name and labels, as text."""
+    """Return the sample values, keyed by metric name and labels."""
     registry = CollectorRegistry()
     supervisor = cast(Supervisor, _Supervisor())
     registry.register(Metrics(Progress(), cast(Relay, relay), supervisor, lambda: stats or Stats()))
     lines = generate_latest(registry).decode().splitlines()
     pairs = [line.rsplit(" ", 1) for line in lines if line and not line.startswith("#")]
-    assert len({name for name, _ in pairs}) == len(pairs), "a sample is there twice"
+    assert len({name for name, _ in pairs}) == len(pairs), "duplicate sample"
     return {name.removeprefix("skep_netproxy_"): float(value) for name, value in pairs}
 
 
@@ -54,12 +54,12 @@ RELAYED = Count(
 )
 
 
-def test_the_relay_alone() -> None:
-    seen = shown(_Relay(RELAYED))
-    assert seen['connections_total{service="web",way="ingress"}'] == 3
-    assert seen['connections_active{service="web",way="ingress"}'] == 1
-    assert seen['bytes_total{service="web",side="task",way="ingress"}'] == 20
-    assert seen['errors_total{kind="refused",service="web",way="ingress"}'] == 2
+def test_relay_metrics_are_exported() -> None:
+    samples = shown(_Relay(RELAYED))
+    assert samples['connections_total{service="web",way="ingress"}'] == 3
+    assert samples['connections_active{service="web",way="ingress"}'] == 1
+    assert samples['bytes_total{service="web",side="task",way="ingress"}'] == 20
+    assert samples['errors_total{kind="refused",service="web",way="ingress"}'] == 2
 
 
 def test_kernel_and_relay_counts_of_a_port_are_summed() -> None:
@@ -68,21 +68,21 @@ def test_kernel_and_relay_counts_of_a_port_are_summed() -> None:
         PortStats("web", "81/udp", 7, 70, 7000),
         PortStats("api", "90/tcp", 1, 10, 1000),
     )
-    seen = shown(_Relay(RELAYED), Stats(ports=ports, strays=4))
-    assert seen['connections_total{service="web",way="ingress"}'] == 3 + 5 + 7
-    assert seen['connections_total{service="api",way="ingress"}'] == 1
-    assert seen['port_packets_total{port="80/tcp",service="web"}'] == 50
-    assert seen['port_bytes_total{port="81/udp",service="web"}'] == 7000
-    assert seen["strays_total"] == 4
+    samples = shown(_Relay(RELAYED), Stats(ports=ports, strays=4))
+    assert samples['connections_total{service="web",way="ingress"}'] == 3 + 5 + 7
+    assert samples['connections_total{service="api",way="ingress"}'] == 1
+    assert samples['port_packets_total{port="80/tcp",service="web"}'] == 50
+    assert samples['port_bytes_total{port="81/udp",service="web"}'] == 7000
+    assert samples["strays_total"] == 4
 
 
-def test_virtual_addresses() -> None:
+def test_vip_metrics_are_exported() -> None:
     stats = Stats(vips={"web": VipStats(9, 2, 6)}, traffic={"web": TrafficStats(8, 0.5, 100, 200)})
-    seen = shown(_Relay(), stats)
-    assert seen['connections_total{service="web",way="vip"}'] == 9
-    assert seen['errors_total{kind="no_endpoints",service="web",way="vip"}'] == 2
-    assert seen['vip_flows_total{service="web"}'] == 6
-    assert seen['bytes_total{service="web",side="client",way="vip"}'] == 100
-    assert seen['bytes_total{service="web",side="task",way="vip"}'] == 200
-    assert seen['vip_round_trip_seconds_count{service="web"}'] == 8
-    assert seen['vip_round_trip_seconds_sum{service="web"}'] == 0.5
+    samples = shown(_Relay(), stats)
+    assert samples['connections_total{service="web",way="vip"}'] == 9
+    assert samples['errors_total{kind="no_endpoints",service="web",way="vip"}'] == 2
+    assert samples['vip_flows_total{service="web"}'] == 6
+    assert samples['bytes_total{service="web",side="client",way="vip"}'] == 100
+    assert samples['bytes_total{service="web",side="task",way="vip"}'] == 200
+    assert samples['vip_round_trip_seconds_count{service="web"}'] == 8
+    assert samples['vip_round_trip_seconds_sum{service="web"}'] == 0.5

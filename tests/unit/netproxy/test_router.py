@@ -1,4 +1,4 @@
-"""What the node's ingress router reads, in the form of Docker's API."""
+"""Tests for the Docker API responses that the node's ingress router reads."""
 
 from __future__ import annotations
 
@@ -44,23 +44,23 @@ def service(name: str, labels: dict[str, str], *ports: int) -> ServiceEndpoints:
     )
 
 
-def listed(*found: Target, tokens: tuple[str, ...] = ()) -> dict[str, Any]:
-    """The services that Traefik reads, by name and address."""
-    made = listing(found, OwnPorts(RESPONDER, CLOSED), tokens)
+def listed(*routed: Target, tokens: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Return the labels of the services that Traefik reads, keyed by name and address."""
+    result = listing(routed, OwnPorts(RESPONDER, CLOSED), tokens)
     return {
-        f"{each['Spec']['Name']} {each['Endpoint']['VirtualIPs'][0]['Addr']}": each["Spec"][
+        f"{entry['Spec']['Name']} {entry['Endpoint']['VirtualIPs'][0]['Addr']}": entry["Spec"][
             "Labels"
         ]
-        for each in json.loads(made.answers["/services"])
+        for entry in json.loads(result.answers["/services"])
     }
 
 
-def own(*found: Target, tokens: tuple[str, ...] = ()) -> Any:
-    return listed(*found, tokens=tokens)["skep 127.0.0.1/32"]
+def own(*routed: Target, tokens: tuple[str, ...] = ()) -> Any:
+    return listed(*routed, tokens=tokens)["skep 127.0.0.1/32"]
 
 
 def snapshot(*tasks: str, version: int = 1) -> ClusterSnapshot:
-    """One service with a task on each of these nodes."""
+    """Return a snapshot of one service with a task on each of these nodes."""
     endpoints = (
         Endpoint(
             task_id=TaskId(f"t{number}"),
@@ -90,78 +90,80 @@ def snapshot(*tasks: str, version: int = 1) -> ClusterSnapshot:
         (KernelAddressing(), ("10.255.0.0", "10.255.0.1")),
     ],
 )
-def test_the_router_connects_to_the_tasks_of_all_nodes(
+def test_router_connects_to_tasks_on_all_nodes(
     addressing: Addressing, addresses: tuple[str, ...]
 ) -> None:
-    (found,) = targets(snapshot("here", "there"), addressing)
-    assert found.addresses == addresses
+    (target,) = targets(snapshot("here", "there"), addressing)
+    assert target.addresses == addresses
 
 
 def test_each_task_is_listed_and_another_is_tried_if_one_refuses() -> None:
     web = service("web", LABELS, 80)
-    one = listed(Target(web, ("10.255.0.1",)))
-    assert one["web 10.255.0.1/32"] == {
+    one_task = listed(Target(web, ("10.255.0.1",)))
+    assert one_task["web 10.255.0.1/32"] == {
         f"{ROUTER}-web.rule": "x",
         f"{ROUTER}-web.entrypoints": "web",
         f"{SERVICE}-web{BALANCED}": "80",
         "traefik.swarm.lbswarm": "true",
     }
-    two = listed(Target(web, ("10.255.0.1", "10.255.0.2")))
-    assert two["web 10.255.0.1/32"] == two["web 10.255.0.2/32"]
-    assert two["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "skep-retry"
+    two_tasks = listed(Target(web, ("10.255.0.1", "10.255.0.2")))
+    assert two_tasks["web 10.255.0.1/32"] == two_tasks["web 10.255.0.2/32"]
+    assert two_tasks["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "skep-retry"
     auth = service("web", {**LABELS, f"{ROUTER}.middlewares": "auth"}, 80)
-    both = listed(Target(auth, ("10.255.0.1", "10.255.0.2")))
-    assert both["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "auth,skep-retry"
+    with_auth = listed(Target(auth, ("10.255.0.1", "10.255.0.2")))
+    assert with_auth["web 10.255.0.1/32"][f"{ROUTER}-web.middlewares"] == "auth,skep-retry"
 
 
-def test_a_service_without_tasks_stays_known() -> None:
-    found = listed(Target(service("web", LABELS, 80)))
-    assert found["web 127.0.0.1/32"][f"{SERVICE}-web{BALANCED}"] == str(CLOSED)
+def test_service_without_tasks_is_still_listed() -> None:
+    services = listed(Target(service("web", LABELS, 80)))
+    assert services["web 127.0.0.1/32"][f"{SERVICE}-web{BALANCED}"] == str(CLOSED)
 
 
 def test_two_services_never_share_requests() -> None:
-    """Neither those for one host, nor by the names that their labels give to Traefik's parts."""
+    """This holds both for the same host and for identical router and service names in labels."""
     shop = replace(service("shop", LABELS, 80), created_ns=1)
     same = replace(service("again", LABELS, 80), created_ns=2)
-    other = replace(service("blog", {**LABELS, f"{ROUTER}.rule": "Host(`b`)"}, 80), created_ns=3)
-    found = listed(*(Target(each, (f"10.0.0.{n}",)) for n, each in enumerate((shop, same, other))))
-    assert f"{ROUTER}-shop.rule" in found["shop 10.0.0.0/32"]
-    assert "again 10.0.0.1/32" not in found
-    labels = found["blog 10.0.0.2/32"]
+    blog = replace(service("blog", {**LABELS, f"{ROUTER}.rule": "Host(`b`)"}, 80), created_ns=3)
+    services = listed(
+        *(Target(entry, (f"10.0.0.{n}",)) for n, entry in enumerate((shop, same, blog)))
+    )
+    assert f"{ROUTER}-shop.rule" in services["shop 10.0.0.0/32"]
+    assert "again 10.0.0.1/32" not in services
+    labels = services["blog 10.0.0.2/32"]
     assert labels[f"{ROUTER}-blog.rule"] == "Host(`b`)"
     assert f"{SERVICE}{BALANCED}" not in labels
 
 
-def test_middlewares_without_a_route_are_listed_for_others() -> None:
-    """By themselves: Traefik reads nothing of an entry that has one wrong label."""
+def test_middlewares_without_a_route_are_listed_for_other_services() -> None:
+    """They get a separate entry, because Traefik ignores any entry with an invalid label."""
     labels = listed(Target(service("proxy", {REDIRECT.format("secure"): "https"})))
     assert labels["proxy 127.0.0.1/32"][REDIRECT.format("secure-proxy")] == "https"
     assert not any("secure" in label for label in labels["skep 127.0.0.1/32"])
 
 
-def test_common_middlewares_are_no_service_s() -> None:
+def test_services_cannot_override_built_in_middlewares() -> None:
     names = [REDIRECT.format(name) for name in ("https-redirect", "skep-to-https")]
     labels = {**LABELS, **dict.fromkeys(names, "http")}
-    found = own(Target(service("web", labels, 80), ("127.33.0.5",)))
-    assert [found[name] for name in names] == ["https", "https"]
+    built_in = own(Target(service("web", labels, 80), ("127.33.0.5",)))
+    assert [built_in[name] for name in names] == ["https", "https"]
 
 
-def test_challenges_lead_to_their_answers_before_all_else() -> None:
+def test_acme_challenges_are_routed_to_the_responder() -> None:
     labels = own(tokens=("b", "a"))
     path = "/.well-known/acme-challenge"
     assert labels["traefik.http.routers.skep.rule"] == f"Path(`{path}/a`) || Path(`{path}/b`)"
     assert labels["traefik.http.services.skep.loadbalancer.server.port"] == "4711"
 
 
-def test_traefiks_file_is_never_empty() -> None:
+def test_traefik_config_file_is_never_empty() -> None:
     tls = json.loads(certificates_file(()))["tls"]
     assert tls == {"options": {"default": {"minVersion": "VersionTLS12"}}}
-    found = json.loads(certificates_file((("chain", "key"),)))
-    assert found["tls"]["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
+    config = json.loads(certificates_file((("chain", "key"),)))
+    assert config["tls"]["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
 
 
 async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: str) -> str:
-    """The body of an answer; the connection stays open."""
+    """Send a GET request and return the response body, leaving the connection open."""
     writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     head = (await reader.readuntil(b"\r\n\r\n")).decode()
     length = next(line for line in head.splitlines() if line.startswith("Content-Length"))
@@ -169,9 +171,9 @@ async def ask(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, path: 
 
 
 @asynccontextmanager
-async def serving(folder: Path) -> AsyncIterator[tuple[RouterServer, str]]:
+async def serving(directory: Path) -> AsyncIterator[tuple[RouterServer, str]]:
     host = fresh_host()
-    server = RouterServer(folder, RelayAddressing(32, 1), host)
+    server = RouterServer(directory, RelayAddressing(32, 1), host)
     await server.start()
     try:
         yield server, host
@@ -179,47 +181,47 @@ async def serving(folder: Path) -> AsyncIterator[tuple[RouterServer, str]]:
         server.close()
 
 
-async def asker(folder: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    with short_path(folder / ROUTER_SOCKET) as path:
+async def asker(directory: Path) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    with short_path(directory / ROUTER_SOCKET) as path:
         return await asyncio.open_unix_connection(path)
 
 
-def test_the_router_reads_from_a_folder_of_its_own(tmp_path: Path) -> None:
-    async def scene(folder: Path) -> None:
-        async with serving(folder) as (server, _):
-            assert "certificates" not in (folder / ROUTER_FILE).read_text()
+def test_router_reads_from_a_dedicated_directory(tmp_path: Path) -> None:
+    async def scenario(directory: Path) -> None:
+        async with serving(directory) as (server, _):
+            assert "certificates" not in (directory / ROUTER_FILE).read_text()
             await server.update(snapshot("here"))
             certificate = RouterCertificate(chain="chain", key="key")
             server.take(RouterFiles(certificates=(certificate,), challenges=(("token", "answer"),)))
-            tls = json.loads((folder / ROUTER_FILE).read_text())["tls"]
+            tls = json.loads((directory / ROUTER_FILE).read_text())["tls"]
             assert tls["certificates"] == [{"certFile": "chain", "keyFile": "key"}]
             assert "PRIVATE KEY" in tls["stores"]["default"]["defaultCertificate"]["keyFile"]
-            # The router may be starting again.
+            # The router may be restarting.
             server.take(RouterFiles(is_here=False))
-            assert json.loads((folder / ROUTER_FILE).read_text())["tls"] == tls
-            assert (folder / ROUTER_FILE).stat().st_mode & 0o777 == 0o600
-            connection = await asker(folder)
+            assert json.loads((directory / ROUTER_FILE).read_text())["tls"] == tls
+            assert (directory / ROUTER_FILE).stat().st_mode & 0o777 == 0o600
+            connection = await asker(directory)
             assert await ask(*connection, "/_ping") == "OK"
-            found = json.loads(await ask(*connection, "/v1.44/services"))
-            assert found[0]["Endpoint"]["VirtualIPs"][0]["Addr"] == "127.32.16.0/32"
+            services = json.loads(await ask(*connection, "/v1.44/services"))
+            assert services[0]["Endpoint"]["VirtualIPs"][0]["Addr"] == "127.32.16.0/32"
             connection[1].close()
             label = "traefik.http.services.skep.loadbalancer.server.port"
-            port = int(found[1]["Spec"]["Labels"][label])
+            port = int(services[1]["Spec"]["Labels"][label])
             connection = await asyncio.open_connection("127.0.0.1", port)
             assert await ask(*connection, "/.well-known/acme-challenge/token") == "answer"
             assert await ask(*connection, "/.well-known/acme-challenge/other") == "not found"
             connection[1].close()
 
-    # Its path is longer than that of a socket may be.
-    folder = tmp_path / ("x" * 120)
-    folder.mkdir()
-    asyncio.run(scene(folder / "router"))
+    # The directory's path exceeds the length limit for socket paths.
+    directory = tmp_path / ("x" * 120)
+    directory.mkdir()
+    asyncio.run(scenario(directory / "router"))
 
 
-def test_a_change_is_applied_once_the_router_says_so(tmp_path: Path) -> None:
-    """Managers stop a task when all netproxies have applied that it gets no requests."""
+def test_change_is_applied_once_the_router_confirms_it(tmp_path: Path) -> None:
+    """Managers stop a task only after all netproxies have stopped routing requests to it."""
 
-    async def scene() -> None:
+    async def scenario() -> None:
         applied = ""
 
         async def ping(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -228,11 +230,11 @@ def test_a_change_is_applied_once_the_router_says_so(tmp_path: Path) -> None:
             writer.close()
 
         async with serving(tmp_path) as (server, host):
-            await server.update(snapshot("here", "here"))  # nobody is there to wait for
+            await server.update(snapshot("here", "here"))  # no router to wait for yet
             async with await asyncio.start_server(ping, host, PING_PORT):
                 router = await asker(tmp_path)
                 assert "127.32.16.1/32" in await ask(*router, "/services")
-                # The next answer comes with the next change, and not before.
+                # The next response is delayed until the next change.
                 waiting = asyncio.create_task(ask(*router, "/services"))
                 updating = asyncio.create_task(server.update(snapshot("here", version=2)))
                 listed = await waiting
@@ -242,25 +244,27 @@ def test_a_change_is_applied_once_the_router_says_so(tmp_path: Path) -> None:
                 await updating
                 router[1].close()
 
-    asyncio.run(asyncio.wait_for(scene(), 30.0))
+    asyncio.run(asyncio.wait_for(scenario(), 30.0))
 
 
-def test_a_listing_that_comes_again_is_another_one() -> None:
-    """The router may still have the first one when it has been sent the second."""
-    one, two = (Target(service("web", LABELS, 80), (f"10.255.0.{n}",)) for n in (1, 2))
+def test_repeated_listing_gets_a_new_applied_path() -> None:
+    """The router may still have the first listing after the second has been sent."""
+    first_target, second_target = (
+        Target(service("web", LABELS, 80), (f"10.255.0.{n}",)) for n in (1, 2)
+    )
     ports = OwnPorts(RESPONDER, CLOSED)
-    first = listing([one], ports)
-    assert listing([one], ports, before=first) is first
-    second = listing([two], ports, before=first)
-    assert listing([one], ports, before=second).applied_path != first.applied_path
+    first = listing([first_target], ports)
+    assert listing([first_target], ports, before=first) is first
+    second = listing([second_target], ports, before=first)
+    assert listing([first_target], ports, before=second).applied_path != first.applied_path
 
 
-def test_a_router_that_hangs_is_waited_for_once(
+def test_hung_router_is_waited_for_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "APPLIED_S", 0.01)
 
-    async def scene() -> None:
+    async def scenario() -> None:
         async with serving(tmp_path) as (server, _):
             router = await asker(tmp_path)
             await ask(*router, "/services")
@@ -269,4 +273,4 @@ def test_a_router_that_hangs_is_waited_for_once(
             await server.update(snapshot("here", "here", version=2))
             router[1].close()
 
-    asyncio.run(asyncio.wait_for(scene(), 30.0))
+    asyncio.run(asyncio.wait_for(scenario(), 30.0))

@@ -1,4 +1,4 @@
-"""The ingress router never takes a port that a program of the node has, or had."""
+"""Tests that the ingress router never takes a port that a host process uses or has used."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from skep.netproxy.adapters.workercalls import RouterPorts
 from skep.runtime.env import Env
 from tests.unit.netproxy.support import MemoryDisk, MemoryTransport, fresh_host, make_env
 
-# Of the other tests, none listens there at all addresses.
+# No other test listens on these ports on the wildcard address.
 HTTP, HTTPS, PING_PORT = 18080, 18443, 17419
 
 
 @pytest.fixture(autouse=True)
 def no_other_router(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clusters of other tests may have one."""
+    """Use a different ping port, because other tests' clusters may run a router."""
     monkeypatch.setattr(workercalls, "PING_PORT", PING_PORT)
 
 
@@ -27,32 +27,32 @@ def booted(disk: MemoryDisk) -> Env:
     return make_env(MemoryTransport({}), disk)
 
 
-@pytest.mark.parametrize("is_anywhere", [False, True])
-@pytest.mark.parametrize("of_program", ["", "0.0.0.0", "::"])
-def test_ports_are_left_to_other_programs(of_program: str, is_anywhere: bool) -> None:
+@pytest.mark.parametrize("is_wildcard", [False, True])
+@pytest.mark.parametrize("process_host", ["", "0.0.0.0", "::"])
+def test_ports_are_left_to_host_processes(process_host: str, is_wildcard: bool) -> None:
     async def scenario() -> None:
-        own = fresh_host()
-        host = "" if is_anywhere else own
-        disk, given = MemoryDisk(), [HTTP]
-        ports = RouterPorts(booted(disk), host, lambda: given[1:])
+        node_host = fresh_host()
+        host = "" if is_wildcard else node_host
+        disk, service_ports = MemoryDisk(), [HTTP]
+        ports = RouterPorts(booted(disk), host, lambda: service_ports[1:])
         assert await ports.problem((HTTP, HTTPS)) == ""
-        is_dual = of_program == "::"
+        is_dual = process_host == "::"
         family = socket.AF_INET6 if is_dual else socket.AF_INET
-        at = (of_program or own, HTTP)
-        with socket.create_server(at, family=family, dualstack_ipv6=is_dual):
+        address = (process_host or node_host, HTTP)
+        with socket.create_server(address, family=family, dualstack_ipv6=is_dual):
             assert await ports.problem((HTTP, HTTPS)) == f"port {HTTP}: {PORT_IN_USE}"
-        # The program restarts. After a boot, the router may be there first.
-        for each in (ports, RouterPorts(booted(disk), host, lambda: given[1:])):
-            assert await each.problem((HTTP, HTTPS)) == f"port {HTTP}: {PORT_KEPT}"
-        given.append(HTTP)
-        assert await each.problem((HTTP, HTTPS)) == ""
-        del given[1:]
-        assert await each.problem((HTTP, HTTPS)) == ""
+        # The host process restarts. After a boot, the router may start first.
+        for router_ports in (ports, RouterPorts(booted(disk), host, lambda: service_ports[1:])):
+            assert await router_ports.problem((HTTP, HTTPS)) == f"port {HTTP}: {PORT_KEPT}"
+        service_ports.append(HTTP)
+        assert await router_ports.problem((HTTP, HTTPS)) == ""
+        del service_ports[1:]
+        assert await router_ports.problem((HTTP, HTTPS)) == ""
 
     asyncio.run(scenario())
 
 
-def test_a_running_router_is_no_other_program() -> None:
+def test_running_router_does_not_count_as_a_host_process() -> None:
     async def scenario() -> None:
         host = fresh_host()
         ports = RouterPorts(booted(MemoryDisk()), host, tuple)

@@ -1,4 +1,4 @@
-"""The ingress router's metrics, by host names."""
+"""Tests for the ingress router's metrics by host name."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def counted(router: str, code: int, count: int) -> str:
 
 
 def timed(router: str, times: Mapping[float, int]) -> str:
-    """Each step counts what took its time or less."""
+    """Return cumulative histogram buckets for these request durations."""
     lines = []
     for bound in (*LATENCY_BOUNDS_S, float("inf")):
         within = sum(count for time, count in times.items() if time <= bound)
@@ -46,8 +46,8 @@ def test_requests_count_for_the_host_of_their_router() -> None:
     [count] = requests(text, [shop])
     assert (count.subject, count.service) == (Subject.HOST, "shop_web")
     assert count.name == "shop.example.org"
-    found = dict(zip(MEASURES[Subject.HOST], count.values, strict=True))
-    assert {name: value for name, value in found.items() if value} == {
+    values = dict(zip(MEASURES[Subject.HOST], count.values, strict=True))
+    assert {name: value for name, value in values.items() if value} == {
         "requests": 10,
         "errors": 2,
         "le0.005": 3,

@@ -1,4 +1,4 @@
-"""A small strict parser for DNS messages, and the DNS process on real sockets."""
+"""A small, strict DNS message parser and a harness that runs the DNS process on real sockets."""
 
 from __future__ import annotations
 
@@ -48,9 +48,9 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 def eventually(condition: Callable[[], T], within_s: float = DEADLINE_S) -> T:
     """Poll until `condition` is true and return its value."""
-    until = time.monotonic() + within_s
+    deadline = time.monotonic() + within_s
     while not (result := condition()):
-        assert time.monotonic() < until, "it never came true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
     return result
 
@@ -89,24 +89,24 @@ class Message:
 def read(data: bytes) -> Message:
     """Parse a message strictly; any unexpected byte fails the test."""
     identifier, flags, questions, answers, authorities, additional = struct.unpack_from("!6H", data)
-    assert flags & 0x8000, "no answer"
+    assert flags & 0x8000, "not a response"
     assert not flags & 0x0070, "reserved bits"
     assert questions <= 1
     assert authorities == 0
-    at = 12
+    offset = 12
     question = None
     if questions:
-        name, at = _read_name(data, at)
-        kind, klass = struct.unpack_from("!HH", data, at)
+        name, offset = _read_name(data, offset)
+        kind, klass = struct.unpack_from("!HH", data, offset)
         question = (name, kind, klass)
-        at += 4
+        offset += 4
     records = []
     extended, has_opt = 0, False
     for number in range(answers + additional):
-        name, at = _read_name(data, at)
-        kind, klass, ttl, length = struct.unpack_from("!HHIH", data, at)
-        at += 10
-        value = data[at : at + length]
+        name, offset = _read_name(data, offset)
+        kind, klass, ttl, length = struct.unpack_from("!HHIH", data, offset)
+        offset += 10
+        value = data[offset : offset + length]
         assert len(value) == length
         if number >= answers:
             assert (name, kind) == ("", 41)
@@ -114,10 +114,10 @@ def read(data: bytes) -> Message:
             has_opt, extended = True, ttl >> 24
         else:
             assert klass == 1
-            shown = _read_name(data, at)[0] if kind == PTR else socket.inet_ntoa(value)
-            records.append((name, kind, ttl, shown))
-        at += length
-    assert at == len(data), "bytes left over"
+            text = _read_name(data, offset)[0] if kind == PTR else socket.inet_ntoa(value)
+            records.append((name, kind, ttl, text))
+        offset += length
+    assert offset == len(data), "trailing bytes"
     rcode = (flags & 15) | extended << 4
     authoritative, truncated = bool(flags & 0x0400), bool(flags & 0x0200)
     return Message(identifier, rcode, authoritative, truncated, question, tuple(records), has_opt)
@@ -128,7 +128,7 @@ def _read_name(data: bytes, at: int) -> tuple[str, int]:
     while length := data[at]:
         if length >= 0xC0:
             target = struct.unpack_from("!H", data, at)[0] & 0x3FFF
-            assert target < at, "a pointer forwards"
+            assert target < at, "forward compression pointer"
             return ".".join([*labels, _read_name(data, target)[0]]), at + 2
         assert length < 64
         assert len(data) > at + length
@@ -158,7 +158,7 @@ def scope(
 
 
 class Dns:
-    """The DNS process, configured by the test."""
+    """A DNS process that the test configures over its control socket."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -179,22 +179,22 @@ class Dns:
         assert welcome == Welcome(protocol.FORMAT, self.process.pid)
 
     def _connect(self) -> socket.socket | None:
-        assert self.process.poll() is None, "it ended"
-        connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        connected.settimeout(DEADLINE_S)
+        assert self.process.poll() is None, "the DNS process exited"
+        sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        sock.settimeout(DEADLINE_S)
         try:
-            connected.connect(str(self.control))
+            sock.connect(str(self.control))
         except OSError:
-            connected.close()
+            sock.close()
             return None
-        return connected
+        return sock
 
     def ask(self, request: Request) -> protocol.Response:
         self.socket.sendall(pack(request))
         buffer = bytearray()
         while (response := next(unpack(buffer, protocol.RESPONSES), None)) is None:
             data = self.socket.recv(1 << 16)
-            assert data, "it hung up"
+            assert data, "the DNS process closed the connection"
             buffer += data
         return response
 
@@ -206,9 +206,9 @@ class Dns:
     def listen(
         self, scope: Scope, address: str = LOOPBACK, port: int = 0, namespace: str | None = None
     ) -> int:
-        """Configure the scopes and return the port."""
-        wanted = Listen(scope=scope, address=address, port=port, namespace=namespace)
-        response = self.ask(SetScopes(listen=(wanted,)))
+        """Make the process listen for a scope, and return the port."""
+        listen = Listen(scope=scope, address=address, port=port, namespace=namespace)
+        response = self.ask(SetScopes(listen=(listen,)))
         assert isinstance(response, Applied)
         assert not response.errors, response
         return self.port(scope.scope_id)
@@ -231,8 +231,8 @@ class Dns:
 
 @contextlib.contextmanager
 def dns_process() -> Iterator[Dns]:
-    with tempfile.TemporaryDirectory() as folder:
-        dns = Dns(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        dns = Dns(Path(directory))
         try:
             yield dns
             dns.stop()
@@ -251,22 +251,22 @@ def bound_pair() -> tuple[socket.socket, socket.socket]:
             return udp, socket.create_server(udp.getsockname())
         except OSError:
             udp.close()
-    raise AssertionError("no port is free for both")
+    raise AssertionError("no port is free for both UDP and TCP")
 
 
 def over_udp(port: int, data: bytes, host: str = LOOPBACK, within_s: float = DEADLINE_S) -> bytes:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(within_s)
-        asking.connect((host, port))
-        asking.send(data)
-        return asking.recv(65535)
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.settimeout(within_s)
+        client.connect((host, port))
+        client.send(data)
+        return client.recv(65535)
 
 
 def over_tcp(port: int, *messages: bytes, host: str = LOOPBACK) -> list[bytes]:
-    """Send all queries at once over one connection and return the answers."""
-    with socket.create_connection((host, port), timeout=DEADLINE_S) as asking:
-        asking.sendall(b"".join(len(each).to_bytes(2, "big") + each for each in messages))
-        with asking.makefile("rb") as reader:
+    """Pipeline the queries over one TCP connection and return the responses."""
+    with socket.create_connection((host, port), timeout=DEADLINE_S) as client:
+        client.sendall(b"".join(len(message).to_bytes(2, "big") + message for message in messages))
+        with client.makefile("rb") as reader:
             return [reader.read(int.from_bytes(reader.read(2), "big")) for _ in messages]
 
 

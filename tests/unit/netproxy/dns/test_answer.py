@@ -1,4 +1,4 @@
-"""Answers to queries."""
+"""Tests for responses to DNS queries."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ def respond(data: bytes, *, network_name: str = "net", is_udp: bool = True) -> M
     names.change_networks(1, (whole(ZONE),), (), is_whole=True)
     names.zones["net-id"].name = network_name
     view = names.put_scope(scope("s", "net", forwards=True))
-    answers = Answerer(names)
-    answer = answers.respond(view, data, is_udp=is_udp)
-    assert answer is not None
-    assert answers.counts.total() == view.queries == 1
-    return answer if isinstance(answer, Query) else read(answer)
+    resolver = Answerer(names)
+    response = resolver.respond(view, data, is_udp=is_udp)
+    assert response is not None
+    assert resolver.counts.total() == view.queries == 1
+    return response if isinstance(response, Query) else read(response)
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def respond(data: bytes, *, network_name: str = "net", is_udp: bool = True) -> M
         ("3.0.0.10.IN-ADDR.ARPA", PTR, Rcode.NXDOMAIN, []),
     ],
 )
-def test_cluster_names_are_answered_with_authority(
+def test_cluster_names_get_authoritative_responses(
     name: str, kind: int, rcode: Rcode, values: list[str]
 ) -> None:
     message = respond(query(name, kind))
@@ -78,7 +78,7 @@ def test_other_names_are_forwarded(name: str, kind: int) -> None:
     assert isinstance(respond(query(name, kind)), Query)
 
 
-def test_name_too_long_for_dns_is_left_out() -> None:
+def test_name_too_long_for_dns_is_omitted() -> None:
     reverse = query("7.0.0.10.in-addr.arpa", PTR)
     message = respond(reverse, network_name=LONG_NAME)
     assert isinstance(message, Message)
@@ -87,10 +87,10 @@ def test_name_too_long_for_dns_is_left_out() -> None:
 
 def test_bad_queries_are_counted_separately() -> None:
     names = Names()
-    answers = Answerer(names)
+    resolver = Answerer(names)
     view = names.put_scope(scope("s"))
-    assert answers.respond(view, b"x", is_udp=True) is None
-    assert answers.counts == {REFUSED: 1}
+    assert resolver.respond(view, b"x", is_udp=True) is None
+    assert resolver.counts == {REFUSED: 1}
 
 
 @pytest.mark.parametrize(
@@ -110,5 +110,5 @@ def test_bad_queries_are_counted_separately() -> None:
         ("4.3.2.1", None),
     ],
 )
-def test_address_of_a_reverse_name(name: str, address: str | None) -> None:
+def test_reverse_name_is_parsed_into_address(name: str, address: str | None) -> None:
     assert reversed_address(name) == address

@@ -1,4 +1,4 @@
-"""The client of the DNS process: starting it, finding it, sending changes, reconnecting."""
+"""Tests for the DNS client: starting and adopting the process, sending changes, reconnecting."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ LATER = zone("net", record("web", "10.0.0.9"), record("api", "10.0.0.4"))
 
 @pytest.fixture(params=LOOPS)
 def run_on_loop(request: pytest.FixtureRequest) -> Callable[[Coroutine[Any, Any, None]], None]:
-    """Runs a coroutine on each kind of loop; anything left open is an error."""
+    """Return a function that runs a coroutine on each kind of event loop and fails on leaks."""
 
     def run(work: Coroutine[Any, Any, None]) -> None:
         with asyncio.Runner(loop_factory=BOTH_LOOPS[request.param]) as runner:
@@ -77,7 +77,7 @@ def make_env(disk: Any = None) -> Env:
 
 @contextlib.asynccontextmanager
 async def folder() -> AsyncIterator[Path]:
-    """Ends any process that is left over."""
+    """Yield a temporary directory, and stop any DNS process left in it afterward."""
     with tempfile.TemporaryDirectory() as path:
         try:
             yield Path(path)
@@ -98,7 +98,7 @@ def at(scope_: Scope, port: int = 0) -> Listen:
 
 async def port_of(client: DnsClient, scope_id: str) -> int:
     status = await client.status()
-    return next(each.port for each in status.scopes if each.scope_id == scope_id)
+    return next(entry.port for entry in status.scopes if entry.scope_id == scope_id)
 
 
 async def eventually(condition: Callable[[], Coroutine[Any, Any, bool]]) -> None:
@@ -124,13 +124,13 @@ def test_starts_the_process_and_configures_it(run_on_loop: RunOnLoop) -> None:
             assert await asked(port, "web") == ["10.0.0.9"]
             assert await asked(port, "db") == []
             await client.apply([LATER], [at(scope("t", "net"))])
-            assert [each.scope_id for each in (await client.status()).scopes] == ["t"]
+            assert [entry.scope_id for entry in (await client.status()).scopes] == ["t"]
             await client.close()
 
     run_on_loop(work())
 
 
-def test_answers_continue_without_a_client_and_the_next_one_finds_the_process(
+def test_process_keeps_serving_without_client_and_is_adopted_by_the_next(
     run_on_loop: RunOnLoop,
 ) -> None:
     async def work() -> None:
@@ -140,31 +140,31 @@ def test_answers_continue_without_a_client_and_the_next_one_finds_the_process(
             await first.apply([NET], [at(scope("s", "net")), at(scope("gone", "net"))])
             port, gone = await port_of(first, "s"), await port_of(first, "gone")
             pid = (await first.status()).pid
-            held = socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S)
-            with held:
+            connection = socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S)
+            with connection:
                 await first.close()
                 assert await asked(port, "web") == ["10.0.0.2"]
                 second = make_client(path)
                 await second.start()
-                # Finding it changes nothing yet.
+                # Adopting the process does not change its configuration.
                 assert await asked(gone, "web") == ["10.0.0.2"]
                 await second.apply([LATER], [at(scope("s", "net"))])
                 status = await second.status()
                 assert (status.pid, await port_of(second, "s")) == (pid, port)
-                assert [each.scope_id for each in status.scopes] == ["s"]
+                assert [entry.scope_id for entry in status.scopes] == ["s"]
                 assert status.records == 2
-                # It is still the same socket, with its connections.
+                # The listening socket and its connections are preserved.
                 data = query("web")
-                held.sendall(len(data).to_bytes(2, "big") + data)
-                answer = await asyncio.to_thread(held.recv, 512)
-                assert read(answer[2:]).addresses == ["10.0.0.9"]
+                connection.sendall(len(data).to_bytes(2, "big") + data)
+                response = await asyncio.to_thread(connection.recv, 512)
+                assert read(response[2:]).addresses == ["10.0.0.9"]
             await second.close()
 
     run_on_loop(work())
 
 
-def test_answers_continue_after_the_client_is_killed() -> None:
-    """A client process gets SIGKILL with its whole process group."""
+def test_process_keeps_serving_after_client_is_killed() -> None:
+    """The client's whole process group is sent SIGKILL."""
     script = (
         "import asyncio, sys; from pathlib import Path\n"
         "from tests.unit.netproxy.dns.test_client import *\n"
@@ -204,20 +204,20 @@ def test_dead_process_is_restarted_with_the_full_configuration(run_on_loop: RunO
             pid = (await client.status()).pid
             os.kill(pid, signal.SIGKILL)
 
-            async def is_back() -> bool:
+            async def is_serving() -> bool:
                 try:
-                    return await asyncio.to_thread(self_ask) == ["10.0.0.2"]
+                    return await asyncio.to_thread(resolve_web) == ["10.0.0.2"]
                 except OSError:
                     return False
 
-            def self_ask() -> list[str]:
-                with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-                    asking.settimeout(0.5)
-                    asking.connect((LOOPBACK, port))
-                    asking.send(query("web"))
-                    return read(asking.recv(512)).addresses
+            def resolve_web() -> list[str]:
+                with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+                    sock.settimeout(0.5)
+                    sock.connect((LOOPBACK, port))
+                    sock.send(query("web"))
+                    return read(sock.recv(512)).addresses
 
-            await eventually(is_back)
+            await eventually(is_serving)
             status = await client.status()
             assert status.pid != pid
             assert status.records == 2
@@ -226,9 +226,9 @@ def test_dead_process_is_restarted_with_the_full_configuration(run_on_loop: RunO
     run_on_loop(work())
 
 
-@pytest.mark.parametrize("has_folder", [True, False])
+@pytest.mark.parametrize("replace_with_directory", [True, False])
 def test_process_whose_socket_was_deleted_is_replaced(
-    run_on_loop: RunOnLoop, *, has_folder: bool
+    run_on_loop: RunOnLoop, *, replace_with_directory: bool
 ) -> None:
     async def work() -> None:
         async with folder() as path:
@@ -237,7 +237,7 @@ def test_process_whose_socket_was_deleted_is_replaced(
             pid = (await first.status()).pid
             await first.close()
             (path / "dns.sock").unlink()
-            if has_folder:
+            if replace_with_directory:
                 (path / "dns.sock").mkdir()
             second = make_client(path)
             await second.apply([NET], [at(scope("s", "net"))])
@@ -287,17 +287,17 @@ def test_failed_bind_is_retried(run_on_loop: RunOnLoop, monkeypatch: pytest.Monk
             udp, tcp = bound_pair()
             port = udp.getsockname()[1]
             tcp.close()
-            wanted = [at(scope("taken", "net"), port), at(scope("fine", "net"))]
-            [error] = await client.apply([NET], wanted)
+            listens = [at(scope("taken", "net"), port), at(scope("fine", "net"))]
+            [error] = await client.apply([NET], listens)
             assert error.scope_id == "taken"
             assert "Address already in use" in error.why
             assert client.errors == (error,)
             udp.close()
 
-            async def is_there() -> bool:
+            async def has_no_errors() -> bool:
                 return not client.errors
 
-            await eventually(is_there)
+            await eventually(has_no_errors)
             assert await asked(port, "web") == ["10.0.0.2"]
             await client.close()
 
@@ -329,11 +329,11 @@ def test_invalid_configuration_is_rejected_and_changes_nothing(run_on_loop: RunO
 def test_only_changes_are_sent(run_on_loop: RunOnLoop, monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[Any] = []
 
-    def noting(message: Any) -> bytes:
+    def recording_pack(message: Any) -> bytes:
         sent.append(message)
         return pack(message)
 
-    monkeypatch.setattr("skep.netproxy.ipc.adapters.client.pack", noting)
+    monkeypatch.setattr("skep.netproxy.ipc.adapters.client.pack", recording_pack)
     many = tuple(record(f"s{n}", f"10.0.{n // 250}.{n % 250}") for n in range(1000))
     changed = zone("net", *many[:-1], record("s999", "10.9.9.9"))
 
@@ -359,29 +359,29 @@ def test_only_changes_are_sent(run_on_loop: RunOnLoop, monkeypatch: pytest.Monke
 
 
 async def foreign(path: Path, format_: int) -> tuple[asyncio.Server, asyncio.Event]:
-    """A process of another release that runs until it is asked to exit."""
-    ended = asyncio.Event()
+    """Simulate a DNS process from another release that runs until it is told to exit."""
+    exited = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while prefix := await reader.read(4):
             body = await reader.readexactly(struct.unpack("!I", prefix)[0])
             if isinstance(protocol.REQUESTS.decode(body), protocol.End):
-                ended.set()
+                exited.set()
                 path.unlink()
                 break
             writer.write(pack(Welcome(format_, os.getpid())))
         writer.close()
 
-    return await asyncio.start_unix_server(serve, str(path)), ended
+    return await asyncio.start_unix_server(serve, str(path)), exited
 
 
 def test_process_with_another_format_is_asked_to_exit(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
         async with folder() as path:
-            server, ended = await foreign(path / "dns.sock", protocol.FORMAT + 1)
+            server, exited = await foreign(path / "dns.sock", protocol.FORMAT + 1)
             client = make_client(path)
             await client.start()
-            assert ended.is_set()
+            assert exited.is_set()
             status = await client.status()
             assert status.pid != os.getpid()
             await client.close()
@@ -425,7 +425,7 @@ def test_too_long_path_is_rejected() -> None:
         DnsClient(make_env(), Path("/tmp") / ("x" * 110))
 
 
-def test_no_answers_after_the_process_is_ended(run_on_loop: RunOnLoop) -> None:
+def test_queries_are_refused_after_process_is_stopped(run_on_loop: RunOnLoop) -> None:
     async def work() -> None:
         async with folder() as path:
             client = make_client(path)

@@ -1,4 +1,4 @@
-"""Forwarding: timing, choice of the resolver, and valid answers."""
+"""Tests for forwarding: timing, resolver selection and response validation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ASKED = query("example.org", identifier=77, udp=1232)
 
 
 class Forwarded:
-    """The forwarding of one query (key 1)."""
+    """A single query (key 1) that is being forwarded."""
 
     def __init__(self, *resolvers: Resolver, is_udp: bool = True) -> None:
         self.core = Forwarding(random.Random(1))
@@ -54,7 +54,7 @@ class Forwarded:
         return [short(effect) for effect in effects]
 
     def reply(self, number: int, flags: int = 0x8180, extra: bytes = b"") -> bytes:
-        """Return an answer to the n-th message sent."""
+        """Return a response to the n-th message sent."""
         sent = self.sends[number].message
         return sent[:2] + struct.pack("!H", flags) + sent[4:] + extra
 
@@ -69,7 +69,7 @@ def short(effect: Effect) -> tuple[object, ...]:
             return "finished", read(effect.answer).rcode
 
 
-def test_answer_has_the_id_of_the_client() -> None:
+def test_response_has_client_query_id() -> None:
     forwarded = Forwarded(FIRST)
     [send] = forwarded.sends
     assert send.message[2:] == ASKED[2:]
@@ -79,7 +79,7 @@ def test_answer_has_the_id_of_the_client() -> None:
     assert forwarded.core.outstanding == 0
 
 
-def test_silent_resolvers_are_tried_twice_and_the_query_fails_within_4_s() -> None:
+def test_unresponsive_resolvers_are_tried_twice_and_query_fails_within_4_s() -> None:
     forwarded = Forwarded(FIRST, SECOND)
     assert list(map(short, forwarded.effects)) == [("send", 0, FIRST, "udp"), ("deadline", 101.0)]
     reached = [forwarded.then(DeadlineReached(now, 1)) for now in (101.0, 102.0, 103.0, 104.0)]
@@ -102,31 +102,31 @@ def test_single_resolver_is_tried_twice_2_s_apart() -> None:
     assert forwarded.then(DeadlineReached(104.0, 1)) == [("finished", Rcode.SERVFAIL)]
 
 
-def test_late_answer_is_used() -> None:
+def test_late_response_is_used() -> None:
     forwarded = Forwarded(FIRST, SECOND)
     forwarded.then(DeadlineReached(101.0, 1))
     assert forwarded.then(ReplyReceived(101.5, 1, 0, forwarded.reply(0))) == [
         ("finished", Rcode.NOERROR)
     ]
-    # Answers after that one are ignored.
+    # Subsequent responses are ignored.
     assert forwarded.then(ReplyReceived(101.6, 1, 1, forwarded.reply(1))) == []
     assert forwarded.then(DeadlineReached(102.0, 1)) == []
 
 
-def test_invalid_answers_are_ignored() -> None:
+def test_invalid_responses_are_ignored() -> None:
     forwarded = Forwarded(FIRST)
     good = forwarded.reply(0)
     for bad in (b"", wire.with_id(good, wire.id_of(good) ^ 1), ASKED, good[:12] + b"\1x\0\0\1\0\1"):
         assert forwarded.then(ReplyReceived(100.1, 1, 0, bad)) == []
-    assert forwarded.then(ReplyReceived(100.2, 1, 7, good)) == []  # there was no such attempt
+    assert forwarded.then(ReplyReceived(100.2, 1, 7, good)) == []  # unknown attempt
     assert forwarded.then(ReplyReceived(100.2, 1, 0, good)) == [("finished", Rcode.NOERROR)]
 
 
-def test_without_a_resolver_the_query_fails_at_once() -> None:
+def test_query_fails_immediately_without_resolvers() -> None:
     assert list(map(short, Forwarded().effects)) == [("finished", Rcode.SERVFAIL)]
 
 
-def test_failure_moves_to_the_next_resolver_at_once() -> None:
+def test_failure_moves_to_next_resolver_immediately() -> None:
     forwarded = Forwarded(FIRST, SECOND)
     assert forwarded.then(ReplyReceived(100.1, 1, 0, None)) == [
         ("send", 1, SECOND, "udp"),
@@ -138,28 +138,29 @@ def test_failure_moves_to_the_next_resolver_at_once() -> None:
         ("send", 3, SECOND, "udp"),
         ("deadline", 101.3),
     ]
-    # Once all resolvers have failed, the client gets the answer of a server instead of ours.
+    # Once all resolvers have failed, the client gets an upstream response rather than a locally
+    # generated one.
     assert forwarded.then(ReplyReceived(100.4, 1, 3, None)) == [("finished", Rcode.REFUSED)]
 
 
-def test_nxdomain_is_an_answer() -> None:
+def test_nxdomain_is_a_final_response() -> None:
     forwarded = Forwarded(FIRST, SECOND)
     assert forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8183))) == [
         ("finished", Rcode.NXDOMAIN)
     ]
 
 
-def test_truncated_answer_is_passed_on_over_udp() -> None:
+def test_truncated_response_is_passed_through_over_udp() -> None:
     forwarded = Forwarded(FIRST)
     [effect] = forwarded.step(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
     assert isinstance(effect, Finished)
     assert read(effect.answer).is_truncated
 
 
-def test_truncated_answer_for_a_tcp_client_is_requested_over_tcp() -> None:
+def test_truncated_response_for_tcp_client_is_retried_over_tcp() -> None:
     forwarded = Forwarded(FIRST, SECOND, is_udp=False)
-    again = forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
-    assert again == [("send", 1, FIRST, "tcp"), ("deadline", 102.1)]
+    retry = forwarded.then(ReplyReceived(100.1, 1, 0, forwarded.reply(0, 0x8380)))
+    assert retry == [("send", 1, FIRST, "tcp"), ("deadline", 102.1)]
     assert forwarded.then(ReplyReceived(100.2, 1, 1, forwarded.reply(1))) == [
         ("finished", Rcode.NOERROR)
     ]
@@ -174,7 +175,7 @@ def test_resolver_that_fails_over_tcp_is_skipped() -> None:
     ]
 
 
-def test_answer_too_large_for_the_client_is_truncated() -> None:
+def test_response_too_large_for_client_is_truncated() -> None:
     forwarded = Forwarded(FIRST)
     [effect] = forwarded.step(ReplyReceived(100.1, 1, 0, forwarded.reply(0, extra=bytes(1300))))
     assert isinstance(effect, Finished)
@@ -189,16 +190,16 @@ def test_number_of_pending_queries_is_limited(monkeypatch: pytest.MonkeyPatch) -
     parsed = wire.parse_query(ASKED)
     keys = iter(range(100))
 
-    def took(scope_id: str) -> bool:
+    def is_accepted(scope_id: str) -> bool:
         effects = core.step(Asked(100.0, next(keys), scope_id, parsed, True, (FIRST,)))
         core.check_invariants()
         return isinstance(effects[0], Send)
 
-    assert [took("greedy") for _ in range(5)] == [True, True, True, False, False]
-    assert [took("modest") for _ in range(3)] == [True, True, False]
+    assert [is_accepted("greedy") for _ in range(5)] == [True, True, True, False, False]
+    assert [is_accepted("modest") for _ in range(3)] == [True, True, False]
     core.drop(0)
     core.drop(0)
-    assert [took("modest") for _ in range(2)] == [True, False]
+    assert [is_accepted("modest") for _ in range(2)] == [True, False]
     assert core.outstanding == 5
 
 
@@ -211,7 +212,7 @@ EVENTS = st.tuples(
 
 
 class Simulation:
-    """Any number of queries with any events."""
+    """Drives any number of queries through arbitrary events."""
 
     def __init__(self, resolvers: tuple[Resolver, ...], is_udp: bool) -> None:
         self.core = Forwarding(random.Random(2))
@@ -270,12 +271,12 @@ class Simulation:
 
 
 @given(st.lists(EVENTS, max_size=60), st.integers(0, 3), st.booleans())
-def test_every_query_ends_exactly_once(
+def test_every_query_finishes_exactly_once(
     events: list[tuple[str, int, int, int]], resolvers: int, is_udp: bool
 ) -> None:
     simulation = Simulation((FIRST, SECOND, Resolver("10.0.0.3", 53))[:resolvers], is_udp)
-    for what, which, attempt, flags in events:
-        simulation.feed(what, which, attempt, flags)
+    for action, index, attempt, flags in events:
+        simulation.feed(action, index, attempt, flags)
     while simulation.open:
         simulation.now = max(simulation.now, simulation.due[simulation.open[0]])
         simulation.perform(DeadlineReached(simulation.now, simulation.open[0]))

@@ -1,4 +1,4 @@
-"""Forwarding of external names, to name servers run by the test."""
+"""Tests for forwarding external names to name servers run by the test."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ Answers = Callable[[bytes, bool], list[bytes]]
 
 
 def reply(data: bytes, *records: bytes, flags: int = 0x8180) -> bytes:
-    """An answer to a query without EDNS."""
+    """Build a response to a query that has no EDNS record."""
     header = data[:2] + struct.pack("!5H", flags, 1, len(records), 0, 0)
     return header + data[12:] + b"".join(records)
 
@@ -53,7 +53,9 @@ def truncating(data: bytes, is_tcp: bool) -> list[bytes]:
 
 
 def forged_first(data: bytes, is_tcp: bool) -> list[bytes]:
-    """Wrong IDs, another question, invalid data, and finally the right answer."""
+    """Return invalid data, a wrong ID and a different question, followed by the correct
+    response.
+    """
     wrong = a_record(bytes((6, 6, 6, 6)))
     forged = reply(data, wrong)
     other_id = bytes((data[0] ^ 1, data[1])) + forged[2:]
@@ -66,14 +68,14 @@ def failing(data: bytes, is_tcp: bool) -> list[bytes]:
 
 
 class Upstream:
-    """A name server on a loopback port; its behaviour can be changed while it runs."""
+    """A name server on a loopback port. Its behavior can be changed while it runs."""
 
-    def __init__(self, answers: Answers) -> None:
-        self.answers = answers
-        self.received: list[tuple[int, int, bytes]] = []  # the client's port, id, message
+    def __init__(self, responder: Answers) -> None:
+        self.answers = responder
+        self.received: list[tuple[int, int, bytes]] = []  # client port, query ID, message
         self.udp, self.tcp = bound_pair()
         self.port = self.udp.getsockname()[1]
-        self.threads = [threading.Thread(target=each) for each in (self._udp, self._tcp)]
+        self.threads = [threading.Thread(target=target) for target in (self._udp, self._tcp)]
         for thread in self.threads:
             thread.start()
 
@@ -87,8 +89,8 @@ class Upstream:
             if data == b"stop":
                 return
             self.received.append((client[1], int.from_bytes(data[:2], "big"), data))
-            for answer in self.answers(data, False):
-                self.udp.sendto(answer, client)
+            for response in self.answers(data, False):
+                self.udp.sendto(response, client)
 
     def _tcp(self) -> None:
         while True:
@@ -97,8 +99,8 @@ class Upstream:
                 length = int.from_bytes(reader.read(2), "big")
                 if not length:
                     return
-                for answer in self.answers(reader.read(length), True):
-                    client.sendall(len(answer).to_bytes(2, "big") + answer)
+                for response in self.answers(reader.read(length), True):
+                    client.sendall(len(response).to_bytes(2, "big") + response)
 
     def stop(self) -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as last:
@@ -122,17 +124,17 @@ def dns() -> Iterator[Dns]:
 
 @pytest.fixture
 def upstreams(dns: Dns) -> Iterator[Callable[..., list[Upstream]]]:
-    """Starts servers with these behaviours and lists them in the node's resolv.conf."""
-    made: list[Upstream] = []
+    """Return a factory that starts name servers and lists them in the node's resolv.conf."""
+    servers: list[Upstream] = []
 
-    def make(*answers: Answers) -> list[Upstream]:
-        made.extend(map(Upstream, answers))
-        dns.resolv_conf.write_text("".join(each.line for each in made))
-        return made
+    def make(*responders: Answers) -> list[Upstream]:
+        servers.extend(map(Upstream, responders))
+        dns.resolv_conf.write_text("".join(server.line for server in servers))
+        return servers
 
     yield make
-    for each in made:
-        each.stop()
+    for server in servers:
+        server.stop()
 
 
 Make = Callable[..., list[Upstream]]
@@ -166,26 +168,26 @@ def test_ids_and_ports_are_unpredictable(dns: Dns, upstreams: Make) -> None:
     assert len(steps) > 15
 
 
-def test_forged_answer_is_ignored(dns: Dns, upstreams: Make) -> None:
+def test_forged_response_is_ignored(dns: Dns, upstreams: Make) -> None:
     upstreams(forged_first)
     assert ask(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
 
 
-def test_truncated_answer_is_completed_over_tcp(dns: Dns, upstreams: Make) -> None:
+def test_truncated_response_is_retried_over_tcp(dns: Dns, upstreams: Make) -> None:
     upstreams(truncating)
     assert ask(dns.port("s"), "example.org").is_truncated
-    [answer] = over_tcp(dns.port("s"), query("example.org"))
-    assert read(answer).addresses == ["192.0.2.2"]
+    [response] = over_tcp(dns.port("s"), query("example.org"))
+    assert read(response).addresses == ["192.0.2.2"]
 
 
-def test_silent_resolver_is_skipped(dns: Dns, upstreams: Make) -> None:
+def test_unresponsive_resolver_is_skipped(dns: Dns, upstreams: Make) -> None:
     upstreams(silent, good)
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert ask(dns.port("s"), "example.org").addresses == ["192.0.2.1"]
-    assert time.monotonic() - began >= 0.9
+    assert time.monotonic() - started_at >= 0.9
 
 
-def test_missing_or_failing_resolver_costs_no_time(dns: Dns, upstreams: Make) -> None:
+def test_missing_or_failing_resolver_is_skipped_without_delay(dns: Dns, upstreams: Make) -> None:
     [bad, fine] = upstreams(failing, good)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as closed:
         closed.bind((LOOPBACK, 0))
@@ -195,18 +197,18 @@ def test_missing_or_failing_resolver_costs_no_time(dns: Dns, upstreams: Make) ->
     assert len(bad.received) == 1
 
 
-def test_query_fails_before_clients_time_out_when_all_resolvers_are_silent(
+def test_query_fails_before_client_timeout_when_no_resolver_responds(
     dns: Dns, upstreams: Make
 ) -> None:
     [server] = upstreams(silent)
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert ask(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
-    assert time.monotonic() - began >= 3.9
+    assert time.monotonic() - started_at >= 3.9
     assert len(server.received) == 2
     assert dns.status().outstanding == 0
 
 
-def test_without_a_resolver_queries_fail_at_once(dns: Dns) -> None:
+def test_queries_fail_immediately_without_resolvers(dns: Dns) -> None:
     for text in ("", "search example.org\n", None):
         if text is None:
             dns.resolv_conf.unlink()
@@ -215,7 +217,7 @@ def test_without_a_resolver_queries_fail_at_once(dns: Dns) -> None:
         assert ask(dns.port("s"), "example.org").rcode == Rcode.SERVFAIL
 
 
-def test_changed_resolv_conf_is_read_again(dns: Dns, upstreams: Make) -> None:
+def test_changed_resolv_conf_is_reloaded(dns: Dns, upstreams: Make) -> None:
     [first] = upstreams(good)
     assert ask(dns.port("s"), "example.org").addresses
     second = Upstream(good)
@@ -230,11 +232,11 @@ def test_changed_resolv_conf_is_read_again(dns: Dns, upstreams: Make) -> None:
         second.stop()
 
 
-def test_client_that_closes_leaves_nothing(dns: Dns, upstreams: Make) -> None:
+def test_client_disconnect_drops_its_pending_queries(dns: Dns, upstreams: Make) -> None:
     upstreams(silent)
     data = query("example.org")
-    with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as asking:
-        asking.sendall((len(data).to_bytes(2, "big") + data) * 3)
+    with socket.create_connection((LOOPBACK, dns.port("s")), timeout=DEADLINE_S) as client:
+        client.sendall((len(data).to_bytes(2, "big") + data) * 3)
         eventually(lambda: dns.status().outstanding == 3)
     eventually(lambda: dns.status().outstanding == 0, within_s=2.0)
 
@@ -242,8 +244,8 @@ def test_client_that_closes_leaves_nothing(dns: Dns, upstreams: Make) -> None:
 def test_scope_may_close_with_pending_queries(dns: Dns, upstreams: Make) -> None:
     [server] = upstreams(silent)
     port = dns.listen(scope("brief", "net", forwards=True))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.sendto(query("example.org"), (LOOPBACK, port))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.sendto(query("example.org"), (LOOPBACK, port))
         eventually(lambda: dns.status().outstanding == 1)
         dns.ask(SetScopes(unlisten=("brief",)))
         server.answers = good
@@ -251,25 +253,27 @@ def test_scope_may_close_with_pending_queries(dns: Dns, upstreams: Make) -> None
     assert ask(dns.port("s"), "example.org", A).addresses == ["192.0.2.1"]
 
 
-def test_long_answer_is_truncated_over_udp(dns: Dns, upstreams: Make) -> None:
+def test_long_response_is_truncated_over_udp(dns: Dns, upstreams: Make) -> None:
     def long(data: bytes, is_tcp: bool) -> list[bytes]:
         return [reply(data, *(a_record(bytes((192, 0, 2, n))) for n in range(100)))]
 
     upstreams(long)
     assert read(over_udp(dns.port("s"), query("example.org"))).is_truncated
-    [answer] = over_tcp(dns.port("s"), query("example.org"))
-    assert len(read(answer).addresses) == 100
+    [response] = over_tcp(dns.port("s"), query("example.org"))
+    assert len(read(response).addresses) == 100
 
 
-def test_other_scopes_are_answered_while_one_is_at_its_limit(dns: Dns, upstreams: Make) -> None:
+def test_cluster_names_resolve_while_scope_is_at_its_forwarding_limit(
+    dns: Dns, upstreams: Make
+) -> None:
     upstreams(silent)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         for number in range(300):
-            asking.sendto(query(f"n{number}.example"), (LOOPBACK, dns.port("s")))
-        # A scope may have 256 pending queries; any more fail.
-        asking.settimeout(DEADLINE_S)
-        codes = [read(asking.recv(512)).rcode for _ in range(300 - 256)]
+            client.sendto(query(f"n{number}.example"), (LOOPBACK, dns.port("s")))
+        # A scope can have 256 pending queries; additional queries fail.
+        client.settimeout(DEADLINE_S)
+        codes = [read(client.recv(512)).rcode for _ in range(300 - 256)]
         assert set(codes) == {Rcode.SERVFAIL}
         assert dns.status().outstanding == 256
         assert ask(dns.port("s"), "web").addresses == ["10.0.0.2"]
-    # The process ends while they are pending.
+    # The process is stopped while those queries are still pending.

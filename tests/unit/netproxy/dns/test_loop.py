@@ -1,4 +1,4 @@
-"""The loop and its streams, and the timeouts of the DNS process's control socket."""
+"""Tests for the event loop, its streams, and the DNS server's connection timeouts."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ from tests.unit.netproxy.dns.support import (
 
 @pytest.fixture
 def loop() -> Iterator[Loop]:
-    made = Loop(logs_errors=True)
-    yield made
-    made.close()
+    event_loop = Loop(logs_errors=True)
+    yield event_loop
+    event_loop.close()
 
 
 def test_timers_run_in_order_and_not_when_cancelled(loop: Loop) -> None:
@@ -55,7 +55,7 @@ def test_cancelled_timers_are_removed(loop: Loop) -> None:
     assert len(loop._timers) <= loop_module.CANCELLED_LIMIT + 1
 
 
-def test_failing_handler_is_logged_and_the_others_run(
+def test_failing_handler_is_logged_and_other_handlers_still_run(
     loop: Loop, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -78,7 +78,7 @@ def test_stream_sends_more_than_the_socket_buffer_holds(loop: Loop) -> None:
     def collect() -> None:
         with far:
             far.sendall(b"begin")
-            # Reading in between would make room, so that possibly nothing stays unsent.
+            # Reading during the writes would free buffer space, so nothing might be left unsent.
             is_written.wait(DEADLINE_S)
             while data := far.recv(1 << 16):
                 received.extend(data)
@@ -113,7 +113,7 @@ def test_stream_sends_more_than_the_socket_buffer_holds(loop: Loop) -> None:
 
 @contextlib.contextmanager
 def served(tmp_path: Path) -> Iterator[tuple[Server, int]]:
-    """The DNS server in a thread of this process."""
+    """Run the DNS server in a thread of this process."""
     loop, names = Loop(), Names()
     server = Server(loop, names, Upstream(loop, ResolvConf(tmp_path / "none")))
     many = record("many", *(f"10.0.7.{n}" for n in range(200)))
@@ -137,30 +137,30 @@ def served(tmp_path: Path) -> Iterator[tuple[Server, int]]:
 def test_idle_connection_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "CONNECTION_IDLE_S", 0.3)
     with served(tmp_path) as (server, port):
-        with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as asking:
-            began = time.monotonic()
+        with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as client:
+            started_at = time.monotonic()
             data = query("many")
             for _ in range(4):
-                asking.sendall(len(data).to_bytes(2, "big") + data)
-                answer = asking.recv(2 + 4096, socket.MSG_PEEK)
-                assert read(asking.recv(len(answer), socket.MSG_WAITALL)[2:]).addresses
-            assert asking.recv(1) == b""
-            assert time.monotonic() - began >= 0.3
+                client.sendall(len(data).to_bytes(2, "big") + data)
+                response = client.recv(2 + 4096, socket.MSG_PEEK)
+                assert read(client.recv(len(response), socket.MSG_WAITALL)[2:]).addresses
+            assert client.recv(1) == b""
+            assert time.monotonic() - started_at >= 0.3
         assert not server.connections
 
 
 def test_client_that_does_not_read_is_disconnected(tmp_path: Path) -> None:
     with served(tmp_path) as (server, port):
-        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as asking:
-            asking.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-            asking.settimeout(DEADLINE_S)
-            asking.connect((LOOPBACK, port))
+        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as client:
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            client.settimeout(DEADLINE_S)
+            client.connect((LOOPBACK, port))
             data = query("many")
             with contextlib.suppress(ConnectionError):
                 for _ in range(20_000):
-                    asking.sendall(len(data).to_bytes(2, "big") + data)
+                    client.sendall(len(data).to_bytes(2, "big") + data)
             with contextlib.suppress(ConnectionError):
-                while asking.recv(1 << 16):
+                while client.recv(1 << 16):
                     pass
         assert len(ask(port, "many").addresses) == 30
         assert not server.connections

@@ -1,4 +1,4 @@
-"""The DNS process on real sockets, queried by dig and by the test."""
+"""Tests for the DNS process on real sockets, queried directly and with dig."""
 
 from __future__ import annotations
 
@@ -66,17 +66,19 @@ def dns() -> Iterator[Dns]:
 
 
 def dig(port: int, *arguments: str) -> tuple[str, list[str]]:
-    """Run dig and return the status and the values of the answers."""
-    done = subprocess.run(
+    """Run dig and return the status and the values in the answer section."""
+    result = subprocess.run(
         ["dig", f"@{LOOPBACK}", "-p", str(port), "+tries=1", "+time=10", *arguments],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
         check=True,
     )
-    assert "Warning" not in done.stdout, done.stdout
-    [status] = [line.split("status: ")[1] for line in done.stdout.splitlines() if "status:" in line]
-    lines = [line for line in done.stdout.splitlines() if line and line[0] != ";"]
+    assert "Warning" not in result.stdout, result.stdout
+    [status] = [
+        line.split("status: ")[1] for line in result.stdout.splitlines() if "status:" in line
+    ]
+    lines = [line for line in result.stdout.splitlines() if line and line[0] != ";"]
     return status.split(",")[0], [line.split()[-1] for line in lines]
 
 
@@ -102,7 +104,9 @@ def dig(port: int, *arguments: str) -> tuple[str, list[str]]:
         (["+tcp", "tasks.web", "AAAA"], "NOERROR", []),
     ],
 )
-def test_dig(dns: Dns, arguments: list[str], status: str, values: list[str]) -> None:
+def test_dig_reports_expected_status_and_records(
+    dns: Dns, arguments: list[str], status: str, values: list[str]
+) -> None:
     assert dig(dns.port("a"), *arguments) == (status, values)
 
 
@@ -111,7 +115,7 @@ def test_dig_gets_200_addresses_by_falling_back_to_tcp(dns: Dns) -> None:
     status, values = dig(dns.port("a"), "many")
     assert status == "NOERROR"
     assert sorted(values) == sorted(MANY)
-    # The truncated answer still has addresses.
+    # The truncated response still contains addresses.
     short = ask(dns.port("a"), "many")
     assert short.is_truncated
     assert len(short.addresses) == 30
@@ -131,49 +135,53 @@ def test_order_of_addresses_rotates(dns: Dns) -> None:
 
 def test_one_tcp_connection_carries_many_queries(dns: Dns) -> None:
     queries = [query("many", identifier=n) for n in range(32)]
-    answers = [read(each) for each in over_tcp(dns.port("a"), *queries)]
-    assert [each.identifier for each in answers] == list(range(32))
-    assert all(len(each.addresses) == 200 and not each.is_truncated for each in answers)
+    responses = [read(response) for response in over_tcp(dns.port("a"), *queries)]
+    assert [response.identifier for response in responses] == list(range(32))
+    assert all(
+        len(response.addresses) == 200 and not response.is_truncated for response in responses
+    )
 
 
 def test_tcp_query_may_arrive_byte_by_byte(dns: Dns) -> None:
     data = query("web")
-    with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as asking:
-        asking.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         for byte in len(data).to_bytes(2, "big") + data:
-            asking.sendall(bytes((byte,)))
-        length = int.from_bytes(asking.recv(2), "big")
-        assert read(asking.recv(length, socket.MSG_WAITALL)).addresses == ["10.0.0.2"]
+            client.sendall(bytes((byte,)))
+        length = int.from_bytes(client.recv(2), "big")
+        assert read(client.recv(length, socket.MSG_WAITALL)).addresses == ["10.0.0.2"]
 
 
 def test_tcp_client_that_sends_invalid_data_is_disconnected(dns: Dns) -> None:
-    with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as asking:
-        asking.sendall(b"\xff\xff" + b"x" * 100)
+    with socket.create_connection((LOOPBACK, dns.port("a")), timeout=DEADLINE_S) as client:
+        client.sendall(b"\xff\xff" + b"x" * 100)
         with contextlib.suppress(ConnectionResetError):
-            assert asking.recv(1) == b""
+            assert client.recv(1) == b""
     assert ask(dns.port("a"), "web").addresses == ["10.0.0.2"]
 
 
 def test_scope_cannot_use_all_connections(dns: Dns) -> None:
     port = dns.port("a")
-    held = [socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) for _ in range(65)]
+    connections = [
+        socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) for _ in range(65)
+    ]
     try:
-        assert held[-1].recv(1) == b""
+        assert connections[-1].recv(1) == b""
         assert len(over_tcp(dns.port("b"), query("db"))) == 1
     finally:
-        for each in held:
-            each.close()
+        for connection in connections:
+            connection.close()
 
 
-def test_invalid_queries_are_dropped_or_refused(dns: Dns) -> None:
+def test_invalid_queries_are_dropped_or_rejected(dns: Dns) -> None:
     port = dns.port("a")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
-        asking.settimeout(DEADLINE_S)
-        asking.connect((LOOPBACK, port))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        client.settimeout(DEADLINE_S)
+        client.connect((LOOPBACK, port))
         for data in (b"", b"x", query("web", flags=0x8180), query("web")[:20], bytes(5000)):
-            asking.send(data)
-        # Three are ignored; the last two are refused with an answer.
-        assert [read(asking.recv(512)).rcode for _ in range(2)] == [Rcode.FORMERR] * 2
+            client.send(data)
+        # The first three are dropped; the last two get an error response.
+        assert [read(client.recv(512)).rcode for _ in range(2)] == [Rcode.FORMERR] * 2
     assert ask(port, "web").rcode == Rcode.NOERROR
 
 
@@ -208,63 +216,63 @@ def test_failed_bind_is_reported_and_the_other_scopes_work(dns: Dns) -> None:
     assert ask(dns.port("fine"), "db").addresses == ["10.1.0.5"]
     names = ("taken", "elsewhere", "nowhere", "fine")
     assert dns.ask(SetScopes(unlisten=names)) == Applied(touched=1)
-    assert {each.scope_id for each in dns.status().scopes} == {"a", "b"}
+    assert {entry.scope_id for entry in dns.status().scopes} == {"a", "b"}
 
 
-def test_sockets_of_an_unchanged_scope_are_kept(dns: Dns) -> None:
+def test_scope_keeps_its_sockets_until_its_address_changes(dns: Dns) -> None:
     port = dns.listen(scope("c", "back"))
     files = set(os.listdir(f"/proc/{dns.process.pid}/fd"))
-    with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as held:
-        # It sees more networks now, on the same sockets.
+    with socket.create_connection((LOOPBACK, port), timeout=DEADLINE_S) as connection:
+        # The scope gains a network but keeps its sockets.
         assert dns.listen(scope("c", "back", "front")) == port
         data = query("web")
-        held.sendall(len(data).to_bytes(2, "big") + data)
-        assert read(held.recv(512)[2:]).addresses == ["10.0.0.2"]
+        connection.sendall(len(data).to_bytes(2, "big") + data)
+        assert read(connection.recv(512)[2:]).addresses == ["10.0.0.2"]
         moved = Listen(scope=scope("c", "back"), address="127.0.0.2", port=0)
         assert dns.ask(SetScopes(listen=(moved,))) == Applied(touched=2)
-        # Long before the idle timeout.
-        held.settimeout(5.0)
-        assert held.recv(1) == b""
+        # Well below the idle timeout.
+        connection.settimeout(5.0)
+        assert connection.recv(1) == b""
     dns.ask(SetScopes(unlisten=("c",)))
     assert set(os.listdir(f"/proc/{dns.process.pid}/fd")) <= files
 
 
-def test_control_socket_is_private_and_refuses_invalid_data(dns: Dns) -> None:
+def test_control_socket_is_private_and_rejects_invalid_data(dns: Dns) -> None:
     assert stat.S_IMODE(dns.control.stat().st_mode) == 0o600
     for noise in (b"\0\0\0\1\xc1", b"\xff" * 8, b"\0\0\0\0"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
-            other.settimeout(DEADLINE_S)
-            other.connect(str(dns.control))
-            other.sendall(noise)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+            client.settimeout(DEADLINE_S)
+            client.connect(str(dns.control))
+            client.sendall(noise)
             buffer = bytearray()
-            while data := other.recv(4096):
+            while data := client.recv(4096):
                 buffer += data
             [response] = unpack(buffer, protocol.RESPONSES)
             assert isinstance(response, Refused)
     assert ask(dns.port("a"), "web").rcode == Rcode.NOERROR
 
 
-def test_invalid_change_is_refused(dns: Dns) -> None:
+def test_invalid_change_is_rejected(dns: Dns) -> None:
     change = NetworkChange(network_id="x", name="x", changed=(record("web", "10.0.0.999"),))
     response = dns.ask(SetNetworks(version=9, changed=(change,)))
     assert isinstance(response, Refused)
     assert "10.0.0.999" in response.why
 
 
-def test_unknown_names_are_answered_at_once(dns: Dns) -> None:
+def test_unknown_names_get_nxdomain_immediately(dns: Dns) -> None:
     port = dns.port("a")
     for _ in range(20):
         assert ask(port, "unknown").rcode == Rcode.NXDOMAIN
         assert ask(port, "unknown", AAAA).rcode == Rcode.NXDOMAIN
 
 
-def test_it_is_small(dns: Dns) -> None:
+def test_memory_usage_is_low(dns: Dns) -> None:
     status = Path(f"/proc/{dns.process.pid}/status").read_text()
     [kb] = [int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")]
     assert kb < 24_000
 
 
-def test_one_process_per_folder_and_both_ways_to_end_it(tmp_path: Path) -> None:
+def test_state_directory_is_locked_until_process_exits_or_is_killed(tmp_path: Path) -> None:
     first = Dns(tmp_path)
     command = [sys.executable, "-m", "skep.netproxy.dns.main", "--control", str(tmp_path / "x")]
     command += ["--state-dir", str(tmp_path / "state")]
@@ -299,7 +307,7 @@ def test_detached_process_is_ready_when_the_command_returns(tmp_path: Path) -> N
         [welcome] = unpack(bytearray(control.recv(4096)), protocol.RESPONSES)
         assert isinstance(welcome, protocol.Welcome)
         assert os.getsid(welcome.pid) == welcome.pid
-        # It has inherited no descriptors from here.
+        # The process has not inherited any of our file descriptors.
         files = (os.readlink(f.path) for f in os.scandir(f"/proc/{welcome.pid}/fd"))
         assert str(tmp_path / "open") not in files
         refused = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
@@ -308,7 +316,7 @@ def test_detached_process_is_ready_when_the_command_returns(tmp_path: Path) -> N
         assert control.recv(1) == b""
 
 
-def test_udp_answers_come_from_the_queried_address(dns: Dns) -> None:
+def test_udp_responses_come_from_the_queried_address(dns: Dns) -> None:
     port = dns.listen(scope("d", "back"), address="127.0.0.9")
     assert read(over_udp(port, query("db"), "127.0.0.9")).addresses == ["10.1.0.5"]
     dns.ask(SetScopes(unlisten=("d",)))

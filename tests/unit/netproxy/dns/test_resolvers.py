@@ -1,5 +1,8 @@
-"""The real resolvers of tasks (glibc, musl, busybox), in a network namespace like a task's:
-loopback only, and a resolv.conf with 127.0.0.11."""
+"""Tests against the resolvers that tasks really use: glibc, musl and busybox.
+
+They run in a network namespace like a task's, with only a loopback interface and a resolv.conf that
+points to 127.0.0.11.
+"""
 
 from __future__ import annotations
 
@@ -52,10 +55,10 @@ int main(int count, char **words) {
 
 
 class Task:
-    """A process in its own namespaces, which end with it."""
+    """A process in its own namespaces, which are destroyed when it exits."""
 
-    def __init__(self, folder: Path, *, has_loopback: bool = True) -> None:
-        self.resolv_conf = folder / "resolv.conf"
+    def __init__(self, directory: Path, *, has_loopback: bool = True) -> None:
+        self.resolv_conf = directory / "resolv.conf"
         self.resolv_conf.write_text("")
         loopback = "ip link set lo up &&" if has_loopback else ""
         script = f'mount --bind "$1" /etc/resolv.conf && {loopback} echo up && exec cat'
@@ -67,20 +70,20 @@ class Task:
         assert self.process.stdout is not None
         if self.process.stdout.readline() != b"up\n":
             self.stop()
-            pytest.skip("namespaces can't be made here")
+            pytest.skip("cannot create namespaces on this machine")
 
     @property
     def namespace(self) -> str:
         return f"/proc/{self.process.pid}/ns/net"
 
     def run(self, *command: str) -> tuple[int, str]:
-        done = subprocess.run(
+        result = subprocess.run(
             ["nsenter", "--target", str(self.process.pid), "--net", "--mount", *command],
             capture_output=True,
             text=True,
             timeout=DEADLINE_S,
         )
-        return done.returncode, done.stdout
+        return result.returncode, result.stdout
 
     def stop(self) -> None:
         self.process.kill()
@@ -88,17 +91,17 @@ class Task:
 
 
 @contextlib.contextmanager
-def task(folder: Path, *, has_loopback: bool = True) -> Iterator[Task]:
-    it = Task(folder, has_loopback=has_loopback)
+def task(directory: Path, *, has_loopback: bool = True) -> Iterator[Task]:
+    sandbox = Task(directory, has_loopback=has_loopback)
     try:
-        yield it
+        yield sandbox
     finally:
-        it.stop()
+        sandbox.stop()
 
 
 @pytest.fixture(scope="module")
-def both(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dns, Task]]:
-    with dns_process() as dns, task(tmp_path_factory.mktemp("task")) as asker:
+def dns_and_task(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dns, Task]]:
+    with dns_process() as dns, task(tmp_path_factory.mktemp("task")) as client_task:
         records = (
             record("web", "10.0.0.2"),
             record("tasks.web", "10.0.0.3", "10.0.0.4"),
@@ -107,16 +110,16 @@ def both(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Dns, Task]]
             record("many", *MANY),
         )
         dns.set_networks(zone("net", *records, subnets=("10.0.0.0/16",)))
-        assert dns.listen(scope("t", "net"), TASK_DNS, 53, asker.namespace) == 53
-        yield dns, asker
+        assert dns.listen(scope("t", "net"), TASK_DNS, 53, client_task.namespace) == 53
+        yield dns, client_task
         dns.ask(SetScopes(unlisten=("t",)))
 
 
 @pytest.fixture(params=["ndots:0", "ndots:1"])
-def asker(both: tuple[Dns, Task], request: pytest.FixtureRequest) -> Task:
-    """A task with the generated resolv.conf, and one with a custom one."""
-    both[1].resolv_conf.write_text(resolv_conf(TASK_DNS).replace("ndots:0", request.param))
-    return both[1]
+def client_task(dns_and_task: tuple[Dns, Task], request: pytest.FixtureRequest) -> Task:
+    """Return a task with either the generated resolv.conf or a custom one."""
+    dns_and_task[1].resolv_conf.write_text(resolv_conf(TASK_DNS).replace("ndots:0", request.param))
+    return dns_and_task[1]
 
 
 FOUND = [
@@ -130,62 +133,70 @@ FOUND = [
 
 @needs("getent")
 @pytest.mark.parametrize(("name", "addresses"), FOUND)
-def test_glibc(asker: Task, name: str, addresses: list[str]) -> None:
-    status, said = asker.run("getent", "ahosts", name)
+def test_glibc_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
+    status, output = client_task.run("getent", "ahosts", name)
     assert status == 0
-    assert sorted({line.split()[0] for line in said.splitlines()}) == addresses
+    assert sorted({line.split()[0] for line in output.splitlines()}) == addresses
 
 
 @needs("getent")
 @pytest.mark.parametrize("name", ["unknown", "empty", "example.org"])
-def test_glibc_gets_unknown_names_at_once(asker: Task, name: str) -> None:
-    assert asker.run("getent", "ahosts", name) == (2, "")
+def test_glibc_fails_immediately_on_unknown_names(client_task: Task, name: str) -> None:
+    assert client_task.run("getent", "ahosts", name) == (2, "")
 
 
 @needs("getent")
-def test_glibc_long_answers_and_reverse_names(asker: Task) -> None:
-    _, said = asker.run("getent", "ahosts", "many")
-    assert {line.split()[0] for line in said.splitlines()} == set(MANY)
-    _, said = asker.run("getent", "hosts", "10.0.0.2")
-    assert said.split() == ["10.0.0.2", "web.net"]
-    assert asker.run("getent", "hosts", "10.0.0.200") == (2, "")
+def test_glibc_handles_long_responses_and_reverse_lookups(client_task: Task) -> None:
+    _, output = client_task.run("getent", "ahosts", "many")
+    assert {line.split()[0] for line in output.splitlines()} == set(MANY)
+    _, output = client_task.run("getent", "hosts", "10.0.0.2")
+    assert output.split() == ["10.0.0.2", "web.net"]
+    assert client_task.run("getent", "hosts", "10.0.0.200") == (2, "")
 
 
 @needs("busybox")
 @pytest.mark.parametrize(("name", "addresses"), FOUND)
-def test_busybox(asker: Task, name: str, addresses: list[str]) -> None:
-    status, said = asker.run("busybox", "nslookup", name)
-    assert status == 0, said
-    answer = said.partition("\n\n")[2]
-    assert sorted({word for word in answer.split() if word.startswith("10.")}) == addresses
+def test_busybox_resolves_cluster_names(client_task: Task, name: str, addresses: list[str]) -> None:
+    status, output = client_task.run("busybox", "nslookup", name)
+    assert status == 0, output
+    answer_section = output.partition("\n\n")[2]
+    assert sorted({word for word in answer_section.split() if word.startswith("10.")}) == addresses
 
 
 @pytest.fixture(scope="module")
-def program(tmp_path_factory: pytest.TempPathFactory) -> str:
+def musl_client(tmp_path_factory: pytest.TempPathFactory) -> str:
     if shutil.which("musl-gcc") is None:
         pytest.skip("needs musl-gcc")
-    folder = tmp_path_factory.mktemp("musl")
-    (folder / "resolve.c").write_text(PROGRAM)
-    command = ["musl-gcc", "-static", "-o", str(folder / "resolve"), str(folder / "resolve.c")]
+    directory = tmp_path_factory.mktemp("musl")
+    (directory / "resolve.c").write_text(PROGRAM)
+    command = [
+        "musl-gcc",
+        "-static",
+        "-o",
+        str(directory / "resolve"),
+        str(directory / "resolve.c"),
+    ]
     subprocess.run(command, check=True, timeout=60)
-    return str(folder / "resolve")
+    return str(directory / "resolve")
 
 
 @pytest.mark.parametrize(("name", "addresses"), FOUND)
-def test_musl(asker: Task, program: str, name: str, addresses: list[str]) -> None:
-    status, said = asker.run(program, name)
-    assert (status, sorted(said.split())) == (0, addresses)
+def test_musl_resolves_cluster_names(
+    client_task: Task, musl_client: str, name: str, addresses: list[str]
+) -> None:
+    status, output = client_task.run(musl_client, name)
+    assert (status, sorted(output.split())) == (0, addresses)
 
 
 @pytest.mark.parametrize("name", ["unknown", "empty", "example.org"])
-def test_musl_gets_unknown_names(asker: Task, program: str, name: str) -> None:
-    assert asker.run(program, name)[0] == 2
+def test_musl_fails_on_unknown_names(client_task: Task, musl_client: str, name: str) -> None:
+    assert client_task.run(musl_client, name)[0] == 2
 
 
-def test_musl_accepts_a_truncated_answer(asker: Task, program: str) -> None:
-    status, said = asker.run(program, "many")
+def test_musl_accepts_truncated_response(client_task: Task, musl_client: str) -> None:
+    status, output = client_task.run(musl_client, "many")
     assert status == 0
-    assert len(set(said.split()) & set(MANY)) >= 30
+    assert len(set(output.split()) & set(MANY)) >= 30
 
 
 def test_socket_in_a_dead_namespace_is_kept_until_the_scope_is_removed(tmp_path: Path) -> None:
@@ -197,34 +208,37 @@ def test_socket_in_a_dead_namespace_is_kept_until_the_scope_is_removed(tmp_path:
         assert near.run("ip", *link, str(far.process.pid))[0] == 0
         path = far.namespace
         far.stop()
-        # The scope stays until the client removes it: only the client knows that a task has ended.
+        # The scope remains until the client removes it, because only the client knows that a task
+        # has exited.
         dns.listen(scope("near", "net", forwards=True), TASK_DNS, 53, near.namespace)
         dns.listen(scope("far", "net", forwards=True), TASK_DNS, 53, path)
         assert near.run("ip", "link", "show", "here")[0] == 0
         dns.ask(SetScopes(unlisten=("far",)))
         eventually(lambda: near.run("ip", "link", "show", "here")[0] != 0)
-        assert [each.scope_id for each in dns.status().scopes] == ["near"]
+        assert [entry.scope_id for entry in dns.status().scopes] == ["near"]
 
 
-def test_loopback_that_is_down_is_an_error_until_it_is_up(tmp_path: Path) -> None:
-    with dns_process() as dns, task(tmp_path, has_loopback=False) as it:
-        it.resolv_conf.write_text(resolv_conf(TASK_DNS))
+def test_listen_fails_until_loopback_is_up(tmp_path: Path) -> None:
+    with dns_process() as dns, task(tmp_path, has_loopback=False) as sandbox:
+        sandbox.resolv_conf.write_text(resolv_conf(TASK_DNS))
         dns.set_networks(zone("net", record("web", "10.0.0.2")))
-        wanted = Listen(scope=scope("t", "net"), address=TASK_DNS, port=53, namespace=it.namespace)
-        # A socket bound now would always answer from 127.0.0.1.
-        response = dns.ask(SetScopes(listen=(wanted,)))
+        listen = Listen(
+            scope=scope("t", "net"), address=TASK_DNS, port=53, namespace=sandbox.namespace
+        )
+        # A socket bound now would always respond from 127.0.0.1.
+        response = dns.ask(SetScopes(listen=(listen,)))
         assert isinstance(response, Applied)
         assert [error.why for error in response.errors] == [
             f"{TASK_DNS}:53: [Errno 101] Network is unreachable"
         ]
-        it.run("ip", "link", "set", "lo", "up")
-        assert dns.listen(wanted.scope, TASK_DNS, 53, it.namespace) == 53
-        assert it.run("getent", "hosts", "web")[0] == 0
+        sandbox.run("ip", "link", "set", "lo", "up")
+        assert dns.listen(listen.scope, TASK_DNS, 53, sandbox.namespace) == 53
+        assert sandbox.run("getent", "hosts", "web")[0] == 0
         # The process itself is still in its own namespace.
         assert Path(f"/proc/{dns.process.pid}/ns/net").stat() == Path("/proc/self/ns/net").stat()
 
 
-def test_new_namespace_at_the_same_path_is_noticed(tmp_path: Path) -> None:
+def test_new_namespace_at_same_path_is_detected(tmp_path: Path) -> None:
     with dns_process() as dns, task(tmp_path) as first, task(tmp_path) as second:
         dns.set_networks(zone("net", record("web", "10.0.0.2")))
         path = tmp_path / "namespace"
@@ -237,8 +251,10 @@ def test_new_namespace_at_the_same_path_is_noticed(tmp_path: Path) -> None:
         assert second.run("getent", "hosts", "web")[0] == 0
 
 
-def test_listening_address_of_the_relay_plane(tmp_path: Path) -> None:
-    """Port 53 as root, on a loopback address in the process's own namespace."""
+def test_relay_plane_listen_address_does_not_cause_forwarding_loop(tmp_path: Path) -> None:
+    """Listen on port 53 of a loopback address in the process's own namespace, which requires
+    root.
+    """
     host = "127.177.53.1"
     with dns_process() as dns, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:

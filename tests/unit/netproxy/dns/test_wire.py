@@ -1,4 +1,4 @@
-"""DNS messages as bytes: parsing, answers, and fuzzing."""
+"""Tests for the DNS wire format: parsing, building responses, and fuzzing."""
 
 from __future__ import annotations
 
@@ -47,15 +47,18 @@ def test_query_is_parsed() -> None:
         512,
         False,
     )
-    # Unchanged, since some clients check for the case they sent.
+    # The case is preserved, because some clients verify it.
     assert parsed.question == encoded("Web.NET") + b"\0\1\0\1"
 
 
-@pytest.mark.parametrize(("said", "taken"), [(0, 512), (100, 512), (1400, 1400), (65535, 4096)])
-def test_udp_size_is_clamped(said: int, taken: int) -> None:
+@pytest.mark.parametrize(
+    ("advertised", "expected"), [(0, 512), (100, 512), (1400, 1400), (65535, 4096)]
+)
+def test_udp_size_is_clamped(advertised: int, expected: int) -> None:
     data = query("web", udp=1)
     assert (
-        wire.parse_query(patched(data, len(data) - 8, struct.pack("!H", said))).udp_bytes == taken
+        wire.parse_query(patched(data, len(data) - 8, struct.pack("!H", advertised))).udp_bytes
+        == expected
     )
 
 
@@ -65,7 +68,7 @@ def test_name_with_an_invalid_byte_never_matches() -> None:
     assert wire.parse_query(query("w\\eb")).name == "w\\\\eb"
 
 
-def test_longest_name_is_parsed_and_a_longer_one_refused() -> None:
+def test_longest_name_is_parsed_and_longer_name_is_rejected() -> None:
     assert len(encoded(LONGEST)) == 255
     assert wire.parse_query(query(LONGEST)).name == LONGEST
     assert wire.encode_name(LONGEST) == encoded(LONGEST)
@@ -93,22 +96,24 @@ TOO_LONG = (
     [
         pytest.param(patched(GOOD, 4, b"\0\0"), Rcode.FORMERR, id="no question"),
         pytest.param(patched(GOOD, 4, b"\0\2"), Rcode.FORMERR, id="two questions"),
-        pytest.param(patched(GOOD, 6, b"\0\1"), Rcode.FORMERR, id="an answer in a question"),
-        pytest.param(patched(GOOD, 8, b"\0\1"), Rcode.FORMERR, id="an authority"),
-        pytest.param(patched(GOOD, 10, b"\0\1"), Rcode.FORMERR, id="no OPT though it says so"),
+        pytest.param(patched(GOOD, 6, b"\0\1"), Rcode.FORMERR, id="answer record in a query"),
+        pytest.param(patched(GOOD, 8, b"\0\1"), Rcode.FORMERR, id="authority record"),
+        pytest.param(patched(GOOD, 10, b"\0\1"), Rcode.FORMERR, id="declared OPT record missing"),
         pytest.param(patched(GOOD_OPT, 10, b"\0\2"), Rcode.FORMERR, id="two additional records"),
-        pytest.param(patched(GOOD_OPT, 10, b"\0\0"), Rcode.FORMERR, id="more than it says"),
-        pytest.param(GOOD + b"\0", Rcode.FORMERR, id="a byte too many"),
-        pytest.param(GOOD_OPT + b"\0", Rcode.FORMERR, id="a byte behind OPT"),
-        pytest.param(GOOD[:-1], Rcode.FORMERR, id="a byte too few"),
-        pytest.param(GOOD[:14], Rcode.FORMERR, id="half a name"),
-        pytest.param(GOOD[:12], Rcode.FORMERR, id="a header alone"),
+        pytest.param(patched(GOOD_OPT, 10, b"\0\0"), Rcode.FORMERR, id="undeclared OPT record"),
+        pytest.param(GOOD + b"\0", Rcode.FORMERR, id="trailing byte"),
+        pytest.param(GOOD_OPT + b"\0", Rcode.FORMERR, id="trailing byte after OPT"),
+        pytest.param(GOOD[:-1], Rcode.FORMERR, id="last byte missing"),
+        pytest.param(GOOD[:14], Rcode.FORMERR, id="truncated name"),
+        pytest.param(GOOD[:12], Rcode.FORMERR, id="header only"),
         pytest.param(patched(GOOD, 12, b"\xc0\x0c"), Rcode.FORMERR, id="a compressed name"),
         pytest.param(patched(GOOD, 12, b"\x40"), Rcode.FORMERR, id="a reserved label"),
         pytest.param(TOO_LONG, Rcode.FORMERR, id="a query of 5 kB"),
         pytest.param(query("web", 41), Rcode.FORMERR, id="OPT as a question"),
         pytest.param(patched(GOOD_OPT, 21, b"\3"), Rcode.FORMERR, id="OPT with a name"),
-        pytest.param(patched(GOOD_OPT, 22, b"\0\1"), Rcode.FORMERR, id="another record than OPT"),
+        pytest.param(patched(GOOD_OPT, 22, b"\0\1"), Rcode.FORMERR, id=(
+            "additional record other than OPT"
+        )),
         pytest.param(patched(GOOD_OPT, 27, b"\1"), Rcode.BADVERS, id="EDNS version 1"),
         pytest.param(query("web", flags=0x2800), Rcode.NOTIMP, id="an update"),
         pytest.param(query("web", flags=0x1000), Rcode.NOTIMP, id="a status query"),
@@ -123,7 +128,7 @@ def test_invalid_queries_get_an_error_code(data: bytes, rcode: int) -> None:
     assert (message.rcode, message.identifier, message.answers) == (rcode, 0x1234, ())
 
 
-def test_messages_that_must_not_be_answered() -> None:
+def test_short_messages_and_responses_get_no_response() -> None:
     for data in (b"", bytes(11), query("web", flags=0x8180)):
         assert refusal(data) is None
 
@@ -132,7 +137,7 @@ def records(count: int) -> bytes:
     return b"".join(wire.a_record(bytes((10, 0, n >> 8, n & 255))) for n in range(count))
 
 
-def test_answer_has_the_question_and_a_ttl_of_zero() -> None:
+def test_response_has_question_and_zero_ttl() -> None:
     message = read(wire.addresses(wire.parse_query(query("WEB", udp=1232)), records(2), 512))
     assert message.question == ("WEB", 1, 1)
     assert message.answers == (("WEB", A, 0, "10.0.0.0"), ("WEB", A, 0, "10.0.0.1"))
@@ -141,25 +146,25 @@ def test_answer_has_the_question_and_a_ttl_of_zero() -> None:
 
 @pytest.mark.parametrize("udp", [0, 512, 1232])
 @pytest.mark.parametrize("limit", [512, 1232, 4096])
-def test_answer_fills_the_limit_and_is_marked_truncated(udp: int, limit: int) -> None:
+def test_response_fills_the_limit_and_is_marked_truncated(udp: int, limit: int) -> None:
     parsed = wire.parse_query(query("web", udp=udp))
-    whole = wire.addresses(parsed, records(200), 65535)
+    untruncated = wire.addresses(parsed, records(200), 65535)
     for count in range(0, 256, 5):
-        answer = wire.addresses(parsed, records(count), limit)
-        message = read(answer)
-        assert len(answer) <= limit
+        response = wire.addresses(parsed, records(count), limit)
+        message = read(response)
+        assert len(response) <= limit
         assert message.is_truncated == (len(message.answers) < count)
-        assert not message.is_truncated or len(answer) > limit - 16
-    assert len(read(whole).answers) == 200
+        assert not message.is_truncated or len(response) > limit - 16
+    assert len(read(untruncated).answers) == 200
 
 
-def test_answer_over_the_tcp_limit_is_truncated() -> None:
-    answer = wire.addresses(wire.parse_query(query("web")), records(5000), 65535)
-    assert len(answer) <= 65535
-    assert read(answer).is_truncated
+def test_response_over_tcp_limit_is_truncated() -> None:
+    response = wire.addresses(wire.parse_query(query("web")), records(5000), 65535)
+    assert len(response) <= 65535
+    assert read(response).is_truncated
 
 
-def test_a_pointer() -> None:
+def test_ptr_response_contains_the_name() -> None:
     message = read(wire.pointer(wire.parse_query(query("2.0.0.10.in-addr.arpa", 12)), "web.net"))
     assert message.answers == (("2.0.0.10.in-addr.arpa", 12, 0, "web.net"),)
 
@@ -169,10 +174,12 @@ def reply_to(data: bytes, flags: int = 0x8180, identifier: int = 9) -> bytes:
 
 
 def test_reply_is_matched_by_id_and_question() -> None:
-    asked = wire.parse_query(query("Example.org"))
+    parsed_query = wire.parse_query(query("Example.org"))
     good = reply_to(query("eXample.org"))
-    assert wire.read_reply(asked, 9, good) == wire.Reply(0, False)
-    assert wire.read_reply(asked, 9, reply_to(query("example.org"), 0x8383)) == wire.Reply(3, True)
+    assert wire.read_reply(parsed_query, 9, good) == wire.Reply(0, False)
+    assert wire.read_reply(parsed_query, 9, reply_to(query("example.org"), 0x8383)) == wire.Reply(
+        3, True
+    )
     for bad in (
         b"",
         good[:11],
@@ -183,13 +190,13 @@ def test_reply_is_matched_by_id_and_question() -> None:
         patched(good, 4, b"\0\0"),
         patched(good, 4, b"\0\2"),
     ):
-        assert wire.read_reply(asked, 9, bad) is None
-    # A failure may omit the question.
+        assert wire.read_reply(parsed_query, 9, bad) is None
+    # An error response may omit the question.
     headless = struct.pack("!6H", 9, 0x8181, 0, 0, 0, 0)
-    assert wire.read_reply(asked, 9, headless) == wire.Reply(Rcode.FORMERR, False)
+    assert wire.read_reply(parsed_query, 9, headless) == wire.Reply(Rcode.FORMERR, False)
 
 
-def test_frames() -> None:
+def test_tcp_framing_round_trips_and_enforces_limit() -> None:
     buffer = bytearray(wire.frame(b"abc") + wire.frame(b"") + b"\0\5xy")
     assert wire.unframe(buffer, 10) == [b"abc", b""]
     assert buffer == b"\0\5xy"
@@ -210,15 +217,15 @@ def answerer() -> tuple[Answerer, Names]:
 
 
 def check_answer(data: bytes, *, is_udp: bool) -> None:
-    answers, names = answerer()
-    answer = answers.respond(names.views["s"], data, is_udp=is_udp)
-    if isinstance(answer, Query):
+    resolver, names = answerer()
+    response = resolver.respond(names.views["s"], data, is_udp=is_udp)
+    if isinstance(response, Query):
         # The forwarded query is unchanged and valid.
-        assert answer.raw == data
-    elif answer is not None:
-        message = read(answer)
+        assert response.raw == data
+    elif response is not None:
+        message = read(response)
         assert message.identifier == int.from_bytes(data[:2], "big")
-        assert len(answer) <= (4096 if is_udp else 65535)
+        assert len(response) <= (4096 if is_udp else 65535)
 
 
 LABELS = st.sampled_from(["web", "none", "many", "net", "stack", "tasks", "x" * 63, "2", "10"])
@@ -233,38 +240,38 @@ QUERIES = st.builds(
 
 
 @given(st.binary(max_size=600), st.booleans())
-def test_any_bytes_are_answered_or_dropped(data: bytes, is_udp: bool) -> None:
+def test_arbitrary_bytes_are_handled_or_dropped(data: bytes, is_udp: bool) -> None:
     check_answer(data, is_udp=is_udp)
 
 
 @given(QUERIES, st.booleans())
-def test_any_query_is_answered(data: bytes, is_udp: bool) -> None:
+def test_arbitrary_query_is_handled(data: bytes, is_udp: bool) -> None:
     check_answer(data, is_udp=is_udp)
 
 
 @given(QUERIES, st.lists(st.tuples(st.integers(0, 300), st.integers(0, 255)), max_size=6),
        st.integers(0, 300), st.binary(max_size=12), st.booleans())  # fmt: skip
-def test_damaged_query_is_answered_or_dropped(
+def test_corrupt_query_is_handled_or_dropped(
     data: bytes, changes: list[tuple[int, int]], cut: int, tail: bytes, is_udp: bool
 ) -> None:
-    damaged = bytearray(data)
-    for at, value in changes:
-        damaged[at % len(damaged)] = value
-    check_answer(bytes(damaged[: max(cut, 1)]) + tail, is_udp=is_udp)
+    corrupt = bytearray(data)
+    for offset, value in changes:
+        corrupt[offset % len(corrupt)] = value
+    check_answer(bytes(corrupt[: max(cut, 1)]) + tail, is_udp=is_udp)
 
 
 @given(QUERIES, st.integers(0, 65535), st.binary(max_size=100))
 def test_any_reply_is_parsed_or_ignored(data: bytes, identifier: int, reply: bytes) -> None:
     try:
-        asked = wire.parse_query(data)
+        parsed_query = wire.parse_query(data)
     except BadQuery:
         return
-    wire.read_reply(asked, identifier, reply)
-    wire.read_reply(asked, identifier, reply_to(data, identifier=identifier) + reply)
+    wire.read_reply(parsed_query, identifier, reply)
+    wire.read_reply(parsed_query, identifier, reply_to(data, identifier=identifier) + reply)
 
 
 @given(st.binary(max_size=300), st.integers(0, 100))
-def test_any_stream_is_split_into_messages_or_refused(data: bytes, limit: int) -> None:
+def test_any_stream_is_split_into_messages_or_rejected(data: bytes, limit: int) -> None:
     buffer = bytearray(data)
     try:
         messages = wire.unframe(buffer, limit)

@@ -1,4 +1,4 @@
-"""Name lookups by scope."""
+"""Tests for name lookups by scope."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ UNKNOWN, FORWARD = Outcome.UNKNOWN, Outcome.FORWARD
 
 
 @pytest.mark.parametrize(
-    ("name", "found"),
+    ("name", "expected"),
     [
         ("web", ("10.0.0.2",)),
         ("tasks.web", ("10.0.0.3", "10.0.0.4")),
@@ -58,12 +58,14 @@ UNKNOWN, FORWARD = Outcome.UNKNOWN, Outcome.FORWARD
         ("", FORWARD),
     ],
 )
-def test_lookup_order(name: str, found: tuple[str, ...] | Outcome) -> None:
-    asker = scope("s", "front", "back", forwards=True)
-    assert find(names_of(FRONT, BACK), asker, name) == found
+def test_lookup_order(name: str, expected: tuple[str, ...] | Outcome) -> None:
+    client_scope = scope("s", "front", "back", forwards=True)
+    assert find(names_of(FRONT, BACK), client_scope, name) == expected
     inside = scope("t", "front", "back")
-    # Without forwarding, external names don't exist.
-    assert find(names_of(FRONT, BACK), inside, name) == (UNKNOWN if found is FORWARD else found)
+    # Without forwarding, external names do not exist.
+    assert find(names_of(FRONT, BACK), inside, name) == (
+        UNKNOWN if expected is FORWARD else expected
+    )
 
 
 def test_first_network_takes_precedence() -> None:
@@ -102,8 +104,8 @@ def test_address_resolves_to_its_most_specific_name() -> None:
     )
     names = names_of(net)
     view = names.put_scope(scope("s", "Net", forwards=True))
-    found = {n: names.find_address(view, f"10.0.0.{n}") for n in (2, 3, 4, 5)}
-    assert found == {
+    results = {n: names.find_address(view, f"10.0.0.{n}") for n in (2, 3, 4, 5)}
+    assert results == {
         2: (Outcome.FOUND, "web.net"),
         3: (Outcome.FOUND, "web.1.net"),
         4: (Outcome.FOUND, "rr.net"),
@@ -124,13 +126,13 @@ def firsts(names: Names, asker: Scope, name: str, times: int, is_udp: bool = Tru
 @pytest.mark.parametrize("count", [1, 2, 3, 7])
 def test_each_address_comes_first_equally_often(count: int) -> None:
     names = names_of(zone("net", record("web", *(f"10.0.0.{n}" for n in range(count)))))
-    # Alternating clients or protocols must not each get only every other address.
+    # When clients or protocols alternate, each must still see every address first.
     seen: Counter[tuple[str, bool, bytes]] = Counter()
     for _ in range(5 * count):
-        for asker in ("a", "b"):
+        for scope_id in ("a", "b"):
             for is_udp in (True, False):
-                [first] = firsts(names, scope(asker, "net"), "web", 1, is_udp)
-                seen[asker, is_udp, first] += 1
+                [first] = firsts(names, scope(scope_id, "net"), "web", 1, is_udp)
+                seen[scope_id, is_udp, first] += 1
     assert len(seen) == 4 * count
     assert set(seen.values()) == {5}
 
@@ -168,7 +170,7 @@ def test_change_affects_only_its_records() -> None:
     assert after["s7"].record == changed
     assert "s9" not in after
     assert all(after[name] is before[name] for name in after if name != "s7")
-    # An equal full configuration changes nothing.
+    # Reapplying an identical full configuration changes nothing.
     records = tuple(entry.record for entry in after.values())
     again = NetworkChange(network_id="net-id", name="net", changed=records, is_whole=True)
     assert names.change_networks(3, (again,), (), is_whole=True) == 0
@@ -204,7 +206,7 @@ def test_invalid_address_is_reported_with_its_record_and_changes_nothing(
     assert find(names, scope("s", "net"), "web") == ("10.0.0.1",)
 
 
-# ----------------------------------------------------------------------------------- differences
+# ----------------------------------------------------------------------------------------- diffs
 
 RECORDS = st.lists(
     st.builds(
@@ -222,8 +224,8 @@ WORLDS = st.dictionaries(
 
 
 @given(st.lists(WORLDS, min_size=1, max_size=3), st.booleans())
-def test_differences_lead_from_any_configuration_to_any_other(
-    worlds: list[dict[str, tuple[str, tuple[Record, ...], tuple[str, ...]]]], whole_each: bool
+def test_diffs_transform_any_configuration_into_any_other(
+    worlds: list[dict[str, tuple[str, tuple[Record, ...], tuple[str, ...]]]], always_send_full: bool
 ) -> None:
     names = Names()
     before: dict[str, NetworkZone] = {}
@@ -232,20 +234,20 @@ def test_differences_lead_from_any_configuration_to_any_other(
             key: NetworkZone(network_id=key, name=name, records=merge(records), subnets=subnets)
             for key, (name, records, subnets) in snapshot.items()
         }
-        changed, removed = protocol.network_changes({} if whole_each else before, after)
-        names.change_networks(version, changed, removed, is_whole=whole_each)
+        changed, removed = protocol.network_changes({} if always_send_full else before, after)
+        names.change_networks(version, changed, removed, is_whole=always_send_full)
         names.check_invariants()
         before = after
         assert names.zones.keys() == after.keys()
         for key, zone_ in names.zones.items():
-            held = {name: entry.record for name, entry in zone_.entries.items()}
-            assert held == after[key].records
+            stored = {name: entry.record for name, entry in zone_.entries.items()}
+            assert stored == after[key].records
             assert zone_.name == after[key].name
             assert tuple(map(str, zone_.subnets)) == after[key].subnets
         assert protocol.network_changes(before, dict(after)) == ((), ())
 
 
-def test_difference_of_scopes() -> None:
+def test_scope_diff_lists_changed_and_removed_scopes() -> None:
     a, b, c = (Listen(scope=scope(key, "net"), address="127.0.0.1") for key in "abc")
     moved = Listen(scope=scope("b", "net"), address="127.0.0.2")
     before, after = {"a": a, "b": b, "c": c}, {"a": a, "b": moved}

@@ -1,4 +1,4 @@
-"""The netproxy as a whole, with in-memory managers: following, failover, restarts."""
+"""Tests for the whole netproxy with in-memory managers: watching, failover and restarts."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ def test_version_is_acknowledged_once_applied(loop: str) -> None:
             apply = a.plane.apply
 
             async def slow(snapshot: object) -> tuple[str, ...]:
-                # Anything acknowledged meanwhile must be older.
+                # Anything acknowledged during the apply must be an older version.
                 for _ in range(20):
                     await asyncio.sleep(0)
-                seen.extend((5, said.version) for said in conversation.applied)
+                seen.extend((5, ack.version) for ack in conversation.applied)
                 return await apply(snapshot)  # type: ignore[arg-type]
 
             a.plane.apply = slow  # type: ignore[method-assign]
@@ -112,7 +112,7 @@ def test_fails_over_to_another_manager(loop: str) -> None:
     run(loop, scenario())
 
 
-def test_a_manager_is_asked_anew_when_a_root_is_no_longer_trusted(loop: str) -> None:
+def test_reconnects_when_a_root_ca_is_no_longer_trusted(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             await publish(manager, [a], complete(5, service(), nodes=(a,)))
@@ -125,7 +125,7 @@ def test_a_manager_is_asked_anew_when_a_root_is_no_longer_trusted(loop: str) -> 
     run(loop, scenario())
 
 
-def test_silent_manager_is_left(loop: str) -> None:
+def test_disconnects_from_unresponsive_manager(loop: str) -> None:
     async def scenario() -> None:
         manager = FakeManager()
         async with Netproxy("a", {"m:1": manager}) as a:
@@ -140,7 +140,7 @@ def test_silent_manager_is_left(loop: str) -> None:
     run(loop, scenario())
 
 
-def test_manager_that_sends_keepalives_is_kept(loop: str) -> None:
+def test_stays_connected_to_manager_that_sends_keepalives(loop: str) -> None:
     async def scenario() -> None:
         manager = FakeManager()
         async with Netproxy("a", {"m:1": manager}) as a:
@@ -163,7 +163,8 @@ def test_restart_without_managers_serves_from_disk(loop: str) -> None:
         task = await FakeTask("t1", "a").start()
         async with Netproxy("a", {"m:1": manager}, disk, host) as a:
             await publish(manager, [a], complete(5, service(), nodes=(a,)))
-            # Two in quick succession: the second must not be lost to the pause between saves.
+            # Two updates in quick succession: the second must not be lost in the interval between
+            # saves.
             await publish(manager, [a], complete(6, service(task), nodes=(a,)))
         manager.is_up = False
         async with Netproxy("a", {"m:1": manager}, disk, host) as a:
@@ -177,7 +178,7 @@ def test_restart_without_managers_serves_from_disk(loop: str) -> None:
     run(loop, scenario())
 
 
-def test_finds_managers_added_after_its_configuration(loop: str) -> None:
+def test_discovers_managers_added_after_initial_configuration(loop: str) -> None:
     async def scenario() -> None:
         disk, old, new = MemoryDisk(), FakeManager(), FakeManager()
         managers = {"m:1": old}
@@ -211,7 +212,7 @@ def test_unusable_saved_state_is_ignored(loop: str, node_id: str) -> None:
     run(loop, scenario())
 
 
-def test_crashed_actor_restarts_from_disk_without_cutting_connections(loop: str) -> None:
+def test_crashed_actor_restarts_from_disk_without_dropping_connections(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
@@ -229,7 +230,7 @@ def test_crashed_actor_restarts_from_disk_without_cutting_connections(loop: str)
             first = await manager.follower("a")
             await first.send(complete(6, nodes=(a,)))
             second = await manager.follower("a", 1)
-            # It had held version 6, and may or may not have saved it before it died.
+            # The actor had received version 6 and may or may not have saved it before crashing.
             assert second.hello in (5, 6)
             await second.send(complete(7, service(task), nodes=(a,)))
             await second.acknowledged(7)

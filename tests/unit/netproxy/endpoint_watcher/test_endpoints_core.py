@@ -1,4 +1,7 @@
-"""The endpoint table (held, applied and acknowledged versions): events in, all effects compared."""
+"""Tests for the endpoint table's received, applied and acknowledged versions.
+
+Each test feeds in events and compares all resulting effects.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +85,7 @@ class Driver:
 
 
 def started(*services: ServiceEndpoints, version: int = 0) -> Driver:
-    """A table loaded from disk and applied, without a manager yet."""
+    """Return a table that has loaded and applied its saved state but has no manager yet."""
     driver = Driver()
     if not version:
         assert driver(StateLoaded(0, (), ())) == []
@@ -104,7 +107,7 @@ def test_first_full_snapshot_is_applied_saved_and_then_acknowledged() -> None:
     assert driver(PlaneApplied(0.0, 7)) == [SendApplied(7)]
 
 
-def test_saved_state_is_applied_before_any_manager_answers() -> None:
+def test_saved_state_is_applied_before_any_manager_responds() -> None:
     driver = started(web("t1"), version=7)
     assert driver.table.applied_version == 7
     assert driver(StreamOpened()) == [SendFollow(7)]
@@ -124,7 +127,7 @@ def test_increment_replaces_adds_and_removes() -> None:
     ]
 
 
-def test_version_without_changes_is_acknowledged_at_once() -> None:
+def test_version_without_changes_is_acknowledged_immediately() -> None:
     driver = following(web("t1"), version=7)
     assert driver(received(step(7, 12))) == [SendApplied(12)]
 
@@ -135,7 +138,7 @@ def test_keepalive_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("update", "why"),
+    ("update", "reason"),
     [
         (step(8, 9, web("t2")), "update starts at version 8, but the local version is 7"),
         (step(6, 9, web("t2")), "update starts at version 6, but the local version is 7"),
@@ -143,9 +146,9 @@ def test_keepalive_changes_nothing() -> None:
         (step(7, 6), "update goes backward, from version 7 to 6"),
     ],
 )
-def test_gap_requests_a_full_snapshot(update: EndpointUpdate, why: str) -> None:
+def test_gap_requests_a_full_snapshot(update: EndpointUpdate, reason: str) -> None:
     driver = following(web("t1"), version=7)
-    assert driver(received(update)) == [Cut(why)]
+    assert driver(received(update)) == [Cut(reason)]
     assert driver.table.held.services == {"id-web": web("t1")}
 
 
@@ -183,7 +186,7 @@ def test_incomplete_version_is_dropped() -> None:
     assert driver(received(whole(8, web("t2")))) == [apply(8, web("t2")), Save()]
 
 
-def test_frame_of_another_version_in_between_is_refused() -> None:
+def test_interleaved_frame_of_another_version_is_rejected() -> None:
     driver = following()
     driver(received(whole(7, web("t1"), is_partial=True)))
     assert driver(received(whole(8, web("t2")))) == [
@@ -191,7 +194,7 @@ def test_frame_of_another_version_in_between_is_refused() -> None:
     ]
 
 
-def test_version_with_too_many_frames_is_refused() -> None:
+def test_version_with_too_many_frames_is_rejected() -> None:
     driver = following()
     part = whole(7, web("t1"), is_partial=True)
     assert driver(received(part, size_bytes=UPDATE_LIMIT_BYTES)) == []
@@ -206,12 +209,14 @@ def test_updates_during_an_apply_are_merged_and_only_applied_ones_acknowledged()
     assert driver(received(step(7, 8, web("t2")))) == [Save()]
     assert driver(received(step(8, 9, web("t3")))) == [Save()]
     assert driver(PlaneApplied(0.0, 7)) == [SendApplied(7), apply(9, web("t3"))]
-    assert driver(received(step(9, 10))) == []  # changes nothing, but 9 isn't applied yet
+    assert driver(received(step(9, 10))) == []  # no changes, but 9 is not applied yet
     assert driver(PlaneApplied(0.0, 9)) == [SendApplied(10)]
 
 
 def test_hello_during_an_apply_requests_a_full_snapshot() -> None:
-    """It may claim only an applied version, and an increment must start at the held one."""
+    """A hello can only claim an applied version, but increments must start at the latest
+    received.
+    """
     driver = following(web("t1"), version=7)
     driver(received(step(7, 8, web("t2"))))
     driver(StreamLost())
@@ -229,16 +234,16 @@ def test_repeated_full_snapshot_is_acknowledged_again() -> None:
 
 def test_failures_are_reported_and_retried_with_backoff() -> None:
     driver = following()
-    taken = ("port 80 (web): address already in use",)
+    errors = ("port 80 (web): address already in use",)
     driver(received(whole(7, web("t1"))))
     waits = []
-    assert driver(PlaneApplied(0.0, 7, taken)) == [
-        SendApplied(7, taken),
+    assert driver(PlaneApplied(0.0, 7, errors)) == [
+        SendApplied(7, errors),
         SetRetry(FIRST_RETRY_S),
     ]
     for _ in range(8):
         assert driver(RetryReached()) == [apply(7, web("t1"))]
-        [retry] = driver(PlaneApplied(0.0, 7, taken))
+        [retry] = driver(PlaneApplied(0.0, 7, errors))
         assert isinstance(retry, SetRetry)
         waits.append(retry.at)
     assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, LONGEST_RETRY_S, LONGEST_RETRY_S, LONGEST_RETRY_S]
@@ -253,7 +258,7 @@ def test_new_manager_gets_the_current_errors() -> None:
     assert driver(StreamOpened()) == [SendFollow(7), SendApplied(7, ("port 80 (web): taken",))]
 
 
-def test_lagging_manager_is_left_at_first_and_then_accepted() -> None:
+def test_lagging_manager_is_rejected_at_first_and_accepted_later() -> None:
     driver = following(web("t1"), version=7)
     old = whole(5, web("t0"))
     assert driver(received(old, now=100.0)) == [
@@ -284,7 +289,7 @@ VERSIONS = st.integers(1, 19)
 
 
 class Simulation:
-    """A table whose data plane and stream the test controls, in any order."""
+    """A table with a data plane and a stream that the test can drive in any order."""
 
     def __init__(self) -> None:
         self.driver = Driver()
@@ -323,8 +328,8 @@ class Simulation:
             self.feed(PlaneApplied(0.0, snapshot.version))
 
 
-def test_unchanged_services_of_a_full_snapshot_stay_the_same_objects() -> None:
-    """So that parts that already know them skip them."""
+def test_full_snapshot_preserves_identity_of_unchanged_services() -> None:
+    """Components that have already seen a service can then skip it."""
     table = EndpointTable()
     table.step(StateLoaded(0, (), ()))
     table.step(StreamOpened())
@@ -338,8 +343,7 @@ def test_unchanged_services_of_a_full_snapshot_stay_the_same_objects() -> None:
 
 @given(st.data())
 def test_only_applied_versions_are_ever_acknowledged(data: st.DataObject) -> None:
-    """The data plane has confirmed the content of each acknowledged version, and the held content
-    is that of the held version."""
+    """Every acknowledged version has been applied, and the table's content matches its version."""
     simulation = Simulation()
     for _ in range(data.draw(st.integers(1, 30))):
         match data.draw(st.sampled_from(["open", "lose", "whole", "step", "apply", "retry"])):
@@ -364,13 +368,13 @@ def test_only_applied_versions_are_ever_acknowledged(data: st.DataObject) -> Non
     assert tuple(table.held.services.values()) == HISTORY.get(table.held.version, ())
 
 
-def test_without_saved_state_nothing_is_applied_until_a_manager_answers() -> None:
-    """The configuration that an earlier process applied stays."""
+def test_nothing_is_applied_without_saved_state_until_a_manager_responds() -> None:
+    """The configuration applied by a previous process is left in place."""
     driver = Driver()
     assert driver(StateLoaded(0, (), ())) == []
     assert driver(StreamOpened()) == [SendFollow(0)]
-    whole = EndpointUpdate(from_version=0, version=4, is_complete=True)
-    assert driver(received(whole)) == [apply(4), Save()]
+    snapshot = EndpointUpdate(from_version=0, version=4, is_complete=True)
+    assert driver(received(snapshot)) == [apply(4), Save()]
     assert driver(PlaneApplied(0.0, 4)) == [SendApplied(4)]
 
 
@@ -378,8 +382,8 @@ def test_failure_before_the_first_apply_is_reported() -> None:
     driver = Driver()
     assert driver(StateLoaded(0, (), ())) == []
     assert driver(StreamOpened()) == [SendFollow(0)]
-    whole = EndpointUpdate(from_version=0, version=4, is_complete=True)
-    assert driver(received(whole)) == [apply(4), Save()]
+    snapshot = EndpointUpdate(from_version=0, version=4, is_complete=True)
+    assert driver(received(snapshot)) == [apply(4), Save()]
     failed = PlaneApplied(1.0, 4, ("published ports: no rules",), is_applied=False)
     assert driver(failed) == [SendApplied(0, ("published ports: no rules",)), SetRetry(1.1)]
 
@@ -390,7 +394,7 @@ def test_version_that_may_still_route_to_old_tasks_is_not_acknowledged() -> None
     assert driver(received(gone)) == [apply(8, web()), Save()]
     failed = PlaneApplied(1.0, 8, ("rules: no memory",), is_applied=False)
     assert driver(failed) == [SendApplied(7, ("rules: no memory",)), SetRetry(1.1)]
-    # Nor is a later version that changes nothing.
+    # A later version with no changes is not acknowledged either.
     assert driver(received(EndpointUpdate(from_version=8, version=9))) == []
     assert driver.table.applied_version == 7
     assert driver(RetryReached()) == [apply(9, web())]

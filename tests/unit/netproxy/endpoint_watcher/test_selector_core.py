@@ -1,4 +1,4 @@
-"""Choice of the manager to follow, and failover."""
+"""Tests for manager selection and failover."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ class Driver:
 
 
 def waited(effects: list[Effect], now: float) -> float:
-    [left, deadline] = effects
-    assert isinstance(left, Leave)
+    [leave, deadline] = effects
+    assert isinstance(leave, Leave)
     assert isinstance(deadline, SetDeadline)
     return deadline.at - now
 
 
-def test_connects_at_once() -> None:
+def test_connects_immediately() -> None:
     assert Driver()(DeadlineReached(10.0)) == [Dial(1, "m1"), SetDeadline(10.0 + SILENCE_LIMIT_S)]
 
 
@@ -64,28 +64,28 @@ def test_delay_grows_and_resets_after_a_useful_message() -> None:
     for number in range(1, 12):
         delays.append(waited(driver(StreamFailed(0.0, number, "refused")), 0.0))
         driver(DeadlineReached(100.0))
-    for place, delay_s in enumerate(delays):
-        longest_s = min(FIRST_BACKOFF_S * 2**place, LONGEST_BACKOFF_S)
+    for attempt, delay_s in enumerate(delays):
+        longest_s = min(FIRST_BACKOFF_S * 2**attempt, LONGEST_BACKOFF_S)
         assert longest_s / 2 <= delay_s <= longest_s
     driver(FrameReceived(100.0, 12))
     assert waited(driver(StreamFailed(101.0, 12, "gone")), 101.0) <= FIRST_BACKOFF_S
 
 
-def test_silent_stream_is_closed_unless_a_frame_came_before_the_deadline() -> None:
+def test_idle_stream_is_closed_unless_a_frame_arrives_before_the_deadline() -> None:
     driver = Driver("m1", "m2")
     driver(DeadlineReached(0.0))
     driver(FrameReceived(4.0, 1))
     assert driver(DeadlineReached(6.0)) == [SetDeadline(10.0)]
-    [left, wait] = driver(DeadlineReached(10.0))
-    assert left == Leave(1, "no frame received for 6.0 s")
+    [leave, wait] = driver(DeadlineReached(10.0))
+    assert leave == Leave(1, "no frame received for 6.0 s")
     assert isinstance(wait, SetDeadline)
 
 
-def test_unwanted_stream_is_left() -> None:
+def test_failed_stream_is_closed() -> None:
     driver = Driver("m1", "m2")
     driver(DeadlineReached(0.0))
-    [left, _] = driver(StreamFailed(1.0, 1, "a gap"))
-    assert left == Leave(1, "a gap")
+    [leave, _] = driver(StreamFailed(1.0, 1, "a gap"))
+    assert leave == Leave(1, "a gap")
 
 
 @pytest.mark.parametrize("event", [StreamFailed(3.0, 1, "x"), FrameReceived(3.0, 1)])

@@ -1,4 +1,4 @@
-"""Virtual addresses by BPF of a node of the test's own, changed one at a time."""
+"""Test harness for a node's BPF virtual IPs that changes one entry at a time."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ def node_name() -> str:
 
 
 class BpfNode:
-    """The work of one netproxy for the node; it continues from the state that an earlier one has
-    left."""
+    """One netproxy's view of the node. It resumes from the state left by the previous netproxy."""
 
     def __init__(self, node: str, **options: Any) -> None:
         self.node = node
@@ -29,8 +28,10 @@ class BpfNode:
         self._services, self._scopes = dict(self.mode.backends()), self.mode.scopes()
 
     def apply(self, services: Backends, scopes: Mapping[int, Networks]) -> tuple[str, ...]:
-        """Have exactly these; returns problems."""
-        tasks = {str(cookie): TaskScope("", cookie, each) for cookie, each in scopes.items()}
+        """Apply exactly these services and scopes, and return any problems."""
+        tasks = {
+            str(cookie): TaskScope("", cookie, networks) for cookie, networks in scopes.items()
+        }
         problems = self.mode.apply(dict(services), tasks, is_all=True)
         if not problems:
             self._services, self._scopes = dict(services), dict(scopes)
@@ -41,15 +42,21 @@ class BpfNode:
         assert problems == (), problems
 
     def drop_service(self, number: int, vip: str) -> None:
-        left = {key: each for key, each in self._services.items() if key != (number, vip)}
-        assert self.apply(left, self._scopes) == ()
+        remaining = {
+            key: backends for key, backends in self._services.items() if key != (number, vip)
+        }
+        assert self.apply(remaining, self._scopes) == ()
 
     def set_scope(self, cookie: int, networks: Networks) -> tuple[str, ...]:
         return self.apply(self._services, {**self._scopes, cookie: networks})
 
     def drop_scope(self, cookie: int) -> None:
-        left = {each: networks for each, networks in self._scopes.items() if each != cookie}
-        assert self.apply(self._services, left) == ()
+        remaining = {
+            other_cookie: networks
+            for other_cookie, networks in self._scopes.items()
+            if other_cookie != cookie
+        }
+        assert self.apply(self._services, remaining) == ()
 
     def counters(self) -> Mapping[VipKey, VipStats]:
         return self.mode.counters().connects

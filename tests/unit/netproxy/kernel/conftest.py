@@ -1,4 +1,4 @@
-"""A cluster with published ports, which work in both ways."""
+"""Fixtures for a cluster with published ports, with and without the BPF fast path."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ from tests.unit.netproxy.kernel.ingress_lab import CLIENT, NODES, IngressLab, in
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[IngressLab]:
+def shared_lab() -> Iterator[IngressLab]:
     with ingress_lab() as lab:
         yield lab
 
 
 @pytest.fixture(scope="session")
-def why_no_shortcut() -> str | None:
+def fast_path_skip_reason() -> str | None:
     return mode.supported()
 
 
 @pytest.fixture(params=["rules", "shortcut"])
 def cluster(
-    made: IngressLab, why_no_shortcut: str | None, request: pytest.FixtureRequest
+    shared_lab: IngressLab, fast_path_skip_reason: str | None, request: pytest.FixtureRequest
 ) -> Iterator[Cluster]:
-    """With the namespaces of the other tests, in which nothing is left of them."""
+    """Yield a cluster that reuses the module's namespaces, and clean them up afterward."""
     has_shortcut = request.param == "shortcut"
-    if has_shortcut and why_no_shortcut:
-        pytest.skip(why_no_shortcut)
-    cluster = Cluster(made, has_shortcut=has_shortcut)
+    if has_shortcut and fast_path_skip_reason:
+        pytest.skip(fast_path_skip_reason)
+    cluster = Cluster(shared_lab, has_shortcut=has_shortcut)
     yield cluster
-    for node, of_node in cluster.restarted().items():
-        assert of_node.clean(cluster.wanted(node).tasks) == ()
-    for name in (*NODES, CLIENT, *made.addresses):
-        run_in(made.path(name), forget_connections)
-        made.lab.command(made.path(name), "nft", "flush", "ruleset")
+    for node, ingress in cluster.restarted().items():
+        assert ingress.clean(cluster.wanted(node).tasks) == ()
+    for name in (*NODES, CLIENT, *shared_lab.addresses):
+        run_in(shared_lab.path(name), forget_connections)
+        shared_lab.lab.command(shared_lab.path(name), "nft", "flush", "ruleset")
 
 
 @pytest.fixture
 def echo(cluster: Cluster) -> Iterator[Cluster]:
-    """The cluster, with a task "a" on the second node that sends back what it gets."""
+    """Yield the cluster with an echo task named "a" on the second node."""
     address = cluster.add_task("a", "n2")
     server = Echo(cluster.lab.path("a"))
     cluster.apply(IngressPort("tcp", PORT, ECHO_PORT, (address,)))

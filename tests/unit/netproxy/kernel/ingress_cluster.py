@@ -20,18 +20,18 @@ PORT = 8000
 
 
 class Cluster:
-    """The lab, with an `Ingress` per node that all want the same."""
+    """A lab with one `Ingress` per node, all given the same desired state."""
 
-    def __init__(self, made: IngressLab, *, has_shortcut: bool) -> None:
-        self.lab = made
+    def __init__(self, lab: IngressLab, *, has_shortcut: bool) -> None:
+        self.lab = lab
         self.has_shortcut = has_shortcut
         self.homes: dict[str, str] = {}
         self.ingresses: dict[str, Ingress] = {}
         self.ingresses = self.restarted()
 
     def restarted(self) -> dict[str, Ingress]:
-        for of_node in self.ingresses.values():
-            of_node.close()
+        for ingress in self.ingresses.values():
+            ingress.close()
         self.ingresses = {
             n: Ingress(n, self.lab.node(n), INTERFACE, has_shortcut=self.has_shortcut)
             for n in NODES
@@ -39,20 +39,26 @@ class Cluster:
         return self.ingresses
 
     def add_task(self, task: str, node: str) -> str:
-        """Have a task there; one that an earlier test had already, where there is one."""
+        """Add a task to a node and return its address, reusing an earlier test's task if
+        possible.
+        """
         self.homes[task] = node
         if task not in self.lab.addresses:
             self.lab.add_task(task, node)
-        assert self.lab.addresses[task].startswith(f"10.255.0.{node[1]}"), "elsewhere in a test"
+        assert self.lab.addresses[task].startswith(f"10.255.0.{node[1]}"), (
+            "an earlier test placed this task on another node"
+        )
         return self.lab.addresses[task]
 
     def wanted(self, node: str, *ports: IngressPort) -> IngressWanted:
-        tasks = self.lab.tasks(*(task for task, home in self.homes.items() if home == node))
+        tasks = self.lab.tasks(
+            *(task for task, task_node in self.homes.items() if task_node == node)
+        )
         return IngressWanted(ports, Egress((), OVERLAYS, (4789,)), self.lab.routes(), tasks)
 
     def apply(self, *ports: IngressPort) -> None:
-        for node, of_node in self.ingresses.items():
-            assert of_node.apply(self.wanted(node, *ports)) == ()
+        for node, ingress in self.ingresses.items():
+            assert ingress.apply(self.wanted(node, *ports)) == ()
 
     @property
     def client(self) -> Path:
@@ -65,15 +71,15 @@ class Cluster:
         return IngressPort(protocol, PORT, 80, tuple(self.lab.addresses[task] for task in tasks))
 
     def kernel(self) -> dict[str, str]:
-        """All that is in the kernel, handles and all, but for the counts."""
-        found = {}
+        """Return all rules and routes in the kernel, including handles but not counters."""
+        state = {}
         for name in (*NODES, *self.homes):
             path = self.lab.path(name)
             nft = self.lab.lab.command(path, "nft", "--stateless", "--handle", "list", "ruleset")
             rules = self.lab.lab.command(path, "ip", "rule")
             routes = self.lab.lab.command(path, "ip", "-4", "route", "show", "table", "all")
-            found[name] = nft + rules + routes
-        return found
+            state[name] = nft + rules + routes
+        return state
 
 
 def forget_connections() -> None:

@@ -1,4 +1,4 @@
-"""A task that sends back what it gets, and its clients."""
+"""An echo server for tasks, and client helpers for it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ NO_ANSWER_S = 0.3
 
 
 class Echo:
-    """A task's program that sends back whatever it gets, by TCP and UDP."""
+    """A TCP and UDP echo server in a task's namespace."""
 
     def __init__(self, namespace: Path) -> None:
         self._listener = run_in(namespace, socket.create_server, ("0.0.0.0", ECHO_PORT))
@@ -39,14 +39,14 @@ class Echo:
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                connected, _ = self._listener.accept()
-                self._threads.append(threading.Thread(target=self._echo, args=(connected,)))
+                connection, _ = self._listener.accept()
+                self._threads.append(threading.Thread(target=self._echo, args=(connection,)))
                 self._threads[-1].start()
 
-    def _echo(self, connected: socket.socket) -> None:
-        with connected, contextlib.suppress(OSError):
-            while data := connected.recv(LARGE):
-                connected.sendall(data)
+    def _echo(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError):
+            while data := connection.recv(LARGE):
+                connection.sendall(data)
 
     def _answer(self) -> None:
         with contextlib.suppress(OSError):
@@ -58,28 +58,28 @@ class Echo:
 
 
 def connect(cluster: Cluster, node: str = "n1", own_port: int = 0) -> socket.socket:
-    """A client's connection to the published port by this node."""
+    """Connect the client to the published port through the given node."""
 
     def work() -> socket.socket:
-        made = socket.socket()
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.settimeout(DEADLINE_S)
-        made.bind((cluster.address(CLIENT), own_port))
-        made.connect((cluster.address(node), PORT))
-        return made
+        sock = socket.socket()
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.settimeout(DEADLINE_S)
+        sock.bind((cluster.address(CLIENT), own_port))
+        sock.connect((cluster.address(node), PORT))
+        return sock
 
     return run_in(cluster.client, work)
 
 
-def says(connected: socket.socket, text: bytes = b"some text") -> bool:
-    """Whether the text comes back."""
+def says(connection: socket.socket, text: bytes = b"some text") -> bool:
+    """Return whether the connection echoes the text."""
     try:
-        connected.sendall(text)
-        answer = b""
-        while len(answer) < len(text):
-            if not (data := connected.recv(LARGE)):
+        connection.sendall(text)
+        response = b""
+        while len(response) < len(text):
+            if not (data := connection.recv(LARGE)):
                 return False
-            answer += data
-        return answer == text
+            response += data
+        return response == text
     except OSError:
         return False

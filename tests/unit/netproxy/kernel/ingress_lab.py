@@ -1,9 +1,9 @@
-"""A cluster as the ingress sees it: nodes, a client outside, and tasks on a flat ingress network.
+"""A test cluster for the ingress: nodes, an external client, and tasks on a flat network.
 
-The nodes are n1, n2 and n3 of a `Lab`, and n4 is the client. The ingress network is one bridge;
-each node has its `ingress` there (10.255.0.<node>), and so has each task (10.255.0.<node><count>),
-which is tied to its node by a gateway subnet (172.31.<node>.0/24) as well, where its default route
-leads.
+The nodes are n1, n2 and n3 of a `Lab`, and n4 is the client. The ingress network is a single
+bridge. Each node (10.255.0.<node>) and each task (10.255.0.<node><count>) has an `ingress`
+interface on it. Each task is also linked to its node by a gateway subnet
+(172.31.<node><count>.0/24), which carries its default route.
 """
 
 from __future__ import annotations
@@ -31,20 +31,19 @@ BY_RESET = struct.pack("ii", 1, 0)
 
 
 def let_bridges_alone() -> None:
-    """The machine's rules are not asked for bridged frames; see `Lab`."""
+    """Keep bridged frames from passing through netfilter; see `Lab`."""
     for path in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
         path.write_text("0")
 
 
 def be_strict_about_sources() -> None:
-    """Drop packets whose source has no route back by the same interface, as many distributions
-    do."""
+    """Enable strict reverse path filtering, as many distributions do."""
     for path in Path("/proc/sys/net/ipv4/conf").glob("*/rp_filter"):
         path.write_text("1")
 
 
 class Answerer:
-    """A task's program: sends every client its own name and the client's address."""
+    """A server in a task that responds with the task's name and the client's address."""
 
     def __init__(self, name: str, namespace: Path, port: int) -> None:
         self._name = name
@@ -52,7 +51,7 @@ class Answerer:
         self._wake, self._woken = socket.socketpair()
         self._selector.register(self._woken, selectors.EVENT_READ, None)
         run_in(namespace, self._open, port)
-        self._thread = threading.Thread(target=self._serve, name=f"answerer {name}")
+        self._thread = threading.Thread(target=self._serve, name=f"server {name}")
         self._thread.start()
 
     def close(self) -> None:
@@ -67,9 +66,9 @@ class Answerer:
         listener = socket.create_server(("0.0.0.0", port), backlog=1024)
         datagrams = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         datagrams.bind(("0.0.0.0", port))
-        for opened, handle in ((listener, self._accept), (datagrams, self._answer)):
-            opened.setblocking(False)
-            self._selector.register(opened, selectors.EVENT_READ, handle)
+        for sock, handle in ((listener, self._accept), (datagrams, self._answer)):
+            sock.setblocking(False)
+            self._selector.register(sock, selectors.EVENT_READ, handle)
 
     def _serve(self) -> None:
         while True:
@@ -80,18 +79,18 @@ class Answerer:
                     key.data(key.fileobj)
 
     def _accept(self, listener: socket.socket) -> None:
-        connected, _ = listener.accept()
-        self._selector.register(connected, selectors.EVENT_READ, self._talk)
+        connection, _ = listener.accept()
+        self._selector.register(connection, selectors.EVENT_READ, self._talk)
 
-    def _talk(self, connected: socket.socket) -> None:
+    def _talk(self, connection: socket.socket) -> None:
         try:
-            if connected.recv(100):
-                connected.send(f"{self._name} {connected.getpeername()[0]}".encode())
+            if connection.recv(100):
+                connection.send(f"{self._name} {connection.getpeername()[0]}".encode())
                 return
         except OSError:
             pass
-        self._selector.unregister(connected)
-        connected.close()
+        self._selector.unregister(connection)
+        connection.close()
 
     def _answer(self, datagrams: socket.socket) -> None:
         _, peer = datagrams.recvfrom(100)
@@ -99,7 +98,7 @@ class Answerer:
 
 
 class IngressLab:
-    """Everything made here is removed with the lab."""
+    """The ingress network and its tasks. Everything created here is removed with the lab."""
 
     def __init__(self, made: Lab) -> None:
         self.lab = made
@@ -122,28 +121,28 @@ class IngressLab:
             run_in(self.lab.path(node), be_strict_about_sources)
 
     def routes(self, *nodes: str) -> tuple[SourceRoute, ...]:
-        """The given nodes, or all, as sources of connections."""
+        """Return the source routes for the given nodes, or for all nodes."""
         numbers = (NODES.index(node) + 1 for node in nodes or NODES)
         return tuple(SourceRoute(number, f"10.255.0.{number}") for number in numbers)
 
     def node(self, node: str) -> str:
-        """The file of a node's namespace."""
+        """Return the path of a node's network namespace."""
         return str(self.lab.path(node))
 
     def path(self, task: str) -> Path:
-        """The file of a task's namespace."""
+        """Return the path of a task's network namespace."""
         return FOLDER / f"{self.lab.name}-{task}"
 
     def tasks(self, *tasks: str) -> dict[str, IngressLink]:
-        """The namespaces of tasks, as the ingress is given them."""
+        """Return the tasks' ingress links by namespace path, in the form that `Ingress` expects."""
         return {str(self.path(task)): self._task_link(self.addresses[task]) for task in tasks}
 
     def _task_link(self, address: str) -> IngressLink:
-        # The first digit of the last number is the node's.
+        # The first digit of the last octet is the node number.
         return IngressLink(INTERFACE, address, address[:-1])
 
     def add_task(self, task: str, node: str, port: int = 80) -> str:
-        """A task that answers at `port`; its address on the ingress network."""
+        """Add a task that serves on `port`, and return its address on the ingress network."""
         number = NODES.index(node) + 1
         count = sum(1 for a in self.addresses.values() if a.startswith(f"10.255.0.{number}"))
         address = f"10.255.0.{number}{count}"
@@ -160,8 +159,9 @@ class IngressLab:
         self._ip("-n", self.path(task).name, "link", "set", "gateway", "up")
         self._ip("-n", self.path(task).name, "route", "add", "default", "via", ours)
         run_in(self.path(task), be_strict_about_sources)
-        # Connections of an earlier test have lost their routes, and send by the gateway. The node
-        # wouldn't answer ARP for their addresses, and new connections would fail along with them.
+        # Connections from earlier tests have lost their routes and send through the gateway. The
+        # node would not respond to ARP requests from their addresses, which would break new
+        # connections too.
         announce = Path("/proc/sys/net/ipv4/conf/gateway/arp_announce")
         run_in(self.path(task), announce.write_text, "2")
         self.addresses[task] = address
@@ -169,15 +169,15 @@ class IngressLab:
         return address
 
     def gateways(self, task: str) -> tuple[str, ...]:
-        """The subnet of the task's link to its node."""
+        """Return the subnet of the link between the task and its node."""
         return (f"172.31.{self.addresses[task].rpartition('.')[2]}.0/24",)
 
     def close(self) -> None:
-        for answerer in self._answerers:
-            answerer.close()
+        for server in self._answerers:
+            server.close()
 
     def _link(self, namespace: Path, address: str) -> None:
-        """An interface on the ingress network."""
+        """Attach a namespace to the ingress network."""
         port = f"i{address.rpartition('.')[2]}"
         self._ip(
             *("-n", self._overlay, "link", "add", port, "master", "br0", "up", "type", "veth"),
@@ -192,18 +192,18 @@ class IngressLab:
 
 @contextlib.contextmanager
 def ingress_lab() -> Iterator[IngressLab]:
-    """Nodes and a client, removed at the end."""
-    with lab(nodes=4) as made:
-        of_ingress = IngressLab(made)
+    """Create the nodes and a client, and remove them on exit."""
+    with lab(nodes=4) as base_lab:
+        ingress = IngressLab(base_lab)
         try:
-            of_ingress.make()
-            yield of_ingress
+            ingress.make()
+            yield ingress
         finally:
-            of_ingress.close()
+            ingress.close()
 
 
 def ask(namespace: Path, address: str, port: int, count: int = 1) -> collections.Counter[str]:
-    """The answers to TCP connections, or their errors."""
+    """Open `count` TCP connections and tally their responses and errors."""
 
     def work() -> collections.Counter[str]:
         return collections.Counter(answer_of(address, port) for _ in range(count))
@@ -212,34 +212,34 @@ def ask(namespace: Path, address: str, port: int, count: int = 1) -> collections
 
 
 def answer_of(address: str, port: int, timeout_s: float = 2.0) -> str:
-    """The answer to one connection of the calling thread's, or the error that it has."""
+    """Connect from the calling thread's namespace and return the response or the error."""
     try:
-        with socket.create_connection((address, port), timeout=timeout_s) as connected:
-            # Closed by a reset, so that thousands of old connections don't fill up all ports.
-            connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
-            connected.send(b"?")
-            return connected.recv(100).decode() or "closed"
+        with socket.create_connection((address, port), timeout=timeout_s) as connection:
+            # Close with a reset, so that thousands of old connections do not exhaust the ports.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
+            connection.send(b"?")
+            return connection.recv(100).decode() or "closed"
     except OSError as error:
         return repr(error)
 
 
 def datagram_socket(namespace: Path, address: str, port: int) -> socket.socket:
-    """A UDP socket there, connected to that address."""
+    """Return a UDP socket in the namespace, connected to the address."""
 
     def work() -> socket.socket:
-        made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        made.settimeout(2.0)
-        made.connect((address, port))
-        return made
+        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock.settimeout(2.0)
+        sock.connect((address, port))
+        return sock
 
     return run_in(namespace, work)
 
 
-def exchange(connected: socket.socket) -> str:
-    """The answer, or the error."""
+def exchange(connection: socket.socket) -> str:
+    """Send a request and return the response or the error."""
     try:
-        connected.send(b"?")
-        return connected.recv(100).decode() or "closed"
+        connection.send(b"?")
+        return connection.recv(100).decode() or "closed"
     except OSError as error:
         return repr(error)
 
@@ -248,14 +248,14 @@ def eventually(check: Callable[[], bool]) -> None:
     """Wait until the condition is true."""
     deadline = time.monotonic() + DEADLINE_S
     while not check():
-        assert time.monotonic() < deadline, "it did not come true"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)
 
 
 class Load:
-    """Threads that connect all the time, until it is left; a context manager.
+    """A context manager that opens connections continuously from background threads.
 
-    `seen` counts the names that answered, `errors` the rest.
+    `seen` counts responses by task name, and `errors` counts failures.
     """
 
     def __init__(self, namespace: Path, address: str, port: int, threads: int = 1) -> None:
@@ -282,8 +282,8 @@ class Load:
 
     def _work(self, address: str, port: int) -> None:
         while not self._end.is_set():
-            answer = answer_of(address, port)
-            if "(" in answer:
-                self.errors[answer] += 1
+            response = answer_of(address, port)
+            if "(" in response:
+                self.errors[response] += 1
             else:
-                self.seen[answer.split()[0]] += 1
+                self.seen[response.split()[0]] += 1

@@ -1,4 +1,4 @@
-"""Two networks with the same subnet, each of a client's namespace and a servers'."""
+"""Two networks with the same subnet, each with a client namespace and a server namespace."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from typing import Any
 
 CLIENT = "10.0.1.11"
 SERVERS = ("10.0.1.21", "10.0.1.22", "10.0.1.23")
-ELSEWHERE = "10.99.0.1"  # routed, but on no network of a scope
+ELSEWHERE = "10.99.0.1"  # routable, but not on any network of a scope
 PORT = 8080
 DEADLINE_S = 30
 _TASK = Path(__file__).with_name("task.py")
 
 
 class Task:
-    """A process in a namespace and in a cgroup; see task.py for what it can do."""
+    """A process in a network namespace and a cgroup. See task.py for its commands."""
 
     def __init__(self, namespace: str, cgroup: Path | None) -> None:
-        # Not `ip netns exec`, which mounts a /sys of its own, without cgroups.
+        # Avoid `ip netns exec`, which mounts a separate /sys without cgroups.
         enter = ["nsenter", f"--net=/run/netns/{namespace}"]
         command = [*enter, sys.executable, "-ISE", str(_TASK)]
         self._process = subprocess.Popen(
@@ -33,26 +33,28 @@ class Task:
         )
 
     def do(self, name: str, *arguments: Any) -> Any:
-        """Call a function of task.py."""
+        """Call a function in task.py and return its result."""
         self.begin(name, *arguments)
         return self.finish()
 
     def begin(self, name: str, *arguments: Any) -> None:
-        """Call it, and don't wait."""
+        """Call a function in task.py without waiting for the result."""
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps([name, *arguments]) + "\n")
         self._process.stdin.flush()
 
     def finish(self) -> Any:
-        """The answer of the call that was begun."""
+        """Wait for the pending call and return its result."""
         assert self._process.stdout is not None
-        assert select.select([self._process.stdout], [], [], DEADLINE_S)[0], "no answer"
+        assert select.select([self._process.stdout], [], [], DEADLINE_S)[0], (
+            "timed out waiting for the task"
+        )
         line = self._process.stdout.readline()
-        assert line, "the task has died"
+        assert line, "the task exited"
         return json.loads(line)
 
     def close(self) -> None:
-        """End it."""
+        """Kill the process."""
         self._process.kill()
         self._process.wait()
         for pipe in (self._process.stdin, self._process.stdout):
@@ -61,7 +63,7 @@ class Task:
 
 
 class Network:
-    """A client and a servers' namespace, joined by a veth pair; servers answer at PORT."""
+    """A client namespace and a server namespace joined by a veth pair. Servers listen on PORT."""
 
     def __init__(self, cgroup: Path) -> None:
         prefix = f"skt-{secrets.token_hex(4)}"
@@ -82,12 +84,12 @@ class Network:
         self.cookie: int = self.client.do("cookie")
 
     def start(self, cgroup: Path | None) -> Task:
-        """One more task in the client's namespace."""
+        """Start another task in the client namespace."""
         self._tasks.append(Task(self.client_namespace, cgroup))
         return self._tasks[-1]
 
     def close(self) -> None:
-        """End the tasks and remove the namespaces."""
+        """Kill the tasks and remove the namespaces."""
         for task in self._tasks:
             task.close()
         for namespace in (self.client_namespace, self.server_namespace):

@@ -1,4 +1,4 @@
-"""Runs a program of BPF on a packet that is never sent, by BPF_PROG_TEST_RUN."""
+"""Helpers to run a BPF program on a synthetic packet with BPF_PROG_TEST_RUN."""
 
 from __future__ import annotations
 
@@ -14,12 +14,19 @@ ROOM = 4096
 
 
 def run_on(program: int, packet: bytes) -> tuple[int, bytes]:
-    """The program's result, as a signed number, and the packet after it."""
-    given, after = ctypes.create_string_buffer(packet), ctypes.create_string_buffer(ROOM)
+    """Run the program and return its signed result and the resulting packet."""
+    packet_in, packet_out = ctypes.create_string_buffer(packet), ctypes.create_string_buffer(ROOM)
     request = ctypes.create_string_buffer(
         struct.pack(
             "<4I2Q2I",
-            *(program, 0, len(packet), ROOM, ctypes.addressof(given), ctypes.addressof(after)),
+            *(
+                program,
+                0,
+                len(packet),
+                ROOM,
+                ctypes.addressof(packet_in),
+                ctypes.addressof(packet_out),
+            ),
             *(1, 0),
         ),
         80,
@@ -28,7 +35,7 @@ def run_on(program: int, packet: bytes) -> tuple[int, bytes]:
     if libc.syscall(SYSTEM_CALL[os.uname().machine], TEST_RUN, request, len(request)) < 0:
         raise OSError(ctypes.get_errno(), "BPF_PROG_TEST_RUN")
     _, result, _, length = struct.unpack_from("<IiII", request)
-    return result, after.raw[:length]
+    return result, packet_out.raw[:length]
 
 
 def tcp(
@@ -41,12 +48,14 @@ def tcp(
     text: bytes = b"some text",
     macs: bytes = bytes(12),
 ) -> bytes:
-    """A whole frame, with correct checksums. `numbers` are its sequence number and the one that it
-    acknowledges."""
+    """Build a complete Ethernet frame with valid checksums.
+
+    `numbers` holds the sequence number and the acknowledgment number.
+    """
     hosts = socket.inet_aton(source[0]) + socket.inet_aton(destination[0])
     ports = struct.pack("!HH", source[1], destination[1])
-    head = struct.pack("!IIBBHHH", *numbers, 5 << 4, flags, 1000, 0, 0)
-    segment = ports + head + text
+    header = struct.pack("!IIBBHHH", *numbers, 5 << 4, flags, 1000, 0, 0)
+    segment = ports + header + text
     pseudo = hosts + struct.pack("!HH", socket.IPPROTO_TCP, len(segment))
     segment = segment[:16] + struct.pack("!H", checksum(pseudo + segment)) + segment[18:]
     ip = struct.pack("!BBHHHBBH", 0x45, 0, 20 + len(segment), 1, fragment, 64, 6, 0) + hosts

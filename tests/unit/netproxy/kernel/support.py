@@ -1,4 +1,4 @@
-"""Nodes of a lab with their link layers, and helpers to send packets between their tasks."""
+"""Lab nodes with their link layers, and helpers to send packets between their tasks."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.netns import Lab, run_in
 T = TypeVar("T")
 
 DEADLINE_S = 10.0
-NO_ANSWER_S = 0.3  # how long is waited for what must not come
+NO_ANSWER_S = 0.3  # how long to wait for a response that must not arrive
 IP_MTU_DISCOVER, IP_PMTUDISC_DO = 10, 2
 
 
@@ -55,14 +55,16 @@ def link(name: str, address: str, interface: str = "eth0") -> TaskLink:
 
 
 class Node:
-    """One node, whose networks and peers a test may change and `apply`."""
+    """A node with networks and peers that a test can change and then `apply`."""
 
-    def __init__(self, lab: Lab, name: str, folder: Path, encryption: Encryption = UNTRIED) -> None:
+    def __init__(
+        self, lab: Lab, name: str, directory: Path, encryption: Encryption = UNTRIED
+    ) -> None:
         self.lab = lab
         self.name = name
         self.address = lab.address(name)
         self.config = NodeConfig(
-            f"{lab.name}-{name}", self.address, folder=folder, namespace=lab.path(name)
+            f"{lab.name}-{name}", self.address, folder=directory, namespace=lab.path(name)
         )
         self.encryption = encryption
         self.links: Links = do(Links.open(self.config, encryption))
@@ -74,7 +76,9 @@ class Node:
 
     @property
     def plan(self) -> KernelPlan:
-        peers = {network_id: tuple(each) for network_id, each in self.peers.items()}
+        peers = {
+            network_id: tuple(network_peers) for network_id, network_peers in self.peers.items()
+        }
         return KernelPlan(networks=tuple(self.networks), peers=peers, tunnel=self.tunnel)
 
     def apply(self) -> tuple[str, ...]:
@@ -84,15 +88,15 @@ class Node:
         return do(self.links.differences(self.plan, self.attached))
 
     def attach(self, task_id: str, *links: TaskLink) -> Path:
-        on = {link.network_id for link in links}
-        has_egress = any(n.network_id in on and not n.is_internal for n in self.networks)
+        network_ids = {link.network_id for link in links}
+        has_egress = any(n.network_id in network_ids and not n.is_internal for n in self.networks)
         namespace = do(self.links.attach(task_id, links, has_egress=has_egress))
         self.tasks[task_id] = namespace
         self.attached[task_id] = links
         return Path(namespace.path)
 
     def restart(self) -> None:
-        """Replace the link layer, as after the death of its process."""
+        """Recreate the link layer, as if its process had died."""
         do(self.links.close())
         self.links = do(Links.open(self.config, self.encryption))
 
@@ -101,7 +105,7 @@ class Node:
         clean_links(self.config)
 
     def interfaces(self) -> set[str]:
-        """The interfaces in the node's own namespace."""
+        """Return the interfaces in the node's own namespace."""
         return interfaces(self.config.namespace or netns.OWN)
 
     def sandbox(self) -> set[str]:
@@ -109,42 +113,51 @@ class Node:
 
 
 @contextlib.contextmanager
-def running(machine: Lab, folder: Path) -> Iterator[list[Node]]:
-    """The link layers of all nodes of a lab, removed at the end."""
-    made: list[Node] = []
+def running(machine: Lab, directory: Path) -> Iterator[list[Node]]:
+    """Open the link layer of every node in a lab, and clean up on exit."""
+    nodes: list[Node] = []
     try:
-        made.extend(Node(machine, name, folder) for name in machine.nodes)
-        yield made
+        nodes.extend(Node(machine, name, directory) for name in machine.nodes)
+        yield nodes
     finally:
-        for node in made:
+        for node in nodes:
             node.remove()
 
 
 def connect(nodes: Sequence[Node], networks: Sequence[NetworkEntry], tasks: dict[str, str]) -> None:
-    """Set up all networks on all nodes; `tasks` map "network address" to the task's node."""
+    """Set up every network on every node.
+
+    `tasks` maps "<network> <address>" to the name of the task's node.
+    """
     for node in nodes:
         node.networks = list(networks)
         node.peers = {}
-        for place, where in tasks.items():
-            name, address = place.split()
-            vtep = next(other.address for other in nodes if other.name == where)
+        for key, node_name in tasks.items():
+            name, address = key.split()
+            vtep = next(other.address for other in nodes if other.name == node_name)
             node.peers.setdefault(name, []).append(Peer(address, vtep))
         assert node.apply() == ()
 
 
 def interfaces(namespace: Path) -> set[str]:
-    def look() -> set[str]:
+    def list_names() -> set[str]:
         with Netlink() as netlink:
             return {record.name for record in messages.links(netlink)}
 
-    return run_in(namespace, look)
+    return run_in(namespace, list_names)
 
 
 def ping(
     namespace: Path, address: str, size: int = 56, within_s: float = DEADLINE_S
 ) -> float | None:
-    """Seconds until the answer to an ICMP echo with so many bytes that may not be fragmented;
-    None where there is none. Raises OSError where it can't be sent."""
+    """Send an ICMP echo request of `size` bytes with fragmentation disabled.
+
+    Returns:
+        The round-trip time in seconds, or None if there is no reply.
+
+    Raises:
+        OSError: The request cannot be sent.
+    """
 
     def send_and_wait() -> float | None:
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as sock:
@@ -154,13 +167,13 @@ def ping(
             request = request[:2] + struct.pack("!H", checksum(request)) + request[4:]
             started = time.monotonic()
             sock.sendto(request, (address, 0))
-            while (left_s := started + within_s - time.monotonic()) > 0:
-                sock.settimeout(left_s)
+            while (remaining_s := started + within_s - time.monotonic()) > 0:
+                sock.settimeout(remaining_s)
                 try:
-                    answer, (sender, _) = sock.recvfrom(65536)
+                    reply, (sender, _) = sock.recvfrom(65536)
                 except TimeoutError:
                     return None
-                if sender == address and answer[20] == 0 and len(answer) == 28 + size:
+                if sender == address and reply[20] == 0 and len(reply) == 28 + size:
                     return time.monotonic() - started
             return None
 
@@ -168,7 +181,7 @@ def ping(
 
 
 def checksum(data: bytes) -> int:
-    """The checksum of IP and ICMP headers."""
+    """Return the Internet checksum used in IP and ICMP headers."""
     padded = data + b"\0" * (len(data) % 2)
     words: tuple[int, ...] = struct.unpack(f"!{len(padded) // 2}H", padded)
     total = sum(words)
@@ -177,7 +190,7 @@ def checksum(data: bytes) -> int:
 
 
 def serve(namespace: Path, address: str, port: int = 80) -> socket.socket:
-    """A listening socket of a task; what it accepts has a deadline."""
+    """Return a listening socket in a task's namespace, with a timeout on accept."""
     server = run_in(namespace, socket.create_server, (address, port))
     server.settimeout(DEADLINE_S)
     return server
@@ -188,7 +201,7 @@ def dial(namespace: Path, address: str, port: int = 80) -> socket.socket:
 
 
 def exchange(client: socket.socket, accepted: socket.socket, text: bytes) -> None:
-    """Send text both ways over an open connection."""
+    """Send text in both directions over an open connection."""
     accepted.settimeout(DEADLINE_S)
     client.sendall(text)
     assert accepted.recv(100) == text

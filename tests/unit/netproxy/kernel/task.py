@@ -1,7 +1,8 @@
-"""A process in place of a task: it joins a cgroup and executes commands from stdin.
+"""A stand-in for a task: joins a cgroup and executes commands from stdin.
 
-Run as `python task.py CGROUP` in a network namespace. Each command is a JSON list, a name and its
-arguments; each answer is a line of JSON. It doesn't import Skep, so that it starts quickly.
+Run it as `python task.py CGROUP` in a network namespace. Each command is a JSON list of a function
+name and its arguments, and each response is a line of JSON. It does not import Skep, so that it
+starts quickly.
 """
 
 from __future__ import annotations
@@ -20,17 +21,17 @@ TIMEOUT_S = 5
 
 sockets: dict[str | int, socket.socket] = {}
 connected: set[str] = set()
-kept: list[socket.socket] = []
+open_connections: list[socket.socket] = []
 
 
 def cookie() -> int:
-    """Of this network namespace."""
-    with socket.socket() as any_socket:
-        return int.from_bytes(any_socket.getsockopt(socket.SOL_SOCKET, 71, 8), "little")
+    """Return the cookie of this network namespace."""
+    with socket.socket() as sock:
+        return int.from_bytes(sock.getsockopt(socket.SOL_SOCKET, 71, 8), "little")
 
 
 def serve(addresses: list[str], port: int) -> None:
-    """Answer every connection and datagram with the address it has reached, and lines with ok."""
+    """Reply to each connection and datagram with the address it reached, and to data with "ok"."""
     listeners: dict[int, str] = {}
     for address in addresses:
         tcp, udp = socket.create_server((address, port), backlog=4096), socket.socket(type=2)
@@ -43,119 +44,122 @@ def serve(addresses: list[str], port: int) -> None:
 
 
 def _serve(listeners: dict[int, str]) -> None:
-    poll, open_ones = select.epoll(), dict[int, socket.socket]()
+    poll, connections = select.epoll(), dict[int, socket.socket]()
     for fd in listeners:
         poll.register(fd, select.EPOLLIN)
     while True:
         for fd, _ in poll.poll():
             try:
-                if fd in open_ones:
-                    _answer(open_ones, fd)
+                if fd in connections:
+                    _answer(connections, fd)
                 elif sockets[fd].type == socket.SOCK_DGRAM:
                     _, peer = sockets[fd].recvfrom(100)
                     sockets[fd].sendto(listeners[fd].encode(), peer)
                 else:
                     accepted, _ = sockets[fd].accept()
-                    open_ones[accepted.fileno()] = accepted
+                    connections[accepted.fileno()] = accepted
                     poll.register(accepted.fileno(), select.EPOLLIN)
                     accepted.sendall(listeners[fd].encode())
             except OSError:
-                pass  # the other side has gone away in the middle
+                pass  # the peer disconnected
 
 
-def _answer(open_ones: dict[int, socket.socket], fd: int) -> None:
+def _answer(connections: dict[int, socket.socket], fd: int) -> None:
     try:
-        data = open_ones[fd].recv(100)
+        data = connections[fd].recv(100)
     except OSError:
         data = b""
     if data:
-        open_ones[fd].sendall(b"ok")
+        connections[fd].sendall(b"ok")
     else:
-        open_ones.pop(fd).close()
+        connections.pop(fd).close()
 
 
 def connect(address: str, port: int, times: int = 1, family: int = socket.AF_INET) -> list[Any]:
-    """Connect and close; per time [who has answered, what getpeername says], or an error's name."""
+    """Connect and disconnect `times` times.
+
+    Each result is [responding server, getpeername address] or the name of an error.
+    """
     results = []
     for _ in range(times):
-        with socket.socket(family) as one:
-            results.append(_connected(one, address, port))
+        with socket.socket(family) as sock:
+            results.append(_connected(sock, address, port))
     return results
 
 
-def _connected(one: socket.socket, address: str, port: int) -> list[str] | str:
-    one.settimeout(TIMEOUT_S)
+def _connected(sock: socket.socket, address: str, port: int) -> list[str] | str:
+    sock.settimeout(TIMEOUT_S)
     try:
-        one.connect((address, port))
-        return [one.recv(100).decode(), one.getpeername()[0]]
+        sock.connect((address, port))
+        return [sock.recv(100).decode(), sock.getpeername()[0]]
     except OSError as error:
         return type(error).__name__
 
 
 def probe(address: str, port: int) -> str:
-    """What connect says within a moment."""
-    with socket.socket() as one:
-        one.setblocking(False)
+    """Start a non-blocking connect and return the name of its immediate error, if any."""
+    with socket.socket() as sock:
+        sock.setblocking(False)
         try:
-            one.connect((address, port))
+            sock.connect((address, port))
         except OSError as error:
             return type(error).__name__
     return ""
 
 
 def keep(address: str, port: int) -> str:
-    """Connect and keep the connection, for `talk`."""
-    kept.append(socket.create_connection((address, port), TIMEOUT_S))
-    return kept[-1].recv(100).decode()
+    """Open a connection and keep it for `talk`."""
+    open_connections.append(socket.create_connection((address, port), TIMEOUT_S))
+    return open_connections[-1].recv(100).decode()
 
 
 def talk() -> list[str]:
-    """Whether every connection kept is alive."""
-    for one in kept:
-        one.sendall(b"?")
-    return [one.recv(100).decode() for one in kept]
+    """Send a request on every connection opened by `keep` and return the responses."""
+    for sock in open_connections:
+        sock.sendall(b"?")
+    return [sock.recv(100).decode() for sock in open_connections]
 
 
 def loop(address: str, port: int, times: int) -> list[list[Any]]:
-    """As `connect`, but per time [begun, ended, who], on the machine's clock."""
+    """Like `connect`, but each result is [start, end, server], using the monotonic clock."""
     results: list[list[Any]] = []
     for _ in range(times):
-        begun = time.monotonic_ns()
-        with socket.socket() as one:
-            # Ports would run out in TIME_WAIT.
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            answer = _connected(one, address, port)
-        who = answer if isinstance(answer, str) else answer[0]
-        results.append([begun, time.monotonic_ns(), who])
-        if who == answer:
-            break  # an error, and one is enough
+        started_at_ns = time.monotonic_ns()
+        with socket.socket() as sock:
+            # Close with a reset; otherwise TIME_WAIT would exhaust the ports.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            result = _connected(sock, address, port)
+        server = result if isinstance(result, str) else result[0]
+        results.append([started_at_ns, time.monotonic_ns(), server])
+        if server == result:
+            break  # stop at the first error
     return results
 
 
 def udp(
     name: str, address: str, port: int, is_connected: bool = False, family: int = socket.AF_INET
 ) -> list[str] | str:
-    """Send a datagram from the socket of this name; [who has answered, source of the answer]."""
+    """Send a datagram from the named socket and return [responding server, response source]."""
     if name not in sockets:
         sockets[name] = socket.socket(family, socket.SOCK_DGRAM)
         sockets[name].settimeout(TIMEOUT_S)
-    one = sockets[name]
+    sock = sockets[name]
     try:
         if is_connected and name not in connected:
-            one.connect((address, port))
+            sock.connect((address, port))
             connected.add(name)
         if is_connected:
-            one.send(b"?")
+            sock.send(b"?")
         else:
-            one.sendto(b"?", (address, port))
-        data, source = one.recvfrom(100)
+            sock.sendto(b"?", (address, port))
+        data, source = sock.recvfrom(100)
         return [data.decode(), source[0]]
     except OSError as error:
         return type(error).__name__
 
 
 def main() -> None:
-    """Join the cgroup, then serve stdin."""
+    """Join the cgroup, then execute commands from stdin."""
     if len(sys.argv) > 1:
         with open(os.path.join(sys.argv[1], "cgroup.procs"), "w") as procs:
             procs.write(str(os.getpid()))

@@ -1,4 +1,4 @@
-"""The assembler against encodings that are written down elsewhere (the kernel's own macros)."""
+"""Tests of the assembler against reference encodings from the kernel's macros."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_loads_and_stores_of_all_widths() -> None:
     )
 
 
-def test_jumps_count_from_the_next_instruction_and_maps_take_two() -> None:
+def test_jumps_are_relative_to_next_instruction_and_map_loads_take_two_slots() -> None:
     a = Assembler()
     a.label("top")
     a.load_map(R1, "m")
@@ -69,7 +69,7 @@ def test_jumps_count_from_the_next_instruction_and_maps_take_two() -> None:
     )
 
 
-def test_jumps_by_order_and_by_bits() -> None:
+def test_ordering_and_bit_test_jumps() -> None:
     a = Assembler()
     for compare in (">", ">=", "<", "<=", "&"):
         a.jump_if(R1, compare, R2, "end")

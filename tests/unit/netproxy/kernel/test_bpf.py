@@ -1,4 +1,4 @@
-"""bpf(2) itself: maps with many entries, and errors of the verifier."""
+"""Tests for the bpf(2) wrapper: large maps and verifier errors."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from skep.netproxy.kernel.bpf.core import Assembler, MapSpec, MapType, Register
 from skep.netproxy.kernel.vips.adapters.bpf_vips import supported
 from skep.netproxy.kernel.vips.core.programs import ATTACH_TYPES, Kind
 
-pytestmark = pytest.mark.skipif(supported() is not None, reason=f"no VIPs by BPF: {supported()}")
+pytestmark = pytest.mark.skipif(
+    supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+)
 
 SPEC = MapSpec(MapType.HASH, 4, 8, 20_000, 1)
 
@@ -29,7 +31,7 @@ def entry(number: int) -> tuple[bytes, bytes]:
     return struct.pack("<I", number), struct.pack("<Q", number * number)
 
 
-def test_one_entry(table: bpf.Map) -> None:
+def test_entry_can_be_added_read_and_deleted(table: bpf.Map) -> None:
     key, value = entry(3)
     assert table.lookup(key) is None
     table.update([(key, value)])
@@ -40,22 +42,22 @@ def test_one_entry(table: bpf.Map) -> None:
     assert list(table.items()) == []
 
 
-def test_more_entries_than_one_call_reads(table: bpf.Map) -> None:
+def test_map_larger_than_one_batch(table: bpf.Map) -> None:
     entries = [entry(number) for number in range(15_000)]
     table.update(entries)
     assert sorted(table.items()) == sorted(entries)
-    # Every other one, with some that are not there, first, last and between.
-    gone = [entry(number)[0] for number in (20_000, *range(0, 9_000, 2), 2, 30_000)]
-    table.delete(gone)
-    assert sorted(table.items()) == sorted(e for e in entries if e[0] not in gone)
+    # Delete every other entry, with missing keys at the start, in the middle and at the end.
+    deleted = [entry(number)[0] for number in (20_000, *range(0, 9_000, 2), 2, 30_000)]
+    table.delete(deleted)
+    assert sorted(table.items()) == sorted(e for e in entries if e[0] not in deleted)
 
 
-def test_a_full_map_is_reported(table: bpf.Map) -> None:
+def test_full_map_raises(table: bpf.Map) -> None:
     with pytest.raises(OSError, match="MAP_UPDATE_BATCH: Argument list too long"):
         table.update([entry(number) for number in range(20_001)])
 
 
-def test_a_refused_program_comes_with_the_verifiers_log() -> None:
+def test_rejected_program_error_includes_verifier_log() -> None:
     a = Assembler()
     a.load(Register.R0, Register.R3, 0, 8)
     a.exit()
@@ -63,7 +65,7 @@ def test_a_refused_program_comes_with_the_verifiers_log() -> None:
         bpf.load_program("skt_bad", a.assemble({}), ATTACH_TYPES[Kind.CONNECT4])
 
 
-def test_a_program_and_its_map_are_found_by_their_ids(table: bpf.Map) -> None:
+def test_program_and_map_are_found_by_id(table: bpf.Map) -> None:
     a = Assembler()
     a.load_map(Register.R1, "m")
     a.compute(Register.R0, "=", 1)
@@ -73,7 +75,7 @@ def test_a_program_and_its_map_are_found_by_their_ids(table: bpf.Map) -> None:
     assert info.name == "skt_good"
     table.update([entry(3)])
     (map_id,) = info.map_ids
-    name, found = bpf.map_by_id(map_id)
+    name, reopened = bpf.map_by_id(map_id)
     assert name == "skt_table"
-    assert list(found.items()) == [entry(3)]
-    found.close()
+    assert list(reopened.items()) == [entry(3)]
+    reopened.close()

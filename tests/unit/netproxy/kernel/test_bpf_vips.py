@@ -1,4 +1,4 @@
-"""VIPs by BPF, on real namespaces, sockets and servers."""
+"""Tests for BPF VIPs with real namespaces, sockets and servers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ from tests.unit.netproxy.kernel.lab import CLIENT, DEADLINE_S, ELSEWHERE, PORT, 
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(supported() is not None, reason=f"no VIPs by BPF: {supported()}"),
+    pytest.mark.skipif(
+        supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+    ),
 ]
 
 VIP, EMPTY = "10.0.1.2", "10.0.1.3"
@@ -48,37 +50,37 @@ def vips() -> Iterator[BpfNode]:
 
 
 @pytest.fixture(scope="module")
-def built(vips: BpfNode) -> Iterator[Network]:
+def shared_network(vips: BpfNode) -> Iterator[Network]:
     network = Network(vips.cgroup)
     yield network
     network.close()
 
 
 @pytest.fixture
-def network(vips: BpfNode, built: Network) -> Network:
-    """Network 7, with a VIP of three servers and one without any."""
+def network(vips: BpfNode, shared_network: Network) -> Network:
+    """Return network 7, which has one VIP with three backends and one VIP with none."""
     vips.apply({}, {})
-    vips.apply({(7, VIP): SERVERS, (7, EMPTY): ()}, {built.cookie: ((7, SUBNET),)})
-    return built
+    vips.apply({(7, VIP): SERVERS, (7, EMPTY): ()}, {shared_network.cookie: ((7, SUBNET),)})
+    return shared_network
 
 
 @pytest.fixture
-def fresh() -> Iterator[Callable[[str], BpfNode]]:
-    """Netproxies of a node of the test's own."""
-    made: list[BpfNode] = []
+def make_node() -> Iterator[Callable[[str], BpfNode]]:
+    """Return a factory for netproxies on a test node, and clean them up afterward."""
+    nodes: list[BpfNode] = []
 
     def make(node: str) -> BpfNode:
-        made.append(BpfNode(node))
-        return made[-1]
+        nodes.append(BpfNode(node))
+        return nodes[-1]
 
     yield make
-    for vips in made:
+    for vips in nodes:
         vips.clean()
 
 
 @contextlib.contextmanager
 def kernel_map(vips: BpfNode, name: str) -> Iterator[bpf.Map]:
-    """One of the maps, by way of the program that uses them all."""
+    """Open a map through the program that uses all of them."""
     cgroup = os.open(vips.cgroup, os.O_RDONLY)
     (program_id,) = bpf.attached(cgroup, ATTACH_TYPES[programs.Kind.SENDMSG4])
     os.close(cgroup)
@@ -91,80 +93,76 @@ def kernel_map(vips: BpfNode, name: str) -> Iterator[bpf.Map]:
 
 
 def answers(results: list[list[str]]) -> dict[str, int]:
-    return dict(collections.Counter(who for who, _ in results))
+    return dict(collections.Counter(responder for responder, _ in results))
 
 
 # ------------------------------------------------------------------------------------- TCP
 
 
-def test_servers_take_exact_turns_and_getpeername_shows_the_vip(
-    vips: BpfNode, network: Network
-) -> None:
+def test_round_robin_is_exact_and_getpeername_returns_vip(vips: BpfNode, network: Network) -> None:
     results = network.client.do("connect", VIP, PORT, 30)
-    assert [who for who, _ in results] == list(SERVERS) * 10
+    assert [responder for responder, _ in results] == list(SERVERS) * 10
     assert {peer for _, peer in results} == {VIP}
     assert vips.counters()[7, VIP] == VipStats(connections=30, refused=0, flows=0)
 
 
-def test_turns_go_on_over_an_update(vips: BpfNode, network: Network) -> None:
+def test_round_robin_continues_across_updates(vips: BpfNode, network: Network) -> None:
     assert answers(network.client.do("connect", VIP, PORT)) == {SERVERS[0]: 1}
     vips.set_service(7, VIP, SERVERS)
     vips.set_service(7, VIP, SERVERS[:2])
     assert answers(network.client.do("connect", VIP, PORT)) == {SERVERS[1]: 1}
 
 
-def test_ipv4_addresses_of_ipv6_sockets_are_vips_too(network: Network) -> None:
+def test_vips_work_with_ipv4_mapped_addresses(network: Network) -> None:
     results = network.client.do("connect", f"::ffff:{VIP}", PORT, 6, INET6)
-    assert [who for who, _ in results] == list(SERVERS) * 2
+    assert [responder for responder, _ in results] == list(SERVERS) * 2
     assert {peer for _, peer in results} == {f"::ffff:{VIP}"}
     assert network.client.do("connect", f"::ffff:{EMPTY}", PORT, 1, INET6) == [REFUSED]
 
 
-def test_a_service_without_backends_refuses_at_once(vips: BpfNode, network: Network) -> None:
+def test_service_without_backends_refuses_immediately(vips: BpfNode, network: Network) -> None:
     assert network.client.do("connect", EMPTY, PORT, 10) == [REFUSED] * 10
     assert vips.counters()[7, EMPTY] == VipStats(connections=0, refused=10, flows=0)
 
 
-def test_the_port_is_kept(network: Network) -> None:
-    # No server listens there; the refusal is the server's own, not the VIP's.
+def test_destination_port_is_preserved(network: Network) -> None:
+    # Nothing listens on this port, so the backend refuses the connection, not the VIP.
     assert network.client.do("connect", VIP, PORT + 1) == [REFUSED]
     network.servers.do("serve", SERVERS, PORT + 2)
     assert answers(network.client.do("connect", VIP, PORT + 2, 3)) == dict.fromkeys(SERVERS, 1)
 
 
-def test_other_addresses_are_left_alone(vips: BpfNode, network: Network) -> None:
+def test_other_addresses_are_not_translated(vips: BpfNode, network: Network) -> None:
     for address in (*SERVERS, ELSEWHERE):
         assert network.client.do("connect", address, PORT) == [[address, address]]
         assert network.client.do("udp", address, address, PORT) == [address, address]
     assert vips.counters()[7, VIP] == VipStats(0, 0, 0)
 
 
-def test_processes_outside_the_cgroup_are_left_alone(network: Network) -> None:
+def test_processes_outside_the_cgroup_are_unaffected(network: Network) -> None:
     outside = network.start(None)
     assert network.client.do("probe", EMPTY, PORT) == REFUSED
-    # For them the address doesn't exist, and the connect is under way.
+    # Outside the cgroup the address does not exist, so the connect stays in progress.
     assert outside.do("probe", EMPTY, PORT) == "BlockingIOError"
 
 
-def test_a_task_reaches_itself_by_its_vip(vips: BpfNode, network: Network) -> None:
+def test_task_reaches_itself_through_its_vip(vips: BpfNode, network: Network) -> None:
     network.client.do("serve", [CLIENT], PORT)
     vips.set_service(7, VIP, (CLIENT,))
     assert network.client.do("connect", VIP, PORT, 2) == [[CLIENT, VIP]] * 2
 
 
-def test_folders_below_count_as_the_cgroup(vips: BpfNode, network: Network) -> None:
-    folder = vips.cgroup / "task-1"
-    folder.mkdir()
-    task = network.start(folder)
+def test_vips_apply_to_child_cgroups(vips: BpfNode, network: Network) -> None:
+    child_cgroup = vips.cgroup / "task-1"
+    child_cgroup.mkdir()
+    task = network.start(child_cgroup)
     assert answers(task.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
 
 
 # --------------------------------------------------------------------------------- networks
 
 
-def test_equal_subnets_and_vips_of_two_networks_do_not_meet(
-    vips: BpfNode, network: Network
-) -> None:
+def test_networks_with_same_subnet_and_vip_are_isolated(vips: BpfNode, network: Network) -> None:
     other = Network(vips.cgroup)
     try:
         vips.set_scope(other.cookie, ((8, SUBNET),))
@@ -181,16 +179,16 @@ def test_equal_subnets_and_vips_of_two_networks_do_not_meet(
         other.close()
 
 
-def test_a_namespace_on_all_the_networks_that_it_may_have(vips: BpfNode, network: Network) -> None:
-    others = tuple((100 + n, f"10.50.{n}.0/24") for n in range(63))
-    vips.set_scope(network.cookie, (*others, (7, SUBNET)))
+def test_namespace_with_maximum_number_of_networks(vips: BpfNode, network: Network) -> None:
+    other_networks = tuple((100 + n, f"10.50.{n}.0/24") for n in range(63))
+    vips.set_scope(network.cookie, (*other_networks, (7, SUBNET)))
     assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
     assert network.client.do("connect", ELSEWHERE, PORT) == [[ELSEWHERE, ELSEWHERE]]
-    (problem,) = vips.set_scope(network.cookie, (*others, (7, SUBNET), (8, "10.51.0.0/24")))
+    (problem,) = vips.set_scope(network.cookie, (*other_networks, (7, SUBNET), (8, "10.51.0.0/24")))
     assert "at most 64" in problem
 
 
-def test_without_its_scope_a_namespace_has_no_vips(vips: BpfNode, network: Network) -> None:
+def test_namespace_without_scope_has_no_vips(vips: BpfNode, network: Network) -> None:
     vips.drop_scope(network.cookie)
     vips.drop_scope(network.cookie)
     assert network.client.do("probe", EMPTY, PORT) == "BlockingIOError"
@@ -199,17 +197,19 @@ def test_without_its_scope_a_namespace_has_no_vips(vips: BpfNode, network: Netwo
 # ---------------------------------------------------------------------------------- updates
 
 
-def test_updates_under_load_lose_nothing_and_hold_at_once(vips: BpfNode, network: Network) -> None:
+def test_updates_under_load_take_effect_immediately_and_drop_nothing(
+    vips: BpfNode, network: Network
+) -> None:
     times = 2000
     network.client.begin("loop", VIP, PORT, times)
-    # (called, returned, the backends from then on)
+    # (call time, return time, backends from then on)
     updates: list[tuple[int, int, frozenset[str]]] = [(0, 0, frozenset(SERVERS))]
     while (done := vips.counters()[7, VIP].connections) < times:
-        away = SERVERS[len(updates) % 3]
-        left = tuple(server for server in SERVERS if server != away)
+        removed = SERVERS[len(updates) % 3]
+        remaining = tuple(server for server in SERVERS if server != removed)
         called = time.monotonic_ns()
-        vips.set_service(7, VIP, left)
-        updates.append((called, time.monotonic_ns(), frozenset(left)))
+        vips.set_service(7, VIP, remaining)
+        updates.append((called, time.monotonic_ns(), frozenset(remaining)))
         deadline = time.monotonic() + DEADLINE_S
         while vips.counters()[7, VIP].connections < min(done + 20, times):
             assert time.monotonic() < deadline, "the load has stopped"
@@ -217,21 +217,19 @@ def test_updates_under_load_lose_nothing_and_hold_at_once(vips: BpfNode, network
     assert len(results) == times, results[-1]
     assert len(updates) > 5
     ends = [returned for _, returned, _ in updates[1:]] + [2**63]
-    for begun, ended, who in results:
+    for started_at_ns, finished_at_ns, responder in results:
         allowed = frozenset[str]().union(
             *(
                 backends
                 for (called, _, backends), end in zip(updates, ends, strict=True)
-                if called <= ended and end > begun
+                if called <= finished_at_ns and end > started_at_ns
             )
         )
-        assert who in allowed, (begun, ended, who)
+        assert responder in allowed, (started_at_ns, finished_at_ns, responder)
     assert vips.counters()[7, VIP] == VipStats(times, 0, 0)
 
 
-def test_open_connections_go_on_when_their_backend_is_removed(
-    vips: BpfNode, network: Network
-) -> None:
+def test_open_connections_survive_backend_removal(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
     assert {task.do("keep", VIP, PORT) for _ in range(3)} == set(SERVERS)
     vips.set_service(7, VIP, SERVERS[:1])
@@ -240,20 +238,22 @@ def test_open_connections_go_on_when_their_backend_is_removed(
     assert task.do("talk") == ["ok"] * 3
 
 
-def test_apply_changes_what_differs_and_nothing_else(vips: BpfNode, network: Network) -> None:
+def test_apply_changes_only_what_differs(vips: BpfNode, network: Network) -> None:
     scopes = {network.cookie: ((7, SUBNET),)}
     services = {(7, VIP): SERVERS, (7, EMPTY): ()}
 
-    def written() -> dict[bytes, bytes]:
+    def read_services() -> dict[bytes, bytes]:
         with kernel_map(vips, "skep_services") as table:
             return dict(table.items())
 
-    before = written()
+    before = read_services()
     vips.mode.forget()
     assert vips.apply(services, scopes) == ()
-    assert written() == before
+    assert read_services() == before
     assert vips.apply({(7, VIP): SERVERS[:2], (7, EMPTY): ()}, scopes) == ()
-    assert before.items() - written().items() == {(parse_key(7, VIP), before[parse_key(7, VIP)])}
+    assert before.items() - read_services().items() == {
+        (parse_key(7, VIP), before[parse_key(7, VIP)])
+    }
     assert vips.apply({(7, VIP): SERVERS[:2]}, {}) == ()
     assert (vips.mode.backends(), vips.mode.scopes()) == ({(7, VIP): SERVERS[:2]}, {})
     (problem,) = vips.apply({(7, EMPTY): (), (7, VIP): ("web",)}, {})
@@ -265,59 +265,62 @@ def test_apply_changes_what_differs_and_nothing_else(vips: BpfNode, network: Net
 
 
 @pytest.mark.parametrize(("prefix", "family"), [("", 2), ("::ffff:", INET6)])
-def test_udp_sticks_to_one_backend_and_answers_come_from_the_vip(
+def test_udp_sticks_to_one_backend_and_responses_come_from_the_vip(
     vips: BpfNode, network: Network, prefix: str, family: int
 ) -> None:
-    task, to = network.start(vips.cgroup), prefix + VIP
-    firsts = set()
+    task, destination = network.start(vips.cgroup), prefix + VIP
+    first_servers = set()
     for name in ("a", "b", "c"):
-        who, source = task.do("udp", name, to, PORT, False, family)
-        assert source == to
-        firsts.add(who)
+        responder, source = task.do("udp", name, destination, PORT, False, family)
+        assert source == destination
+        first_servers.add(responder)
         for _ in range(3):
-            assert task.do("udp", name, to, PORT, False, family) == [who, to]
-    assert firsts == set(SERVERS)
+            assert task.do("udp", name, destination, PORT, False, family) == [
+                responder,
+                destination,
+            ]
+    assert first_servers == set(SERVERS)
     assert vips.counters()[7, VIP] == VipStats(connections=0, refused=0, flows=3)
     assert task.do("udp", "d", prefix + EMPTY, PORT, False, family) == REFUSED
 
 
 @pytest.mark.parametrize(("prefix", "family"), [("", 2), ("::ffff:", INET6)])
-def test_connected_udp(vips: BpfNode, network: Network, prefix: str, family: int) -> None:
-    task, to = network.start(vips.cgroup), prefix + VIP
-    who, source = task.do("udp", "a", to, PORT, True, family)
-    assert (who in SERVERS, source) == (True, to)
-    assert [task.do("udp", "a", to, PORT, True, family) for _ in range(3)] == [[who, to]] * 3
+def test_connected_udp_sticks_to_one_backend(
+    vips: BpfNode, network: Network, prefix: str, family: int
+) -> None:
+    task, destination = network.start(vips.cgroup), prefix + VIP
+    responder, source = task.do("udp", "a", destination, PORT, True, family)
+    assert (responder in SERVERS, source) == (True, destination)
+    assert [task.do("udp", "a", destination, PORT, True, family) for _ in range(3)] == [
+        [responder, destination]
+    ] * 3
     assert task.do("udp", "b", prefix + EMPTY, PORT, True, family) == REFUSED
 
 
-def test_udp_moves_when_its_backend_is_removed_and_only_then(
-    vips: BpfNode, network: Network
-) -> None:
+def test_udp_moves_only_when_its_backend_is_removed(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
-    who, _ = task.do("udp", "a", VIP, PORT)
-    others = tuple(server for server in SERVERS if server != who)
-    vips.set_service(7, VIP, (who, others[0]))
-    assert task.do("udp", "a", VIP, PORT) == [who, VIP]
-    vips.set_service(7, VIP, others)
-    then, source = task.do("udp", "a", VIP, PORT)
-    assert (then in others, source) == (True, VIP)
+    responder, _ = task.do("udp", "a", VIP, PORT)
+    other_servers = tuple(server for server in SERVERS if server != responder)
+    vips.set_service(7, VIP, (responder, other_servers[0]))
+    assert task.do("udp", "a", VIP, PORT) == [responder, VIP]
+    vips.set_service(7, VIP, other_servers)
+    new_server, source = task.do("udp", "a", VIP, PORT)
+    assert (new_server in other_servers, source) == (True, VIP)
     vips.set_service(7, VIP, SERVERS)
-    assert task.do("udp", "a", VIP, PORT) == [then, VIP]
+    assert task.do("udp", "a", VIP, PORT) == [new_server, VIP]
     vips.set_service(7, VIP, ())
     assert task.do("udp", "a", VIP, PORT) == REFUSED
 
 
-def test_udp_keeps_its_vip_when_the_kernel_has_forgotten_the_origin(
-    vips: BpfNode, network: Network
-) -> None:
+def test_udp_keeps_its_vip_after_origin_entry_is_evicted(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
-    who, _ = task.do("udp", "a", VIP, PORT)
+    responder, _ = task.do("udp", "a", VIP, PORT)
     with kernel_map(vips, "skep_origins") as origins:
         origins.delete([key for key, _ in origins.items()])
-    assert task.do("udp", "a", VIP, PORT) == [who, VIP]
+    assert task.do("udp", "a", VIP, PORT) == [responder, VIP]
 
 
-def test_a_probe_by_udp_takes_no_connections_turn(vips: BpfNode, network: Network) -> None:
+def test_udp_probe_does_not_advance_tcp_round_robin(vips: BpfNode, network: Network) -> None:
     task = network.start(vips.cgroup)
     vips.set_service(7, VIP, SERVERS[:2])
     reached = []
@@ -327,10 +330,10 @@ def test_a_probe_by_udp_takes_no_connections_turn(vips: BpfNode, network: Networ
     assert answers(reached) == dict.fromkeys(SERVERS[:2], 2)
 
 
-# --------------------------------------------------------------------------------- damage
+# ------------------------------------------------------------------------------- corruption
 
 
-def test_a_slot_of_another_service_is_never_used_and_is_put_right(
+def test_slot_of_another_service_is_never_used_and_is_repaired(
     vips: BpfNode, network: Network
 ) -> None:
     with kernel_map(vips, "skep_backends") as backends:
@@ -348,22 +351,22 @@ def test_a_slot_of_another_service_is_never_used_and_is_put_right(
     assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
 
 
-# ----------------------------------------------------------------------------------- life
+# -------------------------------------------------------------------------------- lifecycle
 
 
-def test_a_later_manager_finds_what_an_earlier_one_left(
-    fresh: Callable[[str], BpfNode],
+def test_new_process_recovers_state_of_previous_one(
+    make_node: Callable[[str], BpfNode],
 ) -> None:
     node = node_name()
-    first = fresh(node)
+    first = make_node(node)
     network = Network(first.cgroup)
     try:
         first.apply({(7, VIP): SERVERS}, {network.cookie: ((7, SUBNET),)})
         scopes = first.mode.scopes()
         first.close()
-        # It works without a netproxy.
+        # VIPs keep working while no netproxy is running.
         assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
-        second = fresh(node)
+        second = make_node(node)
         assert second.programs() == list(map(programs.name, programs.Kind))
         assert second.mode.scopes() == scopes
         assert second.mode.backends() == {(7, VIP): SERVERS}
@@ -377,9 +380,9 @@ def test_a_later_manager_finds_what_an_earlier_one_left(
         network.close()
 
 
-def test_what_is_missing_of_the_programs_is_added(fresh: Callable[[str], BpfNode]) -> None:
+def test_missing_programs_are_reattached(make_node: Callable[[str], BpfNode]) -> None:
     node = node_name()
-    vips = fresh(node)
+    vips = make_node(node)
     vips.set_service(7, VIP, SERVERS)
     cgroup = os.open(vips.cgroup, os.O_RDONLY)
     attach_type = ATTACH_TYPES[programs.Kind.CONNECT6]
@@ -389,25 +392,25 @@ def test_what_is_missing_of_the_programs_is_added(fresh: Callable[[str], BpfNode
     bpf.detach(cgroup, program, attach_type)
     os.close(program)
     os.close(cgroup)
-    later = fresh(node)
+    later = make_node(node)
     assert later.programs() == list(map(programs.name, programs.Kind))
     assert (7, VIP) in later.mode.backends()
 
 
 def test_programs_of_another_version_are_replaced_without_a_gap(
-    fresh: Callable[[str], BpfNode], monkeypatch: pytest.MonkeyPatch
+    make_node: Callable[[str], BpfNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = node_name()
     with monkeypatch.context() as older:
         older.setattr(programs, "program_format", lambda: "0000000")
-        first = fresh(node)
+        first = make_node(node)
     network = Network(first.cgroup)
     try:
         state = {(7, VIP): SERVERS}, {network.cookie: ((7, SUBNET),)}
         first.apply(*state)
         first.close()
-        second = fresh(node)
-        # The new maps are empty, and the old programs do the work.
+        second = make_node(node)
+        # The new maps are empty, so the old programs still handle the traffic.
         assert len(second.programs()) == 2 * len(programs.Kind)
         assert answers(network.client.do("connect", VIP, PORT, 3)) == dict.fromkeys(SERVERS, 1)
         assert second.counters() == {}
@@ -420,9 +423,9 @@ def test_programs_of_another_version_are_replaced_without_a_gap(
         network.close()
 
 
-def test_clean_leaves_nothing_but_living_tasks(fresh: Callable[[str], BpfNode]) -> None:
+def test_clean_removes_everything_but_running_tasks(make_node: Callable[[str], BpfNode]) -> None:
     node = node_name()
-    vips = fresh(node)
+    vips = make_node(node)
     network = Network(Path(vips.mode.cgroup))
     try:
         vips.clean()
@@ -437,7 +440,7 @@ def test_clean_leaves_nothing_but_living_tasks(fresh: Callable[[str], BpfNode]) 
     vips.clean()
 
 
-def test_slots_are_used_again_after_a_rest_and_none_are_lost(
+def test_slots_are_reused_after_cooldown_and_never_leak(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(bpf_vips, "SLOT_COUNT", 6)
@@ -460,13 +463,13 @@ def test_slots_are_used_again_after_a_rest_and_none_are_lost(
         vips.clean()
 
 
-# --------------------------------------------------------------------------------- speed
+# ------------------------------------------------------------------------------ performance
 
 
-def test_a_change_among_a_thousand_services_takes_little_work(
-    fresh: Callable[[str], BpfNode],
+def test_changing_one_of_a_thousand_services_is_cheap(
+    make_node: Callable[[str], BpfNode],
 ) -> None:
-    vips = fresh(node_name())
+    vips = make_node(node_name())
     services = {(9, f"10.9.{n // 250}.{n % 250 + 1}"): SERVERS for n in range(1000)}
     with measured() as loading:
         assert vips.apply(services, {}) == ()
@@ -498,7 +501,7 @@ def test_missing_support_is_explained(monkeypatch: pytest.MonkeyPatch, tmp_path:
         BpfVips("n1")
 
 
-def test_a_cgroup_that_takes_no_programs_is_reported(
+def test_cgroup_that_rejects_programs_is_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(cgroups, "root", lambda: tmp_path)
@@ -506,7 +509,7 @@ def test_a_cgroup_that_takes_no_programs_is_reported(
         BpfVips("n1")
 
 
-def test_a_nodes_name_must_name_a_folder() -> None:
+def test_node_name_must_be_a_valid_directory_name() -> None:
     for node in ("", "..", "a/b", "x" * 101):
         with pytest.raises(Rejected, match="invalid node name"):
             BpfVips(node)

@@ -1,4 +1,4 @@
-"""The way past the bridge of the ingress network, between two nodes."""
+"""Tests for the BPF redirect that bypasses the ingress network's bridge, between two nodes."""
 
 from __future__ import annotations
 
@@ -25,64 +25,66 @@ from tests.unit.netproxy.kernel.support import (
     serve,
 )
 
-WHY_NOT = mode.supported()
+SKIP_REASON = mode.supported()
 pytestmark = [
     needs_namespaces(),
-    pytest.mark.skipif(WHY_NOT is not None, reason=f"not by BPF: {WHY_NOT}"),
+    pytest.mark.skipif(SKIP_REASON is not None, reason=f"BPF is not supported: {SKIP_REASON}"),
 ]
 NET = network("net-a", 4097, internal=False)
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Node]]:
-    """Two nodes that are on the network themselves, and a task on each."""
-    with lab(2) as machine, running(machine, tmp_path) as made:
-        places = {"net-a 10.0.1.1": "n1", "net-a 10.0.1.2": "n2"}
-        connect(made, [NET], {**places, "net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"})
-        for number, node in enumerate(made, 1):
+    """Yield two nodes that are attached to the network, with one task on each."""
+    with lab(2) as machine, running(machine, tmp_path) as lab_nodes:
+        node_locations = {"net-a 10.0.1.1": "n1", "net-a 10.0.1.2": "n2"}
+        connect(
+            lab_nodes, [NET], {**node_locations, "net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"}
+        )
+        for number, node in enumerate(lab_nodes, 1):
             do(node.links.ensure_ingress(link("net-a", f"10.0.1.{number}", HOST_INGRESS)))
             node.attach("t", link("net-a", f"10.0.1.1{number}"))
             run_inside(node.config.sandbox, bridge_redirect.ensure)
-        yield made
+        yield lab_nodes
 
 
 def noted(node: Node) -> int:
-    """How many MACs packets reach without the bridge."""
+    """Return the number of MAC addresses that are reached without going through the bridge."""
 
-    def look() -> int:
+    def count() -> int:
         with Netlink() as netlink, contextlib.ExitStack() as stack:
             maps = bridge_redirect.maps(netlink, stack)
             return 0 if maps is None else len(list(maps["skep_places"].items()))
 
-    return run_inside(node.config.sandbox, look)
+    return run_inside(node.config.sandbox, count)
 
 
-def test_nodes_and_tasks_reach_each_other_past_the_bridge(nodes: list[Node]) -> None:
-    one, two = nodes
-    for node, address in ((one, "10.0.1.11"), (two, "10.0.1.12")):
+def test_nodes_and_tasks_reach_each_other_bypassing_the_bridge(nodes: list[Node]) -> None:
+    node1, node2 = nodes
+    for node, address in ((node1, "10.0.1.11"), (node2, "10.0.1.12")):
         with serve(Path(node.tasks["t"].path), address) as server:
-            for other in nodes:
-                assert other.config.namespace is not None
-                with dial(other.config.namespace, address) as client:
+            for client_node in nodes:
+                assert client_node.config.namespace is not None
+                with dial(client_node.config.namespace, address) as client:
                     accepted, _ = server.accept()
                     with accepted:
                         for _ in range(50):
                             exchange(client, accepted, b"hello")
-    assert noted(one) >= 3
-    assert noted(two) >= 3
+    assert noted(node1) >= 3
+    assert noted(node2) >= 3
 
 
-def test_it_can_be_repeated_and_taken_back_with_open_connections(nodes: list[Node]) -> None:
-    one, two = nodes
-    assert one.config.namespace is not None
+def test_redirect_can_be_reapplied_and_removed_with_open_connections(nodes: list[Node]) -> None:
+    node1, node2 = nodes
+    assert node1.config.namespace is not None
     with (
-        serve(Path(two.tasks["t"].path), "10.0.1.12") as server,
-        dial(one.config.namespace, "10.0.1.12") as client,
+        serve(Path(node2.tasks["t"].path), "10.0.1.12") as server,
+        dial(node1.config.namespace, "10.0.1.12") as client,
         server.accept()[0] as accepted,
     ):
-        for work in (bridge_redirect.ensure, fastpath.remove, bridge_redirect.ensure):
+        for action in (bridge_redirect.ensure, fastpath.remove, bridge_redirect.ensure):
             exchange(client, accepted, b"hello")
             for node in nodes:
-                run_inside(node.config.sandbox, work)
+                run_inside(node.config.sandbox, action)
             exchange(client, accepted, b"hello")
-    assert len(run_inside(two.config.sandbox, fastpath.interfaces)) == 3
+    assert len(run_inside(node2.config.sandbox, fastpath.interfaces)) == 3

@@ -1,4 +1,4 @@
-"""Links and relay get only what differs, or what may be wrong."""
+"""Tests that the links and the relay are reconfigured only when something changed or failed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ALL = ["links", "egress", "end"]
 
 
 class Asked:
-    """Links and a relay that note what they are asked for."""
+    """A fake for both the links and the relay that records the calls it receives."""
 
     def __init__(self) -> None:
         self.notes: list[str] = []
@@ -64,7 +64,7 @@ class Asked:
 
 
 class Stage:
-    """The links and the relay, and what the last step asked of them."""
+    """A `Connectivity` with fake links and relay. Each step returns the calls that it caused."""
 
     def __init__(self) -> None:
         self.asked = Asked()
@@ -82,61 +82,61 @@ class Stage:
 
 
 @pytest.fixture
-def stage() -> Stage:
-    made = Stage()
-    assert made.connect() == ALL
-    assert made.serve() == ["relay"]
-    return made
+def harness() -> Stage:
+    result = Stage()
+    assert result.connect() == ALL
+    assert result.serve() == ["relay"]
+    return result
 
 
-def test_what_is_done_is_not_asked_for_again(stage: Stage) -> None:
+def test_unchanged_plan_is_not_reapplied(harness: Stage) -> None:
     again = replace(PLAN, version=2)
-    assert stage.connect(again) == []
-    assert stage.serve(again) == []
+    assert harness.connect(again) == []
+    assert harness.serve(again) == []
 
 
-def test_what_differs_is(stage: Stage) -> None:
-    assert stage.connect(replace(PLAN, peers={"a": ()})) == ["links"]
-    assert stage.connect(replace(PLAN, peers={"a": ()}, ingress_address="10.255.0.3")) == ALL[1:]
-    assert stage.serve(replace(PLAN, listeners=(cast("Listener", None),))) == ["relay"]
+def test_changed_parts_are_reapplied(harness: Stage) -> None:
+    assert harness.connect(replace(PLAN, peers={"a": ()})) == ["links"]
+    assert harness.connect(replace(PLAN, peers={"a": ()}, ingress_address="10.255.0.3")) == ALL[1:]
+    assert harness.serve(replace(PLAN, listeners=(cast("Listener", None),))) == ["relay"]
 
 
-def test_what_has_failed_is(stage: Stage) -> None:
-    stage.asked.problems = ("no",)
-    other = replace(PLAN, networks=(), listeners=(cast("Listener", None),))
+def test_failed_parts_are_retried(harness: Stage) -> None:
+    harness.asked.problems = ("no",)
+    changed_plan = replace(PLAN, networks=(), listeners=(cast("Listener", None),))
     for _ in range(2):
-        assert stage.connect(other) == ["links"]
-        assert stage.serve(other) == ["relay"]
-    stage.asked.problems = ()
-    assert (stage.connect(other), stage.serve(other)) == (["links"], ["relay"])
-    assert (stage.connect(other), stage.serve(other)) == ([], [])
+        assert harness.connect(changed_plan) == ["links"]
+        assert harness.serve(changed_plan) == ["relay"]
+    harness.asked.problems = ()
+    assert (harness.connect(changed_plan), harness.serve(changed_plan)) == (["links"], ["relay"])
+    assert (harness.connect(changed_plan), harness.serve(changed_plan)) == ([], [])
 
 
-def test_what_others_have_changed_is(stage: Stage) -> None:
-    stage.connectivity.forget()
-    assert (stage.connect(), stage.serve()) == (ALL, ["relay"])
-    stage.connectivity.invalidate()
-    assert (stage.connect(), stage.serve()) == (["links"], [])
+def test_external_changes_trigger_reapply(harness: Stage) -> None:
+    harness.connectivity.forget()
+    assert (harness.connect(), harness.serve()) == (ALL, ["relay"])
+    harness.connectivity.invalidate()
+    assert (harness.connect(), harness.serve()) == (["links"], [])
 
 
-def test_a_relay_that_lacks_a_worker_is(stage: Stage) -> None:
-    stage.asked.worker_pids.pop()
-    assert stage.serve() == ["relay"]
+def test_relay_with_missing_worker_is_reapplied(harness: Stage) -> None:
+    harness.asked.worker_pids.pop()
+    assert harness.serve() == ["relay"]
 
 
-def test_a_tunnel_is_looked_at_every_time(stage: Stage) -> None:
-    sealed = replace(PLAN, tunnel=Tunnel("10.255.0.2", 16))
-    assert stage.connect(sealed) == ["links"]
-    assert stage.connect(sealed) == ["links"]
+def test_tunnel_is_checked_every_time(harness: Stage) -> None:
+    encrypted = replace(PLAN, tunnel=Tunnel("10.255.0.2", 16))
+    assert harness.connect(encrypted) == ["links"]
+    assert harness.connect(encrypted) == ["links"]
 
 
-def test_a_node_without_its_address_is_a_difference(tmp_path: Path) -> None:
-    """Regular checks continue, and `skep network doctor` shows why nothing can be compared."""
-    why = "no interface has the address 192.0.2.1"
+def test_missing_node_address_is_reported_as_difference(tmp_path: Path) -> None:
+    """Periodic checks continue, and `skep network doctor` shows why the comparison failed."""
+    reason = "no interface has the address 192.0.2.1"
 
     class Refusing:
         async def differences(self, *_: object) -> tuple[str, ...]:
-            raise Rejected(why)
+            raise Rejected(reason)
 
         def forget(self) -> None:
             pass
@@ -149,4 +149,4 @@ def test_a_node_without_its_address_is_a_difference(tmp_path: Path) -> None:
         plane._opened = cast("Any", SimpleNamespace(**parts))
         return await plane.differences()
 
-    assert asyncio.run(body()) == (f"published ports: failed to read kernel state: {why}",)
+    assert asyncio.run(body()) == (f"published ports: failed to read kernel state: {reason}",)

@@ -1,4 +1,4 @@
-"""Clients whose packets lead to a removed task, in real namespaces."""
+"""Tests for clients whose packets are routed to a removed task, in real namespaces."""
 
 from __future__ import annotations
 
@@ -27,34 +27,34 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     ingress_lab,
 )
 
-WHY_NOT = why_not() or supported() or ""
+SKIP_REASON = why_not() or supported() or ""
 pytestmark = [
     needs_namespaces(),
-    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
 ]
 PORT, VIP = 8000, "10.255.0.200"
-HOMES = {"a": "n2", "b": "n3", "c": "n1"}
-SILENCE = (
+TASK_NODES = {"a": "n2", "b": "n3", "c": "n1"}
+DROP_ALL = (
     "table ip silence { chain in { type filter hook prerouting priority -400; policy drop; }; }"
 )
 
 
 @pytest.fixture
 def lab() -> Iterator[IngressLab]:
-    """Three tasks that answer at port 80."""
-    with ingress_lab() as made:
-        for task, node in HOMES.items():
-            made.add_task(task, node)
-        yield made
+    """Yield a lab with three tasks that serve on port 80."""
+    with ingress_lab() as new_lab:
+        for task, node in TASK_NODES.items():
+            new_lab.add_task(task, node)
+        yield new_lab
 
 
 def silence(lab: IngressLab) -> None:
-    """Have task a answer nothing, like one on a lost node."""
-    lab.lab.command(lab.path("a"), "nft", SILENCE)
+    """Make task "a" drop all packets, like a task on a lost node."""
+    lab.lab.command(lab.path("a"), "nft", DROP_ALL)
 
 
 class Published:
-    """Port 8000 of all nodes."""
+    """Port 8000, published on all nodes."""
 
     def __init__(self, lab: IngressLab) -> None:
         self._lab = lab
@@ -67,12 +67,14 @@ class Published:
         port = IngressPort("tcp", PORT, 80, tuple(self._lab.addresses[task] for task in tasks))
         egress, routes = Egress((), OVERLAYS, (4789,)), self._lab.routes()
         for node, ingress in self._ingresses.items():
-            own = self._lab.tasks(*(task for task, home in HOMES.items() if home == node))
-            assert ingress.apply(IngressWanted((port,), egress, routes, own)) == ()
+            local_tasks = self._lab.tasks(
+                *(task for task, task_node in TASK_NODES.items() if task_node == node)
+            )
+            assert ingress.apply(IngressWanted((port,), egress, routes, local_tasks)) == ()
 
 
 class Virtual:
-    """A virtual address in the namespace of task c."""
+    """A virtual IP in the namespace of task "c"."""
 
     def __init__(self, lab: IngressLab) -> None:
         self._lab = lab
@@ -87,19 +89,19 @@ class Virtual:
 
 
 def begun(namespace: Path, address: str, port: int) -> socket.socket:
-    """A connection whose first packet has been sent."""
+    """Start a non-blocking connect and return the socket once its SYN has been sent."""
 
     def begin() -> socket.socket:
-        made = socket.socket()
-        made.setblocking(False)
-        made.connect_ex((address, port))
-        made.settimeout(DEADLINE_S)
-        return made
+        sock = socket.socket()
+        sock.setblocking(False)
+        sock.connect_ex((address, port))
+        sock.settimeout(DEADLINE_S)
+        return sock
 
     return run_in(namespace, begin)
 
 
-def test_an_attempt_to_reach_a_published_port_moves_when_its_task_is_removed(
+def test_pending_connection_to_published_port_moves_when_task_is_removed(
     lab: IngressLab,
 ) -> None:
     port = Published(lab)
@@ -110,7 +112,7 @@ def test_an_attempt_to_reach_a_published_port_moves_when_its_task_is_removed(
         assert exchange(attempt) == f"b {port.client_address}"
 
 
-def test_an_attempt_to_reach_a_virtual_address_moves_when_its_task_is_removed(
+def test_pending_connection_to_vip_moves_when_task_is_removed(
     lab: IngressLab,
 ) -> None:
     vip = Virtual(lab)
@@ -121,26 +123,24 @@ def test_an_attempt_to_reach_a_virtual_address_moves_when_its_task_is_removed(
         assert exchange(attempt) == f"b {vip.client_address}"
 
 
-def test_an_answer_under_way_is_waited_for(
-    lab: IngressLab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_response_in_flight_is_waited_for(lab: IngressLab, monkeypatch: pytest.MonkeyPatch) -> None:
     port = Published(lab)
     port.lead_to("a")
     silence(lab)
-    answers = []
+    responses = []
     with begun(port.client, port.address, PORT) as attempt:
 
-        def answer(_: float) -> None:
+        def respond(_: float) -> None:
             lab.lab.command(lab.path("a"), "nft", "delete table ip silence")
-            answers.append(exchange(attempt))
+            responses.append(exchange(attempt))
 
-        monkeypatch.setattr(conntrack, "time", SimpleNamespace(sleep=answer))
+        monkeypatch.setattr(conntrack, "time", SimpleNamespace(sleep=respond))
         port.lead_to("b")
-        answers.append(exchange(attempt))
-    assert answers == [f"a {port.client_address}"] * 2
+        responses.append(exchange(attempt))
+    assert responses == [f"a {port.client_address}"] * 2
 
 
-def test_answered_connections_stay_also_where_the_kernel_lists_all(
+def test_established_connections_survive_when_kernel_ignores_dump_filter(
     lab: IngressLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def list_all(*_: object) -> Message:

@@ -1,4 +1,4 @@
-"""The kernel's counters by service, also while it can't be read."""
+"""Tests for per-service kernel counters, including when the kernel cannot be read."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OWNERS = Owners(
 
 class _Ports:
     def counters(self) -> tuple[tuple[PortStats, ...], int]:
-        # The second port belongs to no service (any more).
+        # The second port no longer belongs to any service.
         return (PortStats("", "80/tcp", 2, 4, 400), PortStats("", "53/udp", 1, 1, 1)), 5
 
 
@@ -42,24 +42,24 @@ def counters_of(vips: _Vips) -> Counters:
     return Counters(cast(Ingress, _Ports()), cast(VipMode, vips))
 
 
-TALLY = Stats(
+EXPECTED_STATS = Stats(
     vips={"web": VipStats(11, 2, 3), "api": VipStats(0, 7, 0)},
     ports=(PortStats("web", "80/tcp", 2, 4, 400),),
     strays=8,
 )
 
 
-def test_a_service_is_the_sum_of_its_addresses() -> None:
-    assert counters_of(_Vips()).read(OWNERS) == TALLY
+def test_service_counters_are_summed_over_its_vips() -> None:
+    assert counters_of(_Vips()).read(OWNERS) == EXPECTED_STATS
 
 
-def test_counters_do_not_vanish_while_the_kernel_does_not_say() -> None:
+def test_last_counters_are_kept_while_kernel_is_unreadable() -> None:
     kernel = _Vips()
-    counting = counters_of(kernel)
-    counting.read(OWNERS)
+    counters = counters_of(kernel)
+    counters.read(OWNERS)
     kernel.failure = Retryable("not now")
-    assert counting.read(OWNERS) == TALLY
+    assert counters.read(OWNERS) == EXPECTED_STATS
     kernel.failure = None
-    counting.close()
+    counters.close()
     kernel.failure = Retryable("its descriptors are gone")
-    assert counting.read(OWNERS) == TALLY
+    assert counters.read(OWNERS) == EXPECTED_STATS

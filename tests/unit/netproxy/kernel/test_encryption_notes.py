@@ -1,4 +1,4 @@
-"""What a node reports about encryption, depending on its machine."""
+"""Tests for the encryption support that a node reports, depending on its machine."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ KEY = b"\x08" * 31 + b"\x40"
 def trying(
     monkeypatch: pytest.MonkeyPatch, *, kernel: int = 0, tun: int = 0, program: str | None = None
 ) -> Encryption:
-    """The result of two trials that end with these error numbers, 0 for none."""
-    ends = iter((kernel, tun))
+    """Return the detection result when the two probes fail with these errno values (0: success)."""
+    error_numbers = iter((kernel, tun))
 
     def run_in_new(_: Callable[[], None]) -> None:
-        if number := next(ends):
+        if number := next(error_numbers):
             raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(netns, "run_in_new", run_in_new)
     monkeypatch.setattr(shutil, "which", lambda _: program)
-    driver, hindrance = device.tried()
-    return Encryption(driver, KEY, hindrance)
+    driver, reason = device.tried()
+    return Encryption(driver, KEY, reason)
 
 
-def test_the_kernel_s_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = trying(monkeypatch, program="/usr/bin/wireguard-go")
+def test_kernel_wireguard_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
+    encryption = trying(monkeypatch, program="/usr/bin/wireguard-go")
     key = ("network.wireguard-key", text_of(public_key(KEY)))
-    assert found.notes() == (("network.encryption", "wireguard by the kernel"), key)
-    assert can_encrypt(found.notes())
+    assert encryption.notes() == (("network.encryption", "wireguard by the kernel"), key)
+    assert can_encrypt(encryption.notes())
 
 
-def test_a_kernel_without_it_leaves_the_program(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = trying(monkeypatch, kernel=errno.EOPNOTSUPP, program="/usr/bin/wireguard-go")
-    assert found.note == "wireguard by wireguard-go"
+def test_wireguard_go_is_used_without_kernel_support(monkeypatch: pytest.MonkeyPatch) -> None:
+    encryption = trying(monkeypatch, kernel=errno.EOPNOTSUPP, program="/usr/bin/wireguard-go")
+    assert encryption.note == "wireguard by wireguard-go"
 
 
 @pytest.mark.parametrize(
-    ("kernel", "tun", "program", "why"),
+    ("kernel", "tun", "program", "reason"),
     [
         (
             errno.EOPNOTSUPP,
@@ -66,10 +66,10 @@ def test_a_kernel_without_it_leaves_the_program(monkeypatch: pytest.MonkeyPatch)
         (errno.EPERM, 0, None, "root privileges are required"),
     ],
 )
-def test_a_node_without_encryption_reports_the_reason_and_the_remedy(
-    monkeypatch: pytest.MonkeyPatch, kernel: int, tun: int, program: str | None, why: str
+def test_node_without_encryption_reports_reason_and_remedy(
+    monkeypatch: pytest.MonkeyPatch, kernel: int, tun: int, program: str | None, reason: str
 ) -> None:
-    found = trying(monkeypatch, kernel=kernel, tun=tun, program=program)
-    assert found.notes() == (("network.encryption", f"none: {why}"),)
-    assert found.public_key is None
-    assert not can_encrypt(found.notes())
+    encryption = trying(monkeypatch, kernel=kernel, tun=tun, program=program)
+    assert encryption.notes() == (("network.encryption", f"none: {reason}"),)
+    assert encryption.public_key is None
+    assert not can_encrypt(encryption.notes())

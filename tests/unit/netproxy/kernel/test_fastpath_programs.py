@@ -1,4 +1,4 @@
-"""The programs at a node's entrances, on single packets."""
+"""Tests for the BPF programs on a node's interfaces, run on single packets."""
 
 from __future__ import annotations
 
@@ -26,8 +26,10 @@ from tests.support.netns import lab, needs_namespaces, run_in
 from tests.unit.netproxy.kernel.ingress_lab import eventually
 from tests.unit.netproxy.kernel.packets import run_on, tcp
 
-WHY_NOT = mode.supported()
-pytestmark = pytest.mark.skipif(WHY_NOT is not None, reason=f"no shortcut: {WHY_NOT}")
+SKIP_REASON = mode.supported()
+pytestmark = pytest.mark.skipif(
+    SKIP_REASON is not None, reason=f"the fast path is not supported: {SKIP_REASON}"
+)
 
 NEXT_FILTER, DROP, REDIRECT = -1, 2, 7
 CLIENT, NODE, TASK = ("192.0.2.7", 50_000), ("198.51.100.1", 8000), ("10.255.0.21", 80)
@@ -36,26 +38,28 @@ FIN, SYN, RST, ACK = 1, 2, 4, 0x10
 
 
 class Programs:
-    """All of them, with maps of their own."""
+    """All fast path programs, loaded with dedicated maps."""
 
     def __init__(self, stack: contextlib.ExitStack) -> None:
-        self.maps = {title: bpf.Map.create(title, spec) for title, spec in MAPS.items()}
-        for each in self.maps.values():
-            stack.callback(each.close)
-        descriptors = {title: each.fd for title, each in self.maps.items()}
+        self.maps = {map_name: bpf.Map.create(map_name, spec) for map_name, spec in MAPS.items()}
+        for table in self.maps.values():
+            stack.callback(table.close)
+        descriptors = {map_name: table.fd for map_name, table in self.maps.items()}
         self.loaded = {
-            place: bpf.load_program(name(place), build(place, descriptors), bpf.PACKETS)
-            for place in Place
+            attach_point: bpf.load_program(
+                name(attach_point), build(attach_point, descriptors), bpf.PACKETS
+            )
+            for attach_point in Place
         }
-        for each_fd in self.loaded.values():
-            stack.callback(os.close, each_fd)
+        for fd in self.loaded.values():
+            stack.callback(os.close, fd)
 
     def note(self, size: int = 1500, lasts_ns: int = 10**12) -> None:
-        """The connection from CLIENT to NODE leads to TASK."""
-        until = time.monotonic_ns() + lasts_ns
+        """Cache a flow that translates the connection from CLIENT to NODE to TASK."""
+        expires_at_ns = time.monotonic_ns() + lasts_ns
         value = socket.inet_aton(TASK[0]) + struct.pack("!HH", CLIENT[1], TASK[1]) + MACS
         value += struct.pack("<I", 1) + struct.pack("!HH", NODE[1], 0)
-        self.maps["skep_passing"].update([(KEY, value + struct.pack("<IQ", size, until))])
+        self.maps["skep_passing"].update([(KEY, value + struct.pack("<IQ", size, expires_at_ns))])
 
 
 KEY = b"".join(socket.inet_aton(host) for host, _ in (CLIENT, NODE))
@@ -72,7 +76,7 @@ def enter(programs: Programs, packet: bytes) -> tuple[int, bytes]:
     return run_on(programs.loaded[Place.CLIENT_IN], packet)
 
 
-def test_a_noted_connection_is_translated_and_sent_on(programs: Programs) -> None:
+def test_cached_flow_is_translated_and_redirected(programs: Programs) -> None:
     programs.note()
     for _ in range(2):
         result, after = enter(programs, tcp(CLIENT, NODE))
@@ -83,25 +87,25 @@ def test_a_noted_connection_is_translated_and_sent_on(programs: Programs) -> Non
         assert read_traffic(memory, TASK[1]) == (0, 0, 0)
 
 
-def test_others_go_the_long_way_unchanged(programs: Programs) -> None:
+def test_other_packets_take_the_slow_path_unchanged(programs: Programs) -> None:
     programs.note()
-    whole = tcp(CLIENT, NODE)
-    others = {
+    frame = tcp(CLIENT, NODE)
+    cases = {
         "another client": tcp(("192.0.2.8", 50_000), NODE),
         "another port": tcp(CLIENT, ("198.51.100.1", 8001)),
         "first fragment": tcp(CLIENT, NODE, fragment=0x2000),
         "last fragment": tcp(CLIENT, NODE, fragment=3),
-        "cut off": whole[:40],
-        "with options": whole[:14] + b"\x46" + whole[15:],
-        "UDP": whole[:23] + b"\x11" + whole[24:],
-        "for another machine": b"\x02" + whole[1:],
+        "cut off": frame[:40],
+        "with options": frame[:14] + b"\x46" + frame[15:],
+        "UDP": frame[:23] + b"\x11" + frame[24:],
+        "for another machine": b"\x02" + frame[1:],
     }
-    for what, packet in others.items():
-        assert enter(programs, packet) == (NEXT_FILTER, packet), what
-    assert enter(programs, whole)[0] == REDIRECT
+    for case, packet in cases.items():
+        assert enter(programs, packet) == (NEXT_FILTER, packet), case
+    assert enter(programs, frame)[0] == REDIRECT
 
 
-def test_it_ends_with_its_time_and_is_for_packets_that_have_passed(programs: Programs) -> None:
+def test_cached_flow_expires_and_covers_only_known_packet_sizes(programs: Programs) -> None:
     programs.note(lasts_ns=-(10**9))
     packet = tcp(CLIENT, NODE, text=bytes(100))
     assert enter(programs, packet) == (NEXT_FILTER, packet)
@@ -112,7 +116,7 @@ def test_it_ends_with_its_time_and_is_for_packets_that_have_passed(programs: Pro
 
 
 @pytest.mark.parametrize("flags", [FIN | ACK, SYN, RST])
-def test_what_opens_or_ends_a_connection_ends_its_shortcut(programs: Programs, flags: int) -> None:
+def test_syn_fin_and_rst_evict_the_cached_flow(programs: Programs, flags: int) -> None:
     programs.note()
     packet = tcp(CLIENT, NODE, flags=flags)
     assert enter(programs, packet) == (NEXT_FILTER, packet)
@@ -121,8 +125,10 @@ def test_what_opens_or_ends_a_connection_ends_its_shortcut(programs: Programs, f
 
 
 @needs_namespaces()
-def test_headers_are_found_outside_of_a_packets_first_part(programs: Programs) -> None:
-    """Of a frame that is larger than a page, a packet socket puts only Ethernet's header there."""
+def test_headers_outside_the_linear_area_are_found(programs: Programs) -> None:
+    """For a frame larger than a page, a packet socket puts only the Ethernet header in that
+    area.
+    """
 
     def send() -> None:
         with Netlink() as netlink:
@@ -132,12 +138,12 @@ def test_headers_are_found_outside_of_a_packets_first_part(programs: Programs) -
             raw.sendto(frame, ("lo", 0))
 
     programs.note()
-    with lab(1) as made:
-        run_in(made.path("n1"), send)
+    with lab(1) as machine:
+        run_in(machine.path("n1"), send)
         eventually(lambda: programs.maps["skep_passing"].lookup(KEY) is None)
 
 
-def test_answers_are_translated_back(programs: Programs) -> None:
+def test_responses_are_translated_back(programs: Programs) -> None:
     key = b"".join(socket.inet_aton(host) for host, _ in (TASK, CLIENT))
     key += struct.pack("!HH", TASK[1], CLIENT[1])
     value = socket.inet_aton(NODE[0]) + struct.pack("!HH", NODE[1], CLIENT[1]) + MACS
@@ -151,37 +157,48 @@ def test_answers_are_translated_back(programs: Programs) -> None:
 # ------------------------------------------------------------------- untracked connections
 
 OTHER_TASK = ("10.255.0.22", 80)
-# The first sequence numbers of the client and of the task; the client's soon wrap around.
-OWN, THEIRS = 2**32 - 3, 5000
+# Initial sequence numbers of the client and the task. The client's soon wraps around.
+CLIENT_ISN, TASK_ISN = 2**32 - 3, 5000
 LOOPBACK, FAR_NS = 1, 2**62
 
 
 def make_busy(programs: Programs, **changes: int) -> None:
-    """CLIENT has just opened many connections, by the interface on which test runs are."""
-    of = {"until": FAR_NS, "count": notrack.BUSY_FROM, "link": LOOPBACK, "answered": 1} | changes
-    value = struct.pack("<QII", of["until"], of["count"], of["link"]) + bytes(range(12))
-    value += struct.pack("<I4sI", LOOPBACK, socket.inet_aton("10.255.0.1"), of["answered"])
+    """Mark CLIENT as having just opened many connections on the interface that test runs use."""
+    fields = {
+        "until": FAR_NS,
+        "count": notrack.BUSY_FROM,
+        "link": LOOPBACK,
+        "answered": 1,
+    } | changes
+    value = struct.pack("<QII", fields["until"], fields["count"], fields["link"]) + bytes(range(12))
+    value += struct.pack("<I4sI", LOOPBACK, socket.inet_aton("10.255.0.1"), fields["answered"])
     programs.maps["skep_clients"].update([(KEY[:8] + notrack.port_key(NODE[1]), value)])
     port = IngressPort("tcp", NODE[1], TASK[1], (TASK[0], OTHER_TASK[0]))
     programs.maps["skep_ports"].update([(notrack.port_key(NODE[1]), notrack.port_value(port))])
-    programs.maps["skep_permit"].update([notrack.permit_entry(of.get("permit", FAR_NS))])
+    programs.maps["skep_permit"].update([notrack.permit_entry(fields.get("permit", FAR_NS))])
 
 
-def from_client(programs: Programs, flags: int, own: int, theirs: int, text: bytes = b"") -> int:
-    """The program's result; the numbers count from the first ones."""
-    numbers = ((OWN + own) % 2**32, THEIRS + theirs)
+def from_client(
+    programs: Programs, flags: int, client_seq: int, task_seq: int, text: bytes = b""
+) -> int:
+    """Send a client packet with relative sequence numbers and return the program's result."""
+    numbers = ((CLIENT_ISN + client_seq) % 2**32, TASK_ISN + task_seq)
     return enter(programs, tcp(CLIENT, NODE, flags=flags, numbers=numbers, text=text))[0]
 
 
-def from_task(programs: Programs, flags: int, theirs: int, own: int) -> int:
+def from_task(programs: Programs, flags: int, task_seq: int, client_seq: int) -> int:
     packet = tcp(
-        TASK, CLIENT, flags=flags, numbers=(THEIRS + theirs, (OWN + own) % 2**32), text=b""
+        TASK,
+        CLIENT,
+        flags=flags,
+        numbers=(TASK_ISN + task_seq, (CLIENT_ISN + client_seq) % 2**32),
+        text=b"",
     )
     return run_on(programs.loaded[Place.TASK_IN], packet)[0]
 
 
 def connections(programs: Programs) -> list[notrack.Connection]:
-    return [notrack.read_connection(*each) for each in programs.maps["skep_untracked"].items()]
+    return [notrack.read_connection(*item) for item in programs.maps["skep_untracked"].items()]
 
 
 def shake_hands(programs: Programs) -> None:
@@ -191,7 +208,7 @@ def shake_hands(programs: Programs) -> None:
     assert from_client(programs, ACK, 1, 1) == REDIRECT
 
 
-def test_a_handshake_is_waited_for_before_the_programs_go(programs: Programs) -> None:
+def test_handover_waits_for_pending_handshake(programs: Programs) -> None:
     make_busy(programs)
     from_client(programs, SYN, 0, 0)
 
@@ -209,16 +226,16 @@ def test_a_handshake_is_waited_for_before_the_programs_go(programs: Programs) ->
     assert connections(programs) == []
 
 
-def test_a_busy_client_gets_the_tasks_in_turn(programs: Programs) -> None:
+def test_busy_client_is_balanced_round_robin(programs: Programs) -> None:
     make_busy(programs)
     for number, task in enumerate((TASK, OTHER_TASK, TASK)):
         client = (CLIENT[0], CLIENT[1] + number)
         macs = MACS[:2] + socket.inet_aton(task[0]) + MACS[6:]
         sent = tcp(client, task, flags=SYN, macs=macs)
         assert enter(programs, tcp(client, NODE, flags=SYN)) == (REDIRECT, sent)
-    answer = tcp(TASK, CLIENT, flags=SYN | ACK, numbers=(1, 8))
+    response = tcp(TASK, CLIENT, flags=SYN | ACK, numbers=(1, 8))
     sent = tcp(NODE, CLIENT, flags=SYN | ACK, numbers=(1, 8), macs=bytes(range(12)))
-    assert run_on(programs.loaded[Place.TASK_IN], answer) == (REDIRECT, sent)
+    assert run_on(programs.loaded[Place.TASK_IN], response) == (REDIRECT, sent)
     with programs.maps["skep_passed"].memory() as memory:
         assert read_traffic(memory, NODE[1])[::2] == (4, 3)
 
@@ -228,25 +245,32 @@ def test_a_busy_client_gets_the_tasks_in_turn(programs: Programs) -> None:
     [{"until": 1}, {"count": notrack.BUSY_FROM - 1}, {"link": 2}, {"answered": 0}, {"permit": 1}],
     ids=str,
 )
-def test_otherwise_the_rules_choose(programs: Programs, change: dict[str, int]) -> None:
+def test_rules_choose_the_task_unless_all_conditions_hold(
+    programs: Programs, change: dict[str, int]
+) -> None:
     make_busy(programs, **change)
     assert from_client(programs, SYN, 0, 0) == NEXT_FILTER
     assert connections(programs) == []
 
 
-def test_a_connection_is_kept_until_both_ends_are_acknowledged(programs: Programs) -> None:
+def test_connection_is_kept_until_both_fins_are_acknowledged(programs: Programs) -> None:
     shake_hands(programs)
     assert from_client(programs, FIN | ACK, 1, 1, b"12345") == REDIRECT
-    # The task has not got all of that.
+    # The task has not received all of that data.
     assert from_task(programs, FIN | ACK, 1, 3) == REDIRECT
     assert from_client(programs, ACK, 7, 2) == REDIRECT
-    (kept,) = connections(programs)
-    assert (kept.client, kept.node, kept.task, kept.ended_sides) == (CLIENT, NODE, TASK, 2)
+    (connection,) = connections(programs)
+    assert (connection.client, connection.node, connection.task, connection.ended_sides) == (
+        CLIENT,
+        NODE,
+        TASK,
+        2,
+    )
     assert from_task(programs, ACK, 2, 7) == REDIRECT
     assert connections(programs) == []
 
 
-def test_a_reset_ends_a_connection_or_an_attempt(programs: Programs) -> None:
+def test_reset_ends_connection_or_handshake(programs: Programs) -> None:
     shake_hands(programs)
     assert from_client(programs, RST, 1, 0) == REDIRECT
     make_busy(programs)
@@ -255,23 +279,23 @@ def test_a_reset_ends_a_connection_or_an_attempt(programs: Programs) -> None:
     assert connections(programs) == []
 
 
-def test_a_reset_that_the_task_would_ignore_ends_nothing(programs: Programs) -> None:
+def test_out_of_window_reset_is_ignored(programs: Programs) -> None:
     shake_hands(programs)
     assert from_client(programs, RST, 2**30, 0) == REDIRECT
     assert len(connections(programs)) == 1
 
 
-def test_packets_that_come_by_another_interface_go_by_the_rules(programs: Programs) -> None:
+def test_packets_from_another_interface_take_the_slow_path(programs: Programs) -> None:
     shake_hands(programs)
     ((key, value),) = programs.maps["skep_untracked"].items()
-    at = notrack.TO_CLIENT + packets.SEND_BY
-    moved = value[:at] + struct.pack("<I", LOOPBACK + 1) + value[at + 4 :]
+    offset = notrack.TO_CLIENT + packets.SEND_BY
+    moved = value[:offset] + struct.pack("<I", LOOPBACK + 1) + value[offset + 4 :]
     programs.maps["skep_untracked"].update([(key, moved)])
     assert from_client(programs, RST, 1, 0) == NEXT_FILTER
     assert len(connections(programs)) == 1
 
 
-def test_a_syn_takes_no_packets_from_an_open_connection_that_looks_alike(
+def test_syn_does_not_capture_packets_of_open_connection_with_same_tuple(
     programs: Programs,
 ) -> None:
     make_busy(programs)
@@ -287,7 +311,7 @@ def test_a_syn_takes_no_packets_from_an_open_connection_that_looks_alike(
     assert attempt.is_abandoned(attempt.opened_ns + notrack.HANDSHAKE_NS)
 
 
-def test_a_repeated_syn_stays_only_with_a_task_that_has_answered(programs: Programs) -> None:
+def test_retransmitted_syn_keeps_its_task_only_if_the_task_responded(programs: Programs) -> None:
     make_busy(programs)
     assert [from_client(programs, SYN, 0, 0) for _ in range(2)] == [REDIRECT, NEXT_FILTER]
     assert connections(programs) == []
@@ -295,22 +319,22 @@ def test_a_repeated_syn_stays_only_with_a_task_that_has_answered(programs: Progr
     from_client(programs, SYN, 0, 0)
     from_task(programs, SYN | ACK, 0, 1)
     assert from_client(programs, SYN, 0, 0) == REDIRECT
-    assert [each.task for each in connections(programs)] == [TASK]
+    assert [connection.task for connection in connections(programs)] == [TASK]
 
 
-def test_a_full_map_keeps_its_connections_and_leaves_new_ones_to_the_rules(
+def test_full_map_keeps_connections_and_leaves_new_ones_to_the_rules(
     programs: Programs,
 ) -> None:
     shake_hands(programs)
-    room = MAPS["skep_untracked"].max_entries - 1
-    nothing = bytes(notrack.CONNECTION_BYTES)
-    programs.maps["skep_untracked"].update([(n.to_bytes(8), nothing) for n in range(room)])
+    free_entries = MAPS["skep_untracked"].max_entries - 1
+    empty = bytes(notrack.CONNECTION_BYTES)
+    programs.maps["skep_untracked"].update([(n.to_bytes(8), empty) for n in range(free_entries)])
     packet = tcp((CLIENT[0], CLIENT[1] + 1), NODE, flags=SYN)
     assert enter(programs, packet) == (NEXT_FILTER, packet)
     assert from_client(programs, ACK, 1, 1) == REDIRECT
 
 
-def test_fragments_wait_for_the_kernel_and_their_client_goes_by_the_rules(
+def test_fragments_are_dropped_and_their_client_falls_back_to_the_rules(
     programs: Programs,
 ) -> None:
     shake_hands(programs)

@@ -1,4 +1,4 @@
-"""Which rules of other programs must see every connection."""
+"""Tests for detecting third-party firewall rules that must see every connection."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ FROM = {"match": {"op": "==", "left": {"payload": {"field": "saddr"}}, "right": 
 
 
 def listed(hook: str, *statements: object) -> str:
-    where = {"family": "ip", "table": "filter"}
-    chain = {"chain": {**where, "name": "C", "hook": hook}}
-    return json.dumps({"nftables": [chain, {"rule": {**where, "chain": "C", "expr": statements}}]})
+    table = {"family": "ip", "table": "filter"}
+    chain = {"chain": {**table, "name": "C", "hook": hook}}
+    return json.dumps({"nftables": [chain, {"rule": {**table, "chain": "C", "expr": statements}}]})
 
 
-def test_rules_that_treat_a_clients_connections_alike_need_not() -> None:
+def test_rules_that_treat_all_connections_of_a_client_alike_are_ignored() -> None:
     state = {"xt": {"type": "match", "name": "conntrack"}}
     assert (
         rule_that_needs_all(listed("forward", FROM, state, {"counter": {}}, {"drop": None})) == ""
@@ -38,13 +38,15 @@ def test_rules_that_treat_a_clients_connections_alike_need_not() -> None:
         ({"vmap": {"key": {"concat": [{"meta": {"key": "random"}}]}}}, "random"),
     ],
 )
-def test_others_must_unless_they_are_for_the_machine_itself(statement: object, word: str) -> None:
-    found = rule_that_needs_all(listed("forward", FROM, statement))
-    assert found == f"table ip filter, chain C uses {word}"
+def test_per_connection_rules_are_detected_except_in_input_chains(
+    statement: object, word: str
+) -> None:
+    reason = rule_that_needs_all(listed("forward", FROM, statement))
+    assert reason == f"table ip filter, chain C uses {word}"
     assert rule_that_needs_all(listed("input", FROM, statement)) == ""
 
 
-def test_only_other_programs_tables_for_ipv4_count() -> None:
+def test_only_third_party_ipv4_tables_are_considered() -> None:
     names = ("ip filter", "inet firewalld", "netdev early", "ip6 filter", "ip skep_n1")
     tables = [{"table": dict(zip(("family", "name"), n.split(), strict=True))} for n in names]
     assert foreign_tables(json.dumps({"nftables": tables})) == [*names[:3]]

@@ -1,4 +1,4 @@
-"""Published ports as text for nftables."""
+"""Tests for the nftables scripts generated for published ports."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ BODY = ingress.body_of("ing0", MAP_TYPES[0])
 
 
 def change(
-    now: IngressTable | None, *ports: IngressPort, egress: Egress = NO_EGRESS
+    current: IngressTable | None, *ports: IngressPort, egress: Egress = NO_EGRESS
 ) -> ingress.Change:
-    made = ingress.change("n1", BODY, now, ports, egress)
-    made.after.check_invariants()
-    return made
+    result = ingress.change("n1", BODY, current, ports, egress)
+    result.after.check_invariants()
+    return result
 
 
 EMPTY = change(None).after
 
 
-def test_a_new_table_replaces_what_is_there() -> None:
+def test_new_table_replaces_existing_one() -> None:
     lines = change(None).script.splitlines()
     assert lines[:3] == ["table ip skep_n1 { }", "delete table ip skep_n1", "table ip skep_n1 {"]
     assert lines[-1] == "}"
@@ -45,10 +45,10 @@ def test_a_new_table_replaces_what_is_there() -> None:
 
 
 def test_ports_are_added() -> None:
-    made = change(EMPTY, WEB, DNS)
-    assert made.touched == ((6, 8000), (17, 53))
+    result = change(EMPTY, WEB, DNS)
+    assert result.touched == ((6, 8000), (17, 53))
     assert (
-        made.script
+        result.script
         == """\
 add counter ip skep_n1 connections_6_8000
 add counter ip skep_n1 traffic_6_8000
@@ -66,12 +66,12 @@ add element ip skep_n1 guard { 17 . 53 : goto refuse, 6 . 8000 : goto stray }
     )
 
 
-def test_a_task_is_removed() -> None:
-    now = change(EMPTY, WEB, DNS).after
-    made = change(now, IngressPort("tcp", 8000, 80, ("10.255.0.12",)), DNS)
-    assert made.touched == ((6, 8000),)
+def test_task_is_removed() -> None:
+    current = change(EMPTY, WEB, DNS).after
+    result = change(current, IngressPort("tcp", 8000, 80, ("10.255.0.12",)), DNS)
+    assert result.touched == ((6, 8000),)
     assert (
-        made.script
+        result.script
         == """\
 add element ip skep_n1 backends { 4096 : 10.255.0.12 }
 flush chain ip skep_n1 port_6_8000
@@ -81,20 +81,20 @@ dnat to numgen inc mod 1 offset 4096 map @backends : 80
     )
 
 
-def test_flows_are_looked_through_unless_a_port_with_tasks_only_gains_some() -> None:
-    now, more = change(EMPTY, WEB, DNS).after, (*WEB.backends, "10.255.0.13")
-    grown = change(now, IngressPort("tcp", 8000, 80, more), DNS)
+def test_flows_are_rescanned_unless_a_served_port_only_gains_tasks() -> None:
+    current, more = change(EMPTY, WEB, DNS).after, (*WEB.backends, "10.255.0.13")
+    grown = change(current, IngressPort("tcp", 8000, 80, more), DNS)
     assert "10.255.0.13" in grown.script
     assert grown.touched == ()
-    assert change(now, IngressPort("tcp", 8000, 80, more[1:]), DNS).touched == ((6, 8000),)
-    assert change(now, IngressPort("tcp", 8000, 81, more), DNS).touched == ((6, 8000),)
-    assert change(now, WEB, IngressPort("udp", 53, 53, more)).touched == ((17, 53),)
+    assert change(current, IngressPort("tcp", 8000, 80, more[1:]), DNS).touched == ((6, 8000),)
+    assert change(current, IngressPort("tcp", 8000, 81, more), DNS).touched == ((6, 8000),)
+    assert change(current, WEB, IngressPort("udp", 53, 53, more)).touched == ((17, 53),)
 
 
-def test_a_port_loses_its_last_task() -> None:
-    now = change(EMPTY, WEB).after
+def test_port_loses_its_last_task() -> None:
+    current = change(EMPTY, WEB).after
     assert (
-        change(now, IngressPort("tcp", 8000, 80, ())).script
+        change(current, IngressPort("tcp", 8000, 80, ())).script
         == """\
 delete element ip skep_n1 ports { 6 . 8000 }
 delete element ip skep_n1 guard { 6 . 8000 }
@@ -104,10 +104,10 @@ delete chain ip skep_n1 port_6_8000
     )
 
 
-def test_a_port_is_closed() -> None:
-    now = change(EMPTY, WEB).after
+def test_port_is_unpublished() -> None:
+    current = change(EMPTY, WEB).after
     assert (
-        change(now).script
+        change(current).script
         == """\
 delete element ip skep_n1 ports { 6 . 8000 }
 delete element ip skep_n1 guard { 6 . 8000 }
@@ -119,44 +119,44 @@ delete counter ip skep_n1 traffic_6_8000
     )
 
 
-def test_subnets_come_and_go() -> None:
-    made = change(EMPTY, egress=Egress(("172.31.0.0/25", "172.31.0.128/25"), ("10.0.0.0/24",)))
+def test_subnets_are_added_and_removed() -> None:
+    result = change(EMPTY, egress=Egress(("172.31.0.0/25", "172.31.0.128/25"), ("10.0.0.0/24",)))
     assert (
-        made.script
+        result.script
         == """\
 add element ip skep_n1 gateways { 172.31.0.0/24 }
 add element ip skep_n1 overlays { 10.0.0.0/24 }
 """
     )
     assert (
-        change(made.after, egress=Egress((), ("10.0.0.0/24",))).script
+        change(result.after, egress=Egress((), ("10.0.0.0/24",))).script
         == """\
 delete element ip skep_n1 gateways { 172.31.0.0/24 }
 """
     )
 
 
-def test_what_carries_the_networks_is_not_tracked() -> None:
-    made = change(EMPTY, egress=Egress(untracked=(4789,)))
-    assert made.script == "add element ip skep_n1 untracked { 4789 }\n"
-    moved = change(made.after, egress=Egress(untracked=(4790,)))
+def test_overlay_transport_ports_are_not_tracked() -> None:
+    result = change(EMPTY, egress=Egress(untracked=(4789,)))
+    assert result.script == "add element ip skep_n1 untracked { 4789 }\n"
+    moved = change(result.after, egress=Egress(untracked=(4790,)))
     assert moved.script == (
         "delete element ip skep_n1 untracked { 4789 }\nadd element ip skep_n1 untracked { 4790 }\n"
     )
 
 
-def test_nothing_is_done_for_what_is_so_already() -> None:
-    now = change(EMPTY, WEB, DNS).after
+def test_unchanged_state_produces_empty_script() -> None:
+    current = change(EMPTY, WEB, DNS).after
     other_order = IngressPort("tcp", 8000, 80, WEB.backends[::-1])
-    assert change(now, DNS, other_order) == ingress.Change("", now)
+    assert change(current, DNS, other_order) == ingress.Change("", current)
 
 
-def test_ports_are_told_back() -> None:
+def test_table_reports_its_ports() -> None:
     assert change(EMPTY, WEB, DNS).after.ports() == (WEB, DNS)
 
 
 @pytest.mark.parametrize(
-    ("port", "says"),
+    ("port", "message"),
     [
         (IngressPort("icmp", 1, 1, ()), "tcp or udp"),
         (IngressPort("tcp", 65536, 1, ()), "invalid published port 65536"),
@@ -165,12 +165,12 @@ def test_ports_are_told_back() -> None:
         (IngressPort("tcp", 1, 1, ("10.0.0.1",) * 4097), "the maximum is 4096"),
     ],
 )
-def test_what_cannot_be_published_is_refused(port: IngressPort, says: str) -> None:
-    with pytest.raises(Rejected, match=says):
+def test_invalid_port_is_rejected(port: IngressPort, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         change(EMPTY, port)
 
 
-def test_names_of_tables_are_those_of_nodes_and_never_the_same() -> None:
+def test_table_names_are_unique_per_node() -> None:
     nodes = ["n1", "n-1", "n.1", "n_1", "n 1", "ñ1", "n_5f1"]
     names = [writer.table_name("skep", node) for node in nodes]
     assert names[:3] == ["skep_n1", "skep_n-1", "skep_n.1"]
@@ -194,7 +194,7 @@ def test_counters_are_read() -> None:
     assert strays == 4
 
 
-def test_a_listing_is_read_by_chain_map_and_counter() -> None:
+def test_listing_is_parsed_into_chains_maps_and_counters() -> None:
     listing = read_listing("""{"nftables": [
         {"metainfo": {"version": "1.0.6"}}, {"table": {"name": "t"}},
         {"counter": {"name": "k", "packets": 1, "bytes": 2}},
@@ -210,7 +210,7 @@ def test_a_listing_is_read_by_chain_map_and_counter() -> None:
     assert listing.base_rule_count() == 1
 
 
-def test_who_drops_forwarded_packets_is_told() -> None:
+def test_chain_that_drops_forwarded_packets_is_reported() -> None:
     def chain(family: str, hook: str, policy: str) -> str:
         return (
             f'{{"chain": {{"family": "{family}", "table": "filter", "name": "F", '
@@ -231,24 +231,26 @@ def test_who_drops_forwarded_packets_is_told() -> None:
     assert "add rules there that accept traffic to and from ing0 and skep-gw" in problem
 
 
-def test_rules_in_dockers_chain_are_behind_those_of_its_user() -> None:
-    def listed(*rules: list[object]) -> str:
-        found = [{"rule": {"handle": 3 + n, "expr": rule}} for n, rule in enumerate(rules)]
-        return json.dumps({"nftables": found})
+def test_rules_in_docker_user_chain_follow_user_rules() -> None:
+    def nft_listing(*rules: list[object]) -> str:
+        entries = [{"rule": {"handle": 3 + n, "expr": rule}} for n, rule in enumerate(rules)]
+        return json.dumps({"nftables": entries})
 
-    def of(key: str) -> object:
+    def match_on(key: str) -> object:
         return {"match": {"op": "==", "left": {"meta": {"key": key}}, "right": "a"}}
 
     counter, accept, drop = {"counter": {"packets": 1}}, {"accept": None}, {"drop": None}
-    rules = listed(
-        [of("iifname"), counter, accept], [of("oifname"), drop], [counter, {"return": None}]
+    rules = nft_listing(
+        [match_on("iifname"), counter, accept],
+        [match_on("oifname"), drop],
+        [counter, {"return": None}],
     )
     assert docker.passing(rules, ["a"]) == (
         'insert rule ip filter DOCKER-USER position 5 oifname "a" accept\n'
     )
     assert docker.removing(rules, ["a", "b"]) == "delete rule ip filter DOCKER-USER handle 3\n"
-    # Newer releases of Docker leave the chain empty.
-    assert docker.passing(listed(), ["a"]) == (
+    # Newer Docker releases leave the chain empty.
+    assert docker.passing(nft_listing(), ["a"]) == (
         'add rule ip filter DOCKER-USER iifname "a" accept\n'
         'add rule ip filter DOCKER-USER oifname "a" accept\n'
     )

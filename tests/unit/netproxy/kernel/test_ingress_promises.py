@@ -1,4 +1,4 @@
-"""What the kernel does for published ports without being asked, with and without the shortcut."""
+"""Tests that published ports keep standard kernel behavior, with and without the fast path."""
 
 from __future__ import annotations
 
@@ -27,84 +27,86 @@ from tests.unit.netproxy.kernel.ingress_lab import (
 )
 from tests.unit.netproxy.kernel.support import checksum
 
-WHY_NOT = why_not() or supported() or ""
+SKIP_REASON = why_not() or supported() or ""
 pytestmark = [
     needs_namespaces(),
-    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
 ]
 
 
 def use(cluster: Cluster, *connections: socket.socket, node: str = "n1") -> None:
-    """Use the connections, until each takes the shortcut if there is one."""
+    """Send data on each connection until it uses the fast path, if that is enabled."""
 
-    def passed() -> int:
-        found = run_in(cluster.lab.path(node), fastpath.traffic, INTERFACE, [PORT])
-        return found[PORT].packets if found else 0
+    def fast_path_packets() -> int:
+        traffic = run_in(cluster.lab.path(node), fastpath.traffic, INTERFACE, [PORT])
+        return traffic[PORT].packets if traffic else 0
 
-    for connected in connections:
-        before = passed()
+    for connection in connections:
+        before = fast_path_packets()
 
-        def is_used(connected: socket.socket = connected, before: int = before) -> bool:
-            assert says(connected)
-            return not cluster.has_shortcut or passed() > before + 10
+        def is_used(connection: socket.socket = connection, before: int = before) -> bool:
+            assert says(connection)
+            return not cluster.has_shortcut or fast_path_packets() > before + 10
 
         eventually(is_used)
 
 
-def test_large_and_small_data_arrives_as_it_was_sent(echo: Cluster) -> None:
+def test_large_and_small_payloads_arrive_intact(echo: Cluster) -> None:
     for node in NODES:
-        with connect(echo, node) as connected:
-            use(echo, connected, node=node)
+        with connect(echo, node) as connection:
+            use(echo, connection, node=node)
             for text in (bytes(range(256)) * 400, b"x", bytes(1448), bytes(1449), bytes(LARGE)):
-                assert says(connected, text)
+                assert says(connection, text)
 
 
 @pytest.mark.parametrize("chain", ["FORWARD", "DOCKER-USER"])
-def test_a_rule_of_the_machines_owner_keeps_a_client_out(echo: Cluster, chain: str) -> None:
-    path, me = echo.lab.path("n1"), echo.address(CLIENT)
+def test_host_firewall_rule_blocks_a_client(echo: Cluster, chain: str) -> None:
+    path, client_ip = echo.lab.path("n1"), echo.address(CLIENT)
     hook = "type filter hook forward priority 0; policy accept"
     jump = "" if chain == "FORWARD" else f"chain {chain} {{ }}; "
     jumps = "" if chain == "FORWARD" else f"jump {chain}; "
     chains = f"{jump}chain FORWARD {{ {hook}; {jumps}}}; "
     echo.lab.lab.command(path, "nft", f"table ip filter {{ {chains}}}")
-    connected = connect(echo)
-    use(echo, connected)
-    echo.lab.lab.command(path, "nft", f"insert rule ip filter {chain} ip saddr {me} drop")
-    connected.settimeout(NO_ANSWER_S)
-    # An open connection may go on for a moment.
-    eventually(lambda: not says(connected))
-    assert not says(connected)
+    connection = connect(echo)
+    use(echo, connection)
+    echo.lab.lab.command(path, "nft", f"insert rule ip filter {chain} ip saddr {client_ip} drop")
+    connection.settimeout(NO_ANSWER_S)
+    # An open connection may keep working briefly.
+    eventually(lambda: not says(connection))
+    assert not says(connection)
     assert "timed out" in run_in(echo.client, answer_of, echo.address("n1"), PORT, NO_ANSWER_S)
     echo.lab.lab.command(path, "nft", "delete table ip filter")
-    connected.settimeout(DEADLINE_S)
+    connection.settimeout(DEADLINE_S)
     eventually(lambda: ask(echo.client, echo.address("n1"), PORT) == {"?": 1})
-    connected.close()
+    connection.close()
 
 
-def test_one_client_uses_one_port_of_its_own_through_two_nodes_at_once(echo: Cluster) -> None:
-    ways = {node: connect(echo, node, own_port=41_000) for node in NODES}
-    for turn in range(3):
-        for node, connected in ways.items():
-            use(echo, connected, node=node)
-            assert says(connected, f"{node} {turn}".encode())
-    for connected in ways.values():
-        connected.close()
+def test_client_uses_one_source_port_through_several_nodes_concurrently(echo: Cluster) -> None:
+    connections = {node: connect(echo, node, own_port=41_000) for node in NODES}
+    for step in range(3):
+        for node, connection in connections.items():
+            use(echo, connection, node=node)
+            assert says(connection, f"{node} {step}".encode())
+    for connection in connections.values():
+        connection.close()
 
 
-def test_many_connections_of_one_client_look_alike(echo: Cluster) -> None:
-    """A load balancer's, for instance; and they end and begin again."""
+def test_many_connections_of_one_client_share_source_ports(echo: Cluster) -> None:
+    """This is typical of a load balancer. The connections are also closed and reopened."""
     for _ in range(2):
-        alike = [connect(echo, node, port) for port in range(42_000, 42_020) for node in NODES]
+        connections = [
+            connect(echo, node, port) for port in range(42_000, 42_020) for node in NODES
+        ]
         for _ in range(2):
-            for number, connected in enumerate(alike):
-                assert says(connected, f"this is {number}".encode())
-        for connected in alike:
-            # By a reset, so that the ports can be used again at once.
-            connected.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
-            connected.close()
+            for number, connection in enumerate(connections):
+                assert says(connection, f"this is {number}".encode())
+        for connection in connections:
+            # Close with a reset, so that the ports can be reused immediately.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, BY_RESET)
+            connection.close()
 
 
-def test_an_idle_connection_outlives_others_and_attempts(echo: Cluster) -> None:
+def test_idle_connection_survives_syn_flood_and_cache_eviction(echo: Cluster) -> None:
     idle, busy = connect(echo), connect(echo)
     use(echo, idle, busy)
     flood(echo, 3000)
@@ -118,84 +120,84 @@ def test_an_idle_connection_outlives_others_and_attempts(echo: Cluster) -> None:
 
 
 def flood(cluster: Cluster, count: int) -> None:
-    """Attempts to connect that are never finished, each from another address."""
+    """Send SYNs from many addresses without completing the handshakes."""
     node = socket.inet_aton(cluster.address("n1"))
 
     def work() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
             for number in range(count):
                 source = socket.inet_aton(f"10.200.0.{100 + number % 100}")
-                head = struct.pack(
+                header = struct.pack(
                     "!HHIIBBHHH", 5000 + number // 100, PORT, 7, 0, 5 << 4, 2, 1000, 0, 0
                 )
-                pseudo = source + node + struct.pack("!HH", socket.IPPROTO_TCP, len(head))
-                head = head[:16] + struct.pack("!H", checksum(pseudo + head)) + head[18:]
+                pseudo = source + node + struct.pack("!HH", socket.IPPROTO_TCP, len(header))
+                header = header[:16] + struct.pack("!H", checksum(pseudo + header)) + header[18:]
                 ip = struct.pack("!BBHHHBBH", 0x45, 0, 40, 1, 0, 64, 6, 0) + source + node
-                raw.sendto(ip + head, (cluster.address("n1"), 0))
+                raw.sendto(ip + header, (cluster.address("n1"), 0))
 
     run_in(cluster.client, work)
 
 
 def forget_all() -> None:
-    """As if others had filled the table of the shortcut."""
+    """Empty the fast path's flow cache, as if other connections had filled it."""
     fastpath.remove()
     fastpath.ensure(INTERFACE)
 
 
-def test_large_datagrams_come_and_go_in_fragments(echo: Cluster) -> None:
+def test_large_datagrams_are_fragmented_in_both_directions(echo: Cluster) -> None:
     address = echo.lab.addresses["a"]
-    connected = connect(echo)
+    connection = connect(echo)
     echo.apply(*(IngressPort(name, PORT, ECHO_PORT, (address,)) for name in ("tcp", "udp")))
 
     def work(node: str, size: int) -> bytes:
-        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:
-            made.settimeout(DEADLINE_S)
-            made.connect((echo.address(node), PORT))
-            made.send(bytes(size))
-            return made.recv(LARGE)
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(DEADLINE_S)
+            sock.connect((echo.address(node), PORT))
+            sock.send(bytes(size))
+            return sock.recv(LARGE)
 
     for node in NODES:
         for size in (10, 1472, 4000, 20_000):
             assert run_in(echo.client, work, node, size) == bytes(size)
-    # TCP goes on, though the task now has rules for UDP, and when it loses them.
-    use(echo, connected)
+    # TCP keeps working when the task gains UDP rules, and when it loses them.
+    use(echo, connection)
     echo.apply(IngressPort("tcp", PORT, ECHO_PORT, (address,)))
-    use(echo, connected)
-    connected.close()
+    use(echo, connection)
+    connection.close()
 
 
-def test_a_narrower_way_to_the_client_is_noticed(echo: Cluster) -> None:
-    """The node itself refuses packets that are too big for it."""
-    me = f"{echo.address(CLIENT)}/32"
-    with connect(echo) as connected:
-        use(echo, connected)
-        route = ("ip", "route", "add", me, "dev", "eth0", "mtu", "600")
+def test_lower_mtu_toward_the_client_is_detected(echo: Cluster) -> None:
+    """The node itself rejects packets that exceed the MTU."""
+    client_prefix = f"{echo.address(CLIENT)}/32"
+    with connect(echo) as connection:
+        use(echo, connection)
+        route = ("ip", "route", "add", client_prefix, "dev", "eth0", "mtu", "600")
         echo.lab.lab.command(echo.lab.path("n1"), *route)
         try:
-            assert says(connected, bytes(LARGE))
-            use(echo, connected)
-            assert says(connected, bytes(LARGE))
+            assert says(connection, bytes(LARGE))
+            use(echo, connection)
+            assert says(connection, bytes(LARGE))
         finally:
-            echo.lab.lab.command(echo.lab.path("n1"), "ip", "route", "del", me)
+            echo.lab.lab.command(echo.lab.path("n1"), "ip", "route", "del", client_prefix)
 
 
-@pytest.mark.parametrize("looks_like_another", [False, True])
-def test_a_message_that_a_packet_was_too_big_reaches_the_task(
-    echo: Cluster, looks_like_another: bool
+@pytest.mark.parametrize("shares_source_port", [False, True])
+def test_icmp_fragmentation_needed_reaches_the_task(
+    echo: Cluster, shares_source_port: bool
 ) -> None:
-    """From a machine between the node and the client."""
-    own_port = 44_000 + looks_like_another
+    """The ICMP message comes from a router between the node and the client."""
+    own_port = 44_000 + shares_source_port
     with contextlib.ExitStack() as stack:
-        if looks_like_another:
+        if shares_source_port:
             stack.enter_context(connect(echo, "n3", own_port))
-        connected = stack.enter_context(connect(echo, "n1", own_port))
-        use(echo, connected)
-        node, me = echo.address("n1"), echo.address(CLIENT)
-        hosts = socket.inet_aton(node) + socket.inet_aton(me)
-        about = struct.pack("!BBHHHBBH", 0x45, 0, 1500, 1, 0x4000, 64, 6, 0) + hosts
-        # TCP believes it only for data that are on their way.
-        about += struct.pack("!HHI", PORT, connected.getsockname()[1], expected(echo, connected))
-        message = struct.pack("!BBHHH", 3, 4, 0, 0, 700) + about
+        connection = stack.enter_context(connect(echo, "n1", own_port))
+        use(echo, connection)
+        node, client_ip = echo.address("n1"), echo.address(CLIENT)
+        hosts = socket.inet_aton(node) + socket.inet_aton(client_ip)
+        quoted = struct.pack("!BBHHHBBH", 0x45, 0, 1500, 1, 0x4000, 64, 6, 0) + hosts
+        # TCP accepts the message only if it refers to data in flight.
+        quoted += struct.pack("!HHI", PORT, connection.getsockname()[1], expected(echo, connection))
+        message = struct.pack("!BBHHH", 3, 4, 0, 0, 700) + quoted
         message = message[:2] + struct.pack("!H", checksum(message)) + message[4:]
 
         def send() -> None:
@@ -205,30 +207,30 @@ def test_a_message_that_a_packet_was_too_big_reaches_the_task(
         task, address = echo.lab.path("a"), echo.lab.addresses["a"]
 
         def is_known() -> bool:
-            route = ("ip", "route", "get", me, "from", address, "mark", "1")
+            route = ("ip", "route", "get", client_ip, "from", address, "mark", "1")
             return "mtu 700" in echo.lab.lab.command(task, *route)
 
-        echo.lab.lab.command(task, "ip", "route", "flush", "cache")  # of other tests
+        echo.lab.lab.command(task, "ip", "route", "flush", "cache")  # left by other tests
         assert not is_known()
         eventually(lambda: run_in(echo.client, send) or is_known())
 
 
-def expected(cluster: Cluster, connected: socket.socket) -> int:
-    """The sequence number of the next byte from the task."""
-    make = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
-    with run_in(cluster.client, socket.socket, *make) as raw:
+def expected(cluster: Cluster, connection: socket.socket) -> int:
+    """Return the sequence number of the next byte from the task."""
+    socket_args = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+    with run_in(cluster.client, socket.socket, *socket_args) as raw:
         raw.settimeout(DEADLINE_S)
-        assert says(connected)
+        assert says(connection)
         while True:
             packet = raw.recv(LARGE)
             _, port, sequence = struct.unpack_from("!HHI", packet, 20)
             data = packet[20 + (packet[32] >> 4) * 4 :]
-            is_same = packet[12:16] == socket.inet_aton(connected.getpeername()[0])
-            if is_same and port == connected.getsockname()[1] and data:
+            is_same = packet[12:16] == socket.inet_aton(connection.getpeername()[0])
+            if is_same and port == connection.getsockname()[1] and data:
                 return int(sequence) + len(data) & 0xFFFFFFFF
 
 
-def test_an_interface_works_from_its_first_moment(echo: Cluster) -> None:
+def test_new_interface_works_immediately(echo: Cluster) -> None:
     client, node = echo.client, echo.lab.path("n1")
     link = ("link", "add", "late", "type", "veth", "peer", "late", "netns", node.name)
     echo.lab.lab.command(client, "ip", *link)
@@ -236,43 +238,43 @@ def test_an_interface_works_from_its_first_moment(echo: Cluster) -> None:
         for path, address in ((client, "192.0.2.1/24"), (node, "192.0.2.2/24")):
             echo.lab.lab.command(path, "ip", "address", "add", address, "dev", "late")
             echo.lab.lab.command(path, "ip", "link", "set", "late", "up")
-        where = ("192.0.2.2", PORT)
-        with run_in(client, socket.create_connection, where, DEADLINE_S) as connected:
+        target = ("192.0.2.2", PORT)
+        with run_in(client, socket.create_connection, target, DEADLINE_S) as connection:
             for _ in range(100):
-                assert says(connected)
-            # Found by the regular comparison.
+                assert says(connection)
+            # The periodic drift check discovers the interface.
             echo.ingresses["n1"].observe({})
             assert ("late" in run_in(node, fastpath.interfaces)) is echo.has_shortcut
-            use(echo, connected)
-            assert says(connected, bytes(LARGE))
+            use(echo, connection)
+            assert says(connection, bytes(LARGE))
     finally:
         echo.lab.lab.command(client, "ip", "link", "del", "late")
 
 
-def test_connections_outlive_the_change_from_one_way_to_the_other(echo: Cluster) -> None:
-    with connect(echo) as connected:
-        use(echo, connected)
+def test_connections_survive_switching_modes(echo: Cluster) -> None:
+    with connect(echo) as connection:
+        use(echo, connection)
         for has_shortcut in (not echo.has_shortcut, echo.has_shortcut):
-            after = Ingress("n1", echo.lab.node("n1"), INTERFACE, has_shortcut=has_shortcut)
+            restarted = Ingress("n1", echo.lab.node("n1"), INTERFACE, has_shortcut=has_shortcut)
             ports = echo.ingresses["n2"].observe({}).ports
             assert ports is not None
-            assert after.apply(echo.wanted("n1", *ports)) == ()
+            assert restarted.apply(echo.wanted("n1", *ports)) == ()
             for _ in range(100):
-                assert says(connected)
-            assert says(connected, bytes(LARGE))
+                assert says(connection)
+            assert says(connection, bytes(LARGE))
 
 
-def test_a_task_keeps_the_way_that_it_has_begun_with(echo: Cluster) -> None:
+def test_task_keeps_the_mode_it_started_with(echo: Cluster) -> None:
     def has_rules() -> bool:
         return bool(echo.lab.lab.command(echo.lab.path("a"), "nft", "list", "tables"))
 
     ports = echo.ingresses["n2"].observe({}).ports or ()
     assert has_rules() is not echo.has_shortcut
-    alike = [connect(echo, node, own_port=43_000) for node in NODES]
-    other = Ingress("n2", echo.lab.node("n2"), INTERFACE, has_shortcut=not echo.has_shortcut)
-    assert other.apply(echo.wanted("n2", *ports)) == ()
-    other.close()
+    connections = [connect(echo, node, own_port=43_000) for node in NODES]
+    restarted = Ingress("n2", echo.lab.node("n2"), INTERFACE, has_shortcut=not echo.has_shortcut)
+    assert restarted.apply(echo.wanted("n2", *ports)) == ()
+    restarted.close()
     assert has_rules() is not echo.has_shortcut
-    for number, connected in enumerate(alike):
-        assert says(connected, f"this is {number}".encode())
-        connected.close()
+    for number, connection in enumerate(connections):
+        assert says(connection, f"this is {number}".encode())
+        connection.close()

@@ -1,4 +1,4 @@
-"""The lab itself: its nodes reach one another, and it leaves nothing."""
+"""Tests for the lab itself: its nodes reach each other, and it cleans up after itself."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from tests.support.netns import FOLDER, lab, needs_namespaces
 pytestmark = needs_namespaces()
 
 
-def test_nodes_reach_one_another_and_nothing_is_left() -> None:
-    with lab(2) as made:
-        server = made.run("n2", socket.create_server, (made.address("n2"), 0))
+def test_nodes_reach_each_other_and_lab_is_cleaned_up() -> None:
+    with lab(2) as machine:
+        server = machine.run("n2", socket.create_server, (machine.address("n2"), 0))
         with server:
             port = server.getsockname()[1]
-            client = made.run("n1", socket.create_connection, (made.address("n2"), port), 5.0)
+            client = machine.run("n1", socket.create_connection, (machine.address("n2"), port), 5.0)
             with client, server.accept()[0] as accepted:
-                assert accepted.getpeername()[0] == made.address("n1")
-        sleeper = made.start(made.path("n1"), "sleep", "100")
+                assert accepted.getpeername()[0] == machine.address("n1")
+        sleeper = machine.start(machine.path("n1"), "sleep", "100")
         assert sleeper.poll() is None
     assert sleeper.poll() is not None
-    assert not list(FOLDER.glob(f"{made.name}-*"))
+    assert not list(FOLDER.glob(f"{machine.name}-*"))

@@ -1,4 +1,4 @@
-"""The link layer on the real kernel: three nodes, their tasks, and what passes between them."""
+"""Tests for the link layer on the real kernel: three nodes, their tasks, and their traffic."""
 
 from __future__ import annotations
 
@@ -35,33 +35,35 @@ A, B = network("net-a", 4097), network("net-b", 4098)
 
 @pytest.fixture
 def machine() -> Iterator[Lab]:
-    with lab(3) as made:
-        yield made
+    with lab(3) as new_lab:
+        yield new_lab
 
 
 @pytest.fixture
 def nodes(machine: Lab, tmp_path: Path) -> Iterator[list[Node]]:
-    with running(machine, tmp_path) as made:
-        yield made
+    with running(machine, tmp_path) as lab_nodes:
+        yield lab_nodes
 
 
 @pytest.fixture
-def one(tmp_path: Path) -> Iterator[Node]:
-    """A node without others."""
-    with lab(1) as machine, running(machine, tmp_path) as made:
-        yield made[0]
+def single_node(tmp_path: Path) -> Iterator[Node]:
+    """Yield the only node of a single-node lab."""
+    with lab(1) as machine, running(machine, tmp_path) as lab_nodes:
+        yield lab_nodes[0]
 
 
-def test_tasks_reach_one_another_on_and_between_nodes(nodes: list[Node]) -> None:
-    one, two, three = nodes
+def test_tasks_reach_each_other_within_and_across_nodes(nodes: list[Node]) -> None:
+    node1, node2, node3 = nodes
     connect(nodes, [A], {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2", "net-a 10.0.1.13": "n3"})
-    first = one.attach("t1", link("net-a", "10.0.1.11"))
-    beside = one.attach("t4", link("net-a", "10.0.1.14"))
-    second = two.attach("t2", link("net-a", "10.0.1.12"))
-    three.attach("t3", link("net-a", "10.0.1.13"))
+    first = node1.attach("t1", link("net-a", "10.0.1.11"))
+    colocated = node1.attach("t4", link("net-a", "10.0.1.14"))
+    second = node2.attach("t2", link("net-a", "10.0.1.12"))
+    node3.attach("t3", link("net-a", "10.0.1.13"))
     for address in ("10.0.1.11", "10.0.1.12", "10.0.1.13", "10.0.1.14"):
         assert ping(first, address) is not None
-    assert ping(beside, "10.0.1.12", within_s=NO_ANSWER_S) is None, "the others don't know it"
+    assert ping(colocated, "10.0.1.12", within_s=NO_ANSWER_S) is None, (
+        "other nodes do not know this task"
+    )
     with serve(second, "10.0.1.12") as server, dial(first, "10.0.1.12") as client:
         accepted, (source, _) = server.accept()
         with accepted:
@@ -69,32 +71,32 @@ def test_tasks_reach_one_another_on_and_between_nodes(nodes: list[Node]) -> None
             exchange(client, accepted, b"hello")
 
 
-def test_networks_with_the_same_subnet_are_worlds_of_their_own(nodes: list[Node]) -> None:
-    one, two, _ = nodes
-    places = {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"}
-    connect(nodes, [A, B], {**places, "net-b 10.0.1.11": "n1", "net-b 10.0.1.12": "n2"})
-    in_a = one.attach("a1", link("net-a", "10.0.1.11"))
-    in_b = one.attach("b1", link("net-b", "10.0.1.11"))
-    with serve(two.attach("a2", link("net-a", "10.0.1.12")), "10.0.1.12") as of_a:
+def test_networks_with_the_same_subnet_are_isolated(nodes: list[Node]) -> None:
+    node1, node2, _ = nodes
+    locations = {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"}
+    connect(nodes, [A, B], {**locations, "net-b 10.0.1.11": "n1", "net-b 10.0.1.12": "n2"})
+    in_a = node1.attach("a1", link("net-a", "10.0.1.11"))
+    in_b = node1.attach("b1", link("net-b", "10.0.1.11"))
+    with serve(node2.attach("a2", link("net-a", "10.0.1.12")), "10.0.1.12") as server_a:
         assert ping(in_a, "10.0.1.12") is not None
-        assert ping(in_b, "10.0.1.12", within_s=NO_ANSWER_S) is None, "there is none in b"
-        with serve(two.attach("b2", link("net-b", "10.0.1.12")), "10.0.1.12") as of_b:
-            with dial(in_b, "10.0.1.12") as client, of_b.accept()[0] as accepted:
+        assert ping(in_b, "10.0.1.12", within_s=NO_ANSWER_S) is None, "net-b has no such task"
+        with serve(node2.attach("b2", link("net-b", "10.0.1.12")), "10.0.1.12") as server_b:
+            with dial(in_b, "10.0.1.12") as client, server_b.accept()[0] as accepted:
                 exchange(client, accepted, b"to b")
-            with dial(in_a, "10.0.1.12") as client, of_a.accept()[0] as accepted:
+            with dial(in_a, "10.0.1.12") as client, server_a.accept()[0] as accepted:
                 exchange(client, accepted, b"to a")
 
 
-def test_a_task_on_two_networks_is_no_way_between_them(one: Node) -> None:
-    other = network("net-b", 4098, "10.0.2.0/24")
-    connect([one], [A, other], {})
-    inside = one.attach("t1", link("net-a", "10.0.1.11"))
-    both = one.attach("t2", link("net-a", "10.0.1.12"), link("net-b", "10.0.2.12", "eth1"))
-    beyond = one.attach("t3", link("net-b", "10.0.2.13"))
+def test_task_on_two_networks_does_not_route_between_them(single_node: Node) -> None:
+    other_network = network("net-b", 4098, "10.0.2.0/24")
+    connect([single_node], [A, other_network], {})
+    inside = single_node.attach("t1", link("net-a", "10.0.1.11"))
+    both = single_node.attach("t2", link("net-a", "10.0.1.12"), link("net-b", "10.0.2.12", "eth1"))
+    beyond = single_node.attach("t3", link("net-b", "10.0.2.13"))
     assert ping(both, "10.0.1.11") is not None
     assert ping(both, "10.0.2.13") is not None
-    one.lab.command(inside, "ip", "route", "add", "10.0.2.0/24", "via", "10.0.1.12")
-    one.lab.command(beyond, "ip", "route", "add", "10.0.1.0/24", "via", "10.0.2.12")
+    single_node.lab.command(inside, "ip", "route", "add", "10.0.2.0/24", "via", "10.0.1.12")
+    single_node.lab.command(beyond, "ip", "route", "add", "10.0.1.0/24", "via", "10.0.2.12")
     assert ping(inside, "10.0.2.13", within_s=NO_ANSWER_S) is None
 
 
@@ -103,11 +105,11 @@ def send_and_close(client: socket.socket, data: bytes) -> None:
     client.close()
 
 
-def test_large_packets_pass_or_are_refused_at_once(nodes: list[Node]) -> None:
-    one, two, _ = nodes
+def test_large_packets_pass_or_are_rejected_immediately(nodes: list[Node]) -> None:
+    node1, node2, _ = nodes
     connect(nodes, [A], {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"})
-    first = one.attach("t1", link("net-a", "10.0.1.11"))
-    second = two.attach("t2", link("net-a", "10.0.1.12"))
+    first = node1.attach("t1", link("net-a", "10.0.1.11"))
+    second = node2.attach("t2", link("net-a", "10.0.1.12"))
     assert ping(first, "10.0.1.12", size=1422) is not None
     with pytest.raises(OSError, match="Message too long"):
         ping(first, "10.0.1.12", size=1423)
@@ -124,7 +126,7 @@ def test_large_packets_pass_or_are_refused_at_once(nodes: list[Node]) -> None:
     assert digest.digest() == hashlib.sha256(data).digest()
 
 
-def test_the_overlay_takes_its_mtu_from_the_underlay(tmp_path: Path) -> None:
+def test_overlay_mtu_is_derived_from_underlay(tmp_path: Path) -> None:
     with lab(2, mtu=1400) as machine, running(machine, tmp_path) as nodes:
         connect(nodes, [A], {"net-a 10.0.1.11": "n1", "net-a 10.0.1.12": "n2"})
         first = nodes[0].attach("t1", link("net-a", "10.0.1.11"))
@@ -134,85 +136,87 @@ def test_the_overlay_takes_its_mtu_from_the_underlay(tmp_path: Path) -> None:
             ping(first, "10.0.1.12", size=1323)
 
 
-def test_peers_come_move_and_go(nodes: list[Node]) -> None:
-    one, two, three = nodes
+def test_peers_are_added_moved_and_removed(nodes: list[Node]) -> None:
+    node1, node2, node3 = nodes
     connect(nodes, [A], {"net-a 10.0.1.11": "n1"})
-    first = one.attach("t1", link("net-a", "10.0.1.11"))
-    beside = one.attach("t4", link("net-a", "10.0.1.14"))
-    two.attach("t2", link("net-a", "10.0.1.12"))
-    three.attach("t3", link("net-a", "10.0.1.13"))
-    assert ping(beside, "10.0.1.12", within_s=NO_ANSWER_S) is None
-    one.peers = {"net-a": [Peer("10.0.1.12", two.address), Peer("10.0.1.13", three.address)]}
-    assert one.apply() == ()
+    first = node1.attach("t1", link("net-a", "10.0.1.11"))
+    colocated = node1.attach("t4", link("net-a", "10.0.1.14"))
+    node2.attach("t2", link("net-a", "10.0.1.12"))
+    node3.attach("t3", link("net-a", "10.0.1.13"))
+    assert ping(colocated, "10.0.1.12", within_s=NO_ANSWER_S) is None
+    node1.peers = {"net-a": [Peer("10.0.1.12", node2.address), Peer("10.0.1.13", node3.address)]}
+    assert node1.apply() == ()
     assert ping(first, "10.0.1.12") is not None
-    do(two.links.detach("t2"))
-    three.attach("t2", link("net-a", "10.0.1.12"))
-    one.peers = {"net-a": [Peer("10.0.1.12", three.address)]}
-    assert one.apply() == ()
+    do(node2.links.detach("t2"))
+    node3.attach("t2", link("net-a", "10.0.1.12"))
+    node1.peers = {"net-a": [Peer("10.0.1.12", node3.address)]}
+    assert node1.apply() == ()
     assert ping(first, "10.0.1.12") is not None
     assert ping(first, "10.0.1.13", within_s=NO_ANSWER_S) is None
-    assert do(one.links.observe()).overlays["net-a"].peers == {"10.0.1.12": three.address}
+    assert do(node1.links.observe()).overlays["net-a"].peers == {"10.0.1.12": node3.address}
 
 
-def test_the_node_itself_is_on_the_ingress_network(nodes: list[Node]) -> None:
-    one, two, _ = nodes
+def test_node_is_attached_to_the_ingress_network(nodes: list[Node]) -> None:
+    node1, node2, _ = nodes
     connect(nodes, [A], {"net-a 10.0.1.1": "n1", "net-a 10.0.1.2": "n2", "net-a 10.0.1.12": "n2"})
-    for node, address in ((one, "10.0.1.7"), (one, "10.0.1.1"), (two, "10.0.1.2")):
+    for node, address in ((node1, "10.0.1.7"), (node1, "10.0.1.1"), (node2, "10.0.1.2")):
         do(node.links.ensure_ingress(TaskLink("net-a", address, 24, HOST_INGRESS)))
-    second = two.attach("t2", link("net-a", "10.0.1.12"))
-    host = one.config.namespace
+    second = node2.attach("t2", link("net-a", "10.0.1.12"))
+    host = node1.config.namespace
     assert host is not None
     assert ping(host, "10.0.1.2") is not None
     assert ping(host, "10.0.1.12") is not None
     assert ping(second, "10.0.1.1") is not None
-    assert ping(second, "10.0.1.7", within_s=NO_ANSWER_S) is None, "it has been replaced"
+    assert ping(second, "10.0.1.7", within_s=NO_ANSWER_S) is None, "the address was replaced"
 
 
-def test_tasks_get_out_by_the_gateway_but_not_to_one_another(
+def test_gateway_allows_egress_but_not_traffic_between_tasks(
     nodes: list[Node], machine: Lab
 ) -> None:
-    one, two, _ = nodes
+    node1, node2, _ = nodes
     connect(nodes, [network("net-a", 4097, internal=False), B], {})
-    first = one.attach("t1", link("net-a", "10.0.1.11"))
-    second = one.attach("t2", link("net-a", "10.0.1.12"))
-    kept = one.attach("t3", link("net-b", "10.0.1.13"))
-    host = one.config.namespace
+    first = node1.attach("t1", link("net-a", "10.0.1.11"))
+    second = node1.attach("t2", link("net-a", "10.0.1.12"))
+    internal = node1.attach("t3", link("net-b", "10.0.1.13"))
+    host = node1.config.namespace
     assert host is not None
     machine.command(
         host,
         "nft",
         "add table ip t; add chain ip t leave { type nat hook postrouting priority 100; }",
     )
-    out = f'ip saddr {one.links.gateway.subnet} oifname != "{one.links.gateway.interface}"'
-    machine.command(host, "nft", f"add rule ip t leave {out} masquerade")
-    assert ping(first, two.address) is not None
-    assert ping(second, two.address) is not None
+    egress_match = (
+        f'ip saddr {node1.links.gateway.subnet} oifname != "{node1.links.gateway.interface}"'
+    )
+    machine.command(host, "nft", f"add rule ip t leave {egress_match} masquerade")
+    assert ping(first, node2.address) is not None
+    assert ping(second, node2.address) is not None
     with pytest.raises(OSError, match="unreachable"):
-        ping(kept, two.address)
+        ping(internal, node2.address)
     assert ping(first, "172.29.0.3", within_s=NO_ANSWER_S) is None, "the second task"
-    one.restart()
-    assert one.apply() == ()
-    third = one.attach("t4", link("net-a", "10.0.1.14"))
-    assert do(one.links.observe()).egress == {
+    node1.restart()
+    assert node1.apply() == ()
+    third = node1.attach("t4", link("net-a", "10.0.1.14"))
+    assert do(node1.links.observe()).egress == {
         "t1": "172.29.0.2",
         "t2": "172.29.0.3",
         "t4": "172.29.0.4",
     }
-    assert ping(third, two.address) is not None
+    assert ping(third, node2.address) is not None
 
 
-def test_sandbox_and_tasks_have_their_switches(one: Node) -> None:
-    connect([one], [A], {})
-    path = one.attach("t1", link("net-a", "10.0.1.11"))
+def test_sandbox_and_tasks_have_their_sysctls(single_node: Node) -> None:
+    connect([single_node], [A], {})
+    path = single_node.attach("t1", link("net-a", "10.0.1.11"))
 
-    def switch(name: str) -> str:
+    def sysctl(name: str) -> str:
         file = Path("/proc/sys/net") / name
         return file.read_text().strip() if file.exists() else "0"
 
-    assert run_in(path, switch, "ipv4/ip_unprivileged_port_start") == "0"
-    assert run_in(path, switch, "ipv4/conf/eth0/rp_filter") == "2"
-    assert run_in(path, switch, "ipv6/conf/eth0/accept_dad") == "0"
-    assert run_in(one.config.sandbox, switch, "bridge/bridge-nf-call-iptables") == "0"
+    assert run_in(path, sysctl, "ipv4/ip_unprivileged_port_start") == "0"
+    assert run_in(path, sysctl, "ipv4/conf/eth0/rp_filter") == "2"
+    assert run_in(path, sysctl, "ipv6/conf/eth0/accept_dad") == "0"
+    assert run_in(single_node.config.sandbox, sysctl, "bridge/bridge-nf-call-iptables") == "0"
     with run_in(path, socket.socket) as inside:
         cookie = inside.getsockopt(socket.SOL_SOCKET, 71, 8)
-    assert int.from_bytes(cookie, "little") == one.tasks["t1"].cookie
+    assert int.from_bytes(cookie, "little") == single_node.tasks["t1"].cookie

@@ -1,4 +1,4 @@
-"""The steps from what is there to what is wanted."""
+"""Tests for the operations that turn the observed link state into the desired state."""
 
 from __future__ import annotations
 
@@ -61,16 +61,16 @@ def of(*overlays: Overlay) -> dict[str, Overlay]:
     return {overlay.network_id: overlay for overlay in overlays}
 
 
-def test_nothing_is_done_where_all_is_as_wanted() -> None:
+def test_diff_is_empty_when_state_matches() -> None:
     assert diff(of(A, B), of(B, A)) == []
 
 
-def test_networks_are_made_whole_before_anything_is_removed() -> None:
+def test_additions_come_before_removals() -> None:
     old = replace(B, peers={"10.0.1.7": THERE})
     changed = replace(A, peers={"10.0.1.9": ELSEWHERE, "10.0.1.8": THERE}, loose=(PORT,))
-    gone = Overlay("z", Bridge(1450), Vxlan(9, HERE, 4789, 1450), {"10.0.1.1": THERE})
+    obsolete = Overlay("z", Bridge(1450), Vxlan(9, HERE, 4789, 1450), {"10.0.1.1": THERE})
     new = Overlay("c", Bridge(1450), Vxlan(3, HERE, 4789, 1450), {"10.0.1.3": THERE})
-    assert diff(of(A, B, new), of(old, changed, gone)) == [
+    assert diff(of(A, B, new), of(old, changed, obsolete)) == [
         SetPeer("a", "10.0.1.9", THERE),
         SetPeer("a", "10.0.1.10", THERE),
         Join("a", PORT),
@@ -83,23 +83,23 @@ def test_networks_are_made_whole_before_anything_is_removed() -> None:
     ]
 
 
-def test_a_vni_is_free_before_it_is_taken() -> None:
-    """Two networks that change places, and one whose VNI a new network gets."""
-    one, two = Vxlan(1, HERE, 4789, 1450), Vxlan(2, HERE, 4789, 1450)
-    swapped = of(replace(A, vxlan=two), replace(B, vxlan=one))
+def test_vni_is_released_before_it_is_reused() -> None:
+    """Cover two networks that swap VNIs, and a new network that takes over an old one's VNI."""
+    vxlan1, vxlan2 = Vxlan(1, HERE, 4789, 1450), Vxlan(2, HERE, 4789, 1450)
+    swapped = of(replace(A, vxlan=vxlan2), replace(B, vxlan=vxlan1))
     assert diff(swapped, of(A, B)) == [
         DropVxlan("a"),
         DropVxlan("b"),
-        MakeVxlan("a", two),
+        MakeVxlan("a", vxlan2),
         SetPeer("a", "10.0.1.9", THERE),
         SetPeer("a", "10.0.1.10", THERE),
-        MakeVxlan("b", one),
+        MakeVxlan("b", vxlan1),
     ]
-    heir = Overlay("h", Bridge(1450), one)
-    assert diff(of(heir), of(replace(A, peers={}))) == [
+    successor = Overlay("h", Bridge(1450), vxlan1)
+    assert diff(of(successor), of(replace(A, peers={}))) == [
         DropVxlan("a"),
         MakeBridge("h", Bridge(1450)),
-        MakeVxlan("h", one),
+        MakeVxlan("h", vxlan1),
         RemoveNetwork("a"),
     ]
 
@@ -107,8 +107,8 @@ def test_a_vni_is_free_before_it_is_taken() -> None:
 def test_devices_are_changed_rather_than_replaced() -> None:
     assert A.vxlan is not None
     tunnel = replace(A.vxlan, mtu=1350)
-    want = replace(A, bridge=Bridge(1350), vxlan=tunnel)
-    assert diff(of(want), of(A)) == [
+    desired = replace(A, bridge=Bridge(1350), vxlan=tunnel)
+    assert diff(of(desired), of(A)) == [
         ChangeBridge("a", Bridge(1350)),
         ChangeVxlan("a", tunnel),
     ]
@@ -142,23 +142,23 @@ def worlds(draw: st.DrawFn, *, is_found: bool) -> dict[str, Overlay]:
 
 
 @given(worlds(is_found=False), worlds(is_found=True))
-def test_the_steps_lead_to_what_is_wanted(
-    wanted: dict[str, Overlay], found: dict[str, Overlay]
+def test_operations_converge_to_desired_state(
+    desired: dict[str, Overlay], observed: dict[str, Overlay]
 ) -> None:
-    ops = diff(wanted, found)
-    now = found
+    ops = diff(desired, observed)
+    current = observed
     for op in ops:
-        now = applied(now, [op])
-        check_invariants(now)  # on the way too: no step would be refused by the kernel
+        current = applied(current, [op])
+        check_invariants(current)  # after every step, so the kernel would accept each one
         assert reason(op)
-    assert now == wanted == applied(found, ops)
-    assert diff(wanted, now) == []
+    assert current == desired == applied(observed, ops)
+    assert diff(desired, current) == []
 
 
-# ------------------------------------------------------------------------------------ what is said
+# ----------------------------------------------------------------------------------- desired state
 
 
-def test_what_managers_say_is_put_in_terms_of_the_kernel() -> None:
+def test_networks_and_peers_are_translated_to_overlays() -> None:
     networks = [network("a", 7), network("b", 8)]
     peers = {"a": [Peer("10.0.1.9", THERE), Peer("10.0.1.5", HERE)], "x": [Peer("1.2.3.4", THERE)]}
     assert wanted_overlays(networks, peers, UNDERLAY, {}) == (
@@ -185,21 +185,21 @@ def test_what_managers_say_is_put_in_terms_of_the_kernel() -> None:
         network("a", 8),
     ],
 )
-def test_a_network_that_is_refused_stays_as_it_is(bad: NetworkEntry) -> None:
+def test_invalid_network_is_left_unchanged(bad: NetworkEntry) -> None:
     good = network("b", 8)
-    wanted, problems = wanted_overlays([bad, good], {}, UNDERLAY, of(A))
-    assert wanted["a"] == A
+    desired, problems = wanted_overlays([bad, good], {}, UNDERLAY, of(A))
+    assert desired["a"] == A
     assert problems[0].startswith("network a: ")
-    assert ("b" in wanted) == (bad.vni != good.vni)
+    assert ("b" in desired) == (bad.vni != good.vni)
 
 
 # -------------------------------------------------------------------------------------- encryption
 
-SEALED = network("s", 9, secret=True)
+ENCRYPTED = network("s", 9, secret=True)
 TUNNELED = replace(UNDERLAY, tunnel="10.255.0.2")
 TUNNEL_PEERS = {"s": [Peer("10.0.1.9", "10.255.0.3"), Peer("10.0.1.5", "10.255.0.2")]}
-# 60 bytes of WireGuard and up to 15 of its padding, beside VXLAN's 50.
-SEALED_HERE = Overlay(
+# Overhead: 60 bytes for WireGuard, up to 15 for its padding, and 50 for VXLAN.
+ENCRYPTED_OVERLAY = Overlay(
     "s",
     Bridge(1375),
     Vxlan(9, "10.255.0.2", 4789, 1375, is_encrypted=True),
@@ -207,46 +207,48 @@ SEALED_HERE = Overlay(
 )
 
 
-def test_an_encrypted_network_has_its_ends_in_the_tunnel() -> None:
-    networks = [SEALED, network("a", 7, "10.0.2.0/24")]
-    wanted, problems = wanted_overlays(networks, TUNNEL_PEERS, TUNNELED, {})
+def test_encrypted_network_uses_tunnel_addresses() -> None:
+    networks = [ENCRYPTED, network("a", 7, "10.0.2.0/24")]
+    desired, problems = wanted_overlays(networks, TUNNEL_PEERS, TUNNELED, {})
     assert problems == []
-    assert wanted["s"] == SEALED_HERE
-    assert wanted["a"].vxlan == Vxlan(7, HERE, 4789, 1450)
+    assert desired["s"] == ENCRYPTED_OVERLAY
+    assert desired["a"].vxlan == Vxlan(7, HERE, 4789, 1450)
     assert TUNNELED.tunnel_mtu == 1425
 
 
-def test_without_a_tunnel_an_encrypted_network_is_refused_or_left() -> None:
-    lacking = replace(UNDERLAY, hindrance="no WireGuard")
-    refusal = ["network s: encryption is not available on this node: no WireGuard"]
-    assert wanted_overlays([SEALED], TUNNEL_PEERS, lacking, {}) == ({}, refusal)
-    left = wanted_overlays([SEALED], TUNNEL_PEERS, lacking, of(SEALED_HERE))
-    assert left == (of(SEALED_HERE), refusal)
+def test_encrypted_network_without_tunnel_is_rejected_or_left_unchanged() -> None:
+    no_wireguard = replace(UNDERLAY, hindrance="no WireGuard")
+    errors = ["network s: encryption is not available on this node: no WireGuard"]
+    assert wanted_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, {}) == ({}, errors)
+    result = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, no_wireguard, of(ENCRYPTED_OVERLAY))
+    assert result == (of(ENCRYPTED_OVERLAY), errors)
 
 
-def test_an_encrypted_network_is_never_left_in_the_clear() -> None:
+def test_encrypted_network_never_keeps_a_plaintext_device() -> None:
     clear = Overlay("s", Bridge(1450), Vxlan(9, HERE, 4789, 1450), {"10.0.1.9": THERE})
-    lacking, _ = wanted_overlays([SEALED], TUNNEL_PEERS, UNDERLAY, of(clear))
-    assert diff(lacking, of(clear)) == [DropVxlan("s")]
-    wanted, _ = wanted_overlays([SEALED], TUNNEL_PEERS, TUNNELED, of(clear))
-    assert diff(wanted, of(clear))[0] == DropVxlan("s")
-    # Not even where all else is the same.
-    assert SEALED_HERE.vxlan is not None
-    alike = replace(SEALED_HERE, vxlan=replace(SEALED_HERE.vxlan, is_encrypted=False))
-    assert diff(of(SEALED_HERE), of(alike))[:2] == [
+    without_tunnel, _ = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, UNDERLAY, of(clear))
+    assert diff(without_tunnel, of(clear)) == [DropVxlan("s")]
+    desired, _ = wanted_overlays([ENCRYPTED], TUNNEL_PEERS, TUNNELED, of(clear))
+    assert diff(desired, of(clear))[0] == DropVxlan("s")
+    # The device is replaced even if it differs only in encryption.
+    assert ENCRYPTED_OVERLAY.vxlan is not None
+    unencrypted = replace(
+        ENCRYPTED_OVERLAY, vxlan=replace(ENCRYPTED_OVERLAY.vxlan, is_encrypted=False)
+    )
+    assert diff(of(ENCRYPTED_OVERLAY), of(unencrypted))[:2] == [
         DropVxlan("s"),
-        MakeVxlan("s", SEALED_HERE.vxlan),
+        MakeVxlan("s", ENCRYPTED_OVERLAY.vxlan),
     ]
 
 
-def test_an_encrypted_network_stays_encrypted_whatever_managers_say() -> None:
+def test_encrypted_network_stays_encrypted_if_managers_report_otherwise() -> None:
     clear, peers = network("s", 9), {"s": [Peer("10.0.1.9", THERE)]}
-    left, problems = wanted_overlays([clear], peers, TUNNELED, of(SEALED_HERE))
-    assert diff(left, of(SEALED_HERE)) == []
+    overlays, problems = wanted_overlays([clear], peers, TUNNELED, of(ENCRYPTED_OVERLAY))
+    assert diff(overlays, of(ENCRYPTED_OVERLAY)) == []
     assert ["reports this encrypted network as unencrypted" in text for text in problems] == [True]
 
 
-def test_ids_that_could_leave_the_folder_or_the_tag_are_refused() -> None:
+def test_ids_that_could_escape_the_directory_or_tag_are_rejected() -> None:
     for text in ("", "..", ".x", "a/b", "a:b", "a=b", "x" * 65, "ä"):
         with pytest.raises(Rejected):
             check_id(text, "a task")
@@ -256,7 +258,7 @@ def test_ids_that_could_leave_the_folder_or_the_tag_are_refused() -> None:
 # ------------------------------------------------------------------------------------------- names
 
 
-def test_names_and_tags() -> None:
+def test_interface_names_macs_and_tags_are_well_formed() -> None:
     assert interface_name(BRIDGE, "a") == interface_name(BRIDGE, "a")
     names = {interface_name(BRIDGE, str(number)) for number in range(1000)}
     assert len(names) == 1000
@@ -267,15 +269,15 @@ def test_names_and_tags() -> None:
     text = tag("n1", task="t1", net="a")
     assert text == "skep:n1:task=t1:net=a"
     assert parse_tag(text, "n1") == {"task": "t1", "net": "a"}
-    for other in ("", "skep:n2:net=a", "skep:n11:net=a", "kube:n1:net=a"):
-        assert parse_tag(other, "n1") is None
+    for foreign_tag in ("", "skep:n2:net=a", "skep:n11:net=a", "kube:n1:net=a"):
+        assert parse_tag(foreign_tag, "n1") is None
 
 
-# ------------------------------------------------------------------------------------------- found
+# ---------------------------------------------------------------------------------- observed state
 
 
 def records() -> Records:
-    """A network with a peer and a task's port, and a foreign interface."""
+    """Return the records of a network with a peer and a task port, plus a foreign interface."""
     net = tag("n1", net="a")
     return Records(
         links=(
@@ -294,61 +296,61 @@ def records() -> Records:
     )
 
 
-def test_a_sandbox_is_put_together_from_its_parts() -> None:
-    found = assemble("n1", records())
-    whole = Overlay("a", Bridge(1450), Vxlan(7, HERE, 4789, 1450), {"10.0.1.9": THERE})
-    assert found.overlays == of(whole)
-    assert found.ports == {PORT.interface: PORT}
-    assert found.egress == {"t1": "172.29.0.2"}
+def test_sandbox_state_is_assembled_from_records() -> None:
+    observed = assemble("n1", records())
+    expected = Overlay("a", Bridge(1450), Vxlan(7, HERE, 4789, 1450), {"10.0.1.9": THERE})
+    assert observed.overlays == of(expected)
+    assert observed.ports == {PORT.interface: PORT}
+    assert observed.egress == {"t1": "172.29.0.2"}
 
 
 @pytest.mark.parametrize(
-    ("begins", "tunnel", "is_encrypted"),
+    ("underlay_ns", "tunnel", "is_encrypted"),
     [(None, None, False), (None, 1, False), (0, None, False), (0, 1, False), (1, 1, True)],
 )
-def test_a_device_is_encrypted_if_its_packets_begin_in_the_tunnel(
-    begins: int | None, tunnel: int | None, is_encrypted: bool
+def test_device_is_encrypted_if_its_underlay_is_the_tunnel_namespace(
+    underlay_ns: int | None, tunnel: int | None, is_encrypted: bool
 ) -> None:
-    """None: they begin in the sandbox, or the sandbox knows of no tunnel."""
+    """None means that the underlay is the sandbox, or that the sandbox knows of no tunnel."""
     parts = records()
-    links = [replace(each, namespace=begins) for each in parts.links]
-    found = assemble("n1", replace(parts, links=tuple(links), tunnel=tunnel))
-    vxlan = found.overlays["a"].vxlan
+    links = [replace(record, namespace=underlay_ns) for record in parts.links]
+    observed = assemble("n1", replace(parts, links=tuple(links), tunnel=tunnel))
+    vxlan = observed.overlays["a"].vxlan
     assert vxlan is not None
     assert vxlan.is_encrypted is is_encrypted
 
 
 @pytest.mark.parametrize(
-    "left", [{"entries": {(4, "10.0.1.5")}}, {"vteps": {}}, {"neighbours": set()}]
+    "overrides", [{"entries": {(4, "10.0.1.5")}}, {"vteps": {}}, {"neighbours": set()}]
 )
-def test_a_peer_without_one_of_its_entries_is_incomplete(left: dict[str, Any]) -> None:
-    assert assemble("n1", replace(records(), **left)).overlays["a"].peers == {"10.0.1.9": ""}
+def test_peer_with_a_missing_entry_is_incomplete(overrides: dict[str, Any]) -> None:
+    assert assemble("n1", replace(records(), **overrides)).overlays["a"].peers == {"10.0.1.9": ""}
 
 
 @pytest.mark.parametrize("change", [{"master": 0}, {"is_up": False}, {"index": 9}])
-def test_a_port_that_is_not_whole_is_loose(change: dict[str, int]) -> None:
+def test_misconfigured_port_is_reported_as_loose(change: dict[str, int]) -> None:
     parts = records()
     links = [
         replace(record, **change) if record.name == "skt-x" else record  # type: ignore[arg-type]
         for record in parts.links
     ]
-    found = assemble("n1", replace(parts, links=tuple(links)))
-    assert found.overlays["a"].loose == (PORT,)
+    observed = assemble("n1", replace(parts, links=tuple(links)))
+    assert observed.overlays["a"].loose == (PORT,)
 
 
 # ----------------------------------------------------------------------------------------- gateway
 
 
-def test_addresses_on_the_way_out_are_the_lowest_free_ones() -> None:
+def test_egress_addresses_are_allocated_lowest_first() -> None:
     gateway = gateway_of("172.29.0.0/29")
     assert (gateway.address, gateway.prefix_length) == ("172.29.0.1", 29)
-    taken: list[str] = []
+    allocated: list[str] = []
     for _ in range(5):
-        taken.append(free_address(gateway, taken))
-    assert taken == [f"172.29.0.{number}" for number in range(2, 7)]
-    assert free_address(gateway, taken[:2] + taken[3:]) == "172.29.0.4"
+        allocated.append(free_address(gateway, allocated))
+    assert allocated == [f"172.29.0.{number}" for number in range(2, 7)]
+    assert free_address(gateway, allocated[:2] + allocated[3:]) == "172.29.0.4"
     with pytest.raises(Retryable, match=r"172\.29\.0\.0/29"):
-        free_address(gateway, taken)
+        free_address(gateway, allocated)
     for bad in ("172.29.0.0/31", "172.29.0.1/16", "out"):
         with pytest.raises(Rejected):
             gateway_of(bad)

@@ -1,4 +1,4 @@
-"""Values of one namespace are never taken for those of another."""
+"""Tests that a value cached for one namespace is never returned for another."""
 
 from __future__ import annotations
 
@@ -20,30 +20,30 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "namespace"
 
 
-def test_a_value_is_kept_until_it_is_forgotten(path: Path) -> None:
-    known: NamespaceCache[str] = NamespaceCache()
+def test_value_is_cached_until_forgotten(path: Path) -> None:
+    cache: NamespaceCache[str] = NamespaceCache()
     netns.run_in_new(lambda: None, path)
     try:
-        assert known.get(str(path)) is None
-        known.set(str(path), "this one")
-        assert known.get(str(path)) == "this one"
-        known.forget(str(path))
-        assert known.get(str(path)) is None
+        assert cache.get(str(path)) is None
+        cache.set(str(path), "this one")
+        assert cache.get(str(path)) == "this one"
+        cache.forget(str(path))
+        assert cache.get(str(path)) is None
     finally:
         netns.remove(path)
 
 
-def test_a_new_namespace_with_the_name_and_inode_of_an_old_one_has_no_value(path: Path) -> None:
-    knowing: dict[int, NamespaceCache[str]] = {}
-    until = time.monotonic() + DEADLINE_S
+def test_new_namespace_with_same_name_and_inode_has_no_value(path: Path) -> None:
+    caches_by_inode: dict[int, NamespaceCache[str]] = {}
+    deadline = time.monotonic() + DEADLINE_S
     while True:
         netns.run_in_new(lambda: None, path)
         try:
-            known = knowing.setdefault(path.stat().st_ino, NamespaceCache())
-            assert known.get(str(path)) is None
-            if known.names():
+            cache = caches_by_inode.setdefault(path.stat().st_ino, NamespaceCache())
+            assert cache.get(str(path)) is None
+            if cache.names():
                 return
-            known.set(str(path), "the first one of this number")
+            cache.set(str(path), "the first one of this number")
         finally:
             netns.remove(path)
-        assert time.monotonic() < until, "no number came back"
+        assert time.monotonic() < deadline, "no inode number was reused"

@@ -1,4 +1,4 @@
-"""libnftables, in namespaces that go with the call."""
+"""Tests for libnftables, in temporary network namespaces."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from skep.netproxy.kernel.vips.core import nft_table
 from skep.netproxy.linux.netns import run_each, run_in_new, run_inside
 from tests.support.netns import needs_namespaces
 
-WHY_NOT = supported() or ""
+SKIP_REASON = supported() or ""
 pytestmark = [
     needs_namespaces(),
-    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
 ]
 
 
-def test_a_missing_library_is_reported_with_the_remedy() -> None:
+def test_missing_library_is_reported_with_remedy() -> None:
     with pytest.raises(Rejected, match="apt-get install libnftables1"):
         Nft("libnftables-none.so.1")
 
@@ -35,11 +35,11 @@ def test_a_missing_library_is_reported_with_the_remedy() -> None:
             "add table ip t\nadd chain ip t c\nadd rule ip t c nonsense\n",
             "add rule ip t c nonsense",
         ),
-        # This one is the kernel's.
+        # This error comes from the kernel.
         ("add table ip t\ndelete table ip none\n", "delete table ip none"),
     ],
 )
-def test_a_failed_transaction_names_its_line_and_does_nothing(script: str, line: str) -> None:
+def test_failed_transaction_reports_its_line_and_changes_nothing(script: str, line: str) -> None:
     nft = Nft()
 
     def work() -> None:
@@ -57,9 +57,9 @@ def test_many_threads_change_their_own_namespaces() -> None:
 
     def work(number: int) -> None:
         table = None
-        for turn in range(10):
-            count = 1 + (number + turn) % 5
-            backends = tuple(f"10.9{number}.{turn}.{n}" for n in range(count))
+        for step in range(10):
+            count = 1 + (number + step) % 5
+            backends = tuple(f"10.9{number}.{step}.{n}" for n in range(count))
             vips = {f"10.1.{vip}.1": backends for vip in range(20)}
             change = nft_table.change("n", body, table, vips)
             nft.run(change.script)
@@ -73,13 +73,13 @@ def test_many_threads_change_their_own_namespaces() -> None:
     assert len(run_each(jobs)) == 8
 
 
-def test_nothing_stays_open_and_the_caller_s_namespace_is_kept() -> None:
-    def here() -> tuple[str, list[str], int]:
+def test_nothing_leaks_and_caller_stays_in_its_namespace() -> None:
+    def process_state() -> tuple[str, list[str], int]:
         namespace = os.readlink("/proc/thread-self/ns/net")
         return namespace, sorted(os.listdir("/proc/self/fd")), threading.active_count()
 
     nft = Nft()
-    before = here()
+    before = process_state()
     for _ in range(5):
         assert run_in_new(lambda: os.readlink("/proc/thread-self/ns/net")) != before[0]
         run_in_new(lambda: nft.run("add table ip t"))
@@ -89,4 +89,4 @@ def test_nothing_stays_open_and_the_caller_s_namespace_is_kept() -> None:
             run_inside("/run/netns/skt-none", lambda: nft.run("list tables"))
         with pytest.raises(OSError, match="Invalid argument"):
             run_inside("/etc/hostname", lambda: nft.run("list tables"))
-    assert here() == before
+    assert process_state() == before

@@ -1,4 +1,4 @@
-"""Virtual addresses as text for nftables."""
+"""Tests for the nftables scripts generated for virtual IPs."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ delete chain ip skepvip_n1 vip_10_0_1_3
     assert second.after.vips() == {"10.0.1.2": ("10.0.1.11", "10.0.1.13"), "10.0.1.3": ()}
 
 
-def test_nothing_is_done_for_what_is_so_already() -> None:
-    wanted = {"10.0.1.2": ("10.0.1.11", "10.0.1.12"), "10.0.1.4": ()}
-    now = nft_table.change("n1", BODY, EMPTY, wanted).after
+def test_unchanged_state_produces_empty_script() -> None:
+    desired = {"10.0.1.2": ("10.0.1.11", "10.0.1.12"), "10.0.1.4": ()}
+    current = nft_table.change("n1", BODY, EMPTY, desired).after
     other_order = {"10.0.1.4": (), "10.0.1.2": ("10.0.1.12", "10.0.1.11")}
-    assert nft_table.change("n1", BODY, now, other_order) == nft_table.Change("", now)
+    assert nft_table.change("n1", BODY, current, other_order) == nft_table.Change("", current)
 
 
-def test_an_empty_table_has_no_vips() -> None:
+def test_empty_table_has_no_vips() -> None:
     assert VipTable() == EMPTY
     assert EMPTY.vips() == {}

@@ -1,4 +1,4 @@
-"""Virtual addresses by address translation, in real namespaces."""
+"""Tests for virtual IPs implemented with NAT, in real namespaces."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ from tests.unit.netproxy.kernel.ingress_lab import (
     ingress_lab,
 )
 
-WHY_NOT = why_not() or supported() or ""
+SKIP_REASON = why_not() or supported() or ""
 pytestmark = [
     needs_namespaces(),
-    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+    pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
 ]
-# The kernel's error for a datagram that is refused where it is sent.
+# The error that the kernel returns when it rejects a datagram at the sender.
 UDP_REFUSED = repr(PermissionError(1, "Operation not permitted"))
 VIP, EMPTY = "10.255.0.200", "10.255.0.201"
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[IngressLab]:
-    """Three tasks that answer at port 80, on a network without the addresses of the VIPs."""
+def shared_lab() -> Iterator[IngressLab]:
+    """Yield a lab with three tasks that serve on port 80. No interface has the VIP addresses."""
     with ingress_lab() as lab:
         for task, node in (("a", "n1"), ("b", "n2"), ("c", "n3")):
             lab.add_task(task, node)
@@ -48,10 +48,10 @@ def made() -> Iterator[IngressLab]:
 
 
 class Tasks:
-    """The lab, with the VIPs of its task c."""
+    """The lab together with the VIPs of task "c"."""
 
-    def __init__(self, made: IngressLab) -> None:
-        self.lab = made
+    def __init__(self, shared_lab: IngressLab) -> None:
+        self.lab = shared_lab
         self.vips = NftVips("n3")
 
     @property
@@ -63,15 +63,15 @@ class Tasks:
         return self.lab.addresses["c"]
 
     def put(self, *tasks: str) -> None:
-        """Have these tasks behind the VIP in c."""
+        """Make these tasks the backends of the VIP in task "c"."""
         assert self.apply({self.c: self.wanted(*tasks)}) == ()
 
     def apply(self, vips: Mapping[Path, Mapping[str, tuple[str, ...]]]) -> tuple[str, ...]:
-        """Have these VIPs in these namespaces, each of which is on a network of its own."""
+        """Apply these VIPs to these namespaces, each of which is on a separate network."""
         scopes, backends = {}, {}
-        for number, (path, each) in enumerate(vips.items(), 1):
+        for number, (path, namespace_vips) in enumerate(vips.items(), 1):
             scopes[str(path)] = TaskScope(str(path), 0, ((number, "10.255.0.0/24"),))
-            backends.update({(number, vip): behind for vip, behind in each.items()})
+            backends.update({(number, vip): addresses for vip, addresses in namespace_vips.items()})
         return self.vips.apply(backends, scopes, is_all=False)
 
     def strays(self) -> int:
@@ -89,20 +89,20 @@ class Tasks:
 
 
 @pytest.fixture
-def tasks(made: IngressLab) -> Iterator[Tasks]:
-    tasks = Tasks(made)
+def tasks(shared_lab: IngressLab) -> Iterator[Tasks]:
+    tasks = Tasks(shared_lab)
     yield tasks
-    for task in made.addresses:
-        run_in(made.path(task), Nft().delete, nft_table.table_of("n3"))
+    for task in shared_lab.addresses:
+        run_in(shared_lab.path(task), Nft().delete, nft_table.table_of("n3"))
 
 
-def test_a_vip_leads_to_every_task_in_turn_even_to_the_one_that_asks(tasks: Tasks) -> None:
+def test_vip_round_robins_over_all_tasks_including_the_client(tasks: Tasks) -> None:
     tasks.put("a", "b", "c")
     expected = {f"{task} {tasks.me}": 4 for task in ("a", "b", "c")}
     assert ask(tasks.c, VIP, 80, 12) == expected
 
 
-def test_every_port_of_a_vip_is_taken_and_kept(tasks: Tasks) -> None:
+def test_vip_forwards_every_port_unchanged(tasks: Tasks) -> None:
     tasks.put("a")
     with run_in(tasks.lab.path("a"), socket.create_server, ("0.0.0.0", 8123)):
         run_in(tasks.c, socket.create_connection, (VIP, 8123)).close()
@@ -111,44 +111,44 @@ def test_every_port_of_a_vip_is_taken_and_kept(tasks: Tasks) -> None:
 
 
 def is_answered(address: str) -> bool:
-    """Whether it answers to an echo request."""
-    # Type, code, checksum, and two numbers of our own.
+    """Return whether the address replies to an ICMP echo request."""
+    # Type, code, checksum, identifier and sequence number.
     request = struct.pack("!BBHHH", 8, 0, 0xFFFF - 0x0800 - 0x5 - 0x1, 0x5, 0x1)
     with socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP) as raw:
         raw.settimeout(30.0)
         raw.sendto(request, (address, 0))
-        answer, peer = raw.recvfrom(100)
-        return peer[0] == address and answer[20] == 0
+        reply, peer = raw.recvfrom(100)
+        return peer[0] == address and reply[20] == 0
 
 
-def test_a_vip_without_tasks_refuses_at_once(tasks: Tasks) -> None:
+def test_vip_without_tasks_refuses_immediately(tasks: Tasks) -> None:
     tasks.put("a")
     assert "ConnectionRefused" in next(iter(ask(tasks.c, EMPTY, 80)))
     with datagram_socket(tasks.c, EMPTY, 80) as flow:
         assert exchange(flow) == UDP_REFUSED
 
 
-def test_no_connection_fails_while_tasks_come_and_go(tasks: Tasks) -> None:
+def test_no_connection_fails_while_tasks_are_added_and_removed(tasks: Tasks) -> None:
     tasks.put("a", "b")
     with Load(tasks.c, VIP, 80) as load:
-        for turn in range(60):
-            tasks.put(*(("a",), ("b",), ("a", "b"))[turn % 3])
+        for step in range(60):
+            tasks.put(*(("a",), ("b",), ("a", "b"))[step % 3])
     assert not load.errors
     assert set(load.seen) == {"a", "b"}
 
 
-def test_old_connections_outlive_the_removal_of_their_task(tasks: Tasks) -> None:
+def test_open_connections_survive_task_removal(tasks: Tasks) -> None:
     tasks.put("a")
     with run_in(tasks.c, socket.create_connection, (VIP, 80)) as old:
         old.settimeout(30.0)
-        for others in (("b",), ()):
-            tasks.put(*others)
+        for backends in (("b",), ()):
+            tasks.put(*backends)
             assert exchange(old) == f"a {tasks.me}"
         tasks.apply({tasks.c: {}})
         assert exchange(old) == f"a {tasks.me}"
 
 
-def test_a_udp_flow_moves_when_its_task_is_removed(tasks: Tasks) -> None:
+def test_udp_flow_moves_when_its_task_is_removed(tasks: Tasks) -> None:
     tasks.put("a")
     with datagram_socket(tasks.c, VIP, 80) as flow:
         assert exchange(flow) == f"a {tasks.me}"
@@ -159,12 +159,12 @@ def test_a_udp_flow_moves_when_its_task_is_removed(tasks: Tasks) -> None:
         tasks.put()
         assert exchange(flow) == UDP_REFUSED
         tasks.put("a")
-        # The refusal has been sent as a message as well.
+        # The rejection was also sent as an ICMP message.
         assert "ConnectionRefused" in exchange(flow)
         assert exchange(flow) == f"a {tasks.me}"
 
 
-def test_a_restart_changes_nothing_in_the_kernel(tasks: Tasks) -> None:
+def test_restart_changes_nothing_in_the_kernel(tasks: Tasks) -> None:
     tasks.put("a")
     tasks.put("b", "c")
     before = tasks.kernel()
@@ -174,7 +174,7 @@ def test_a_restart_changes_nothing_in_the_kernel(tasks: Tasks) -> None:
     assert tasks.vips.observe(str(tasks.c)) == tasks.wanted("b", "c")
 
 
-def test_a_udp_flow_is_moved_though_the_restart_was_in_between(tasks: Tasks) -> None:
+def test_udp_flow_moves_even_if_restart_interrupts_the_update(tasks: Tasks) -> None:
     tasks.put("a")
     with datagram_socket(tasks.c, VIP, 80) as flow:
         assert exchange(flow) == f"a {tasks.me}"
@@ -187,7 +187,7 @@ def test_a_udp_flow_is_moved_though_the_restart_was_in_between(tasks: Tasks) -> 
         assert exchange(flow) == f"b {tasks.me}"
 
 
-def test_a_destroyed_table_is_made_again(tasks: Tasks) -> None:
+def test_deleted_table_is_recreated(tasks: Tasks) -> None:
     tasks.put("a")
     for destroy in (
         "flush ruleset",
@@ -198,70 +198,70 @@ def test_a_destroyed_table_is_made_again(tasks: Tasks) -> None:
         tasks.vips.forget()
         tasks.put("a")
         assert ask(tasks.c, VIP, 80) == {f"a {tasks.me}": 1}
-    # Also when only a failed change reveals it.
+    # The table is also recreated when only a failed update reveals that it is missing.
     tasks.lab.lab.command(tasks.c, "nft", "flush ruleset")
     tasks.put("b")
     assert ask(tasks.c, VIP, 80) == {f"b {tasks.me}": 1}
 
 
-def test_the_clocks_of_a_task_are_the_same_for_all_it_talks_to(tasks: Tasks) -> None:
+def test_tcp_timestamps_have_no_per_destination_offset(tasks: Tasks) -> None:
     tasks.put("a")
     assert tasks.setting(tasks.c, "tcp_timestamps") == "2"
 
 
-def test_many_namespaces_are_changed_side_by_side(tasks: Tasks) -> None:
+def test_many_namespaces_are_updated_concurrently(tasks: Tasks) -> None:
     paths = [tasks.lab.path(task) for task in tasks.lab.addresses]
     started = time.monotonic()
-    for turn in range(10):
-        wanted = tasks.wanted(*("a", "b")[: 1 + turn % 2])
-        assert tasks.apply(dict.fromkeys(paths, wanted)) == ()
-        assert [tasks.vips.observe(str(path)) for path in paths] == [wanted] * len(paths)
+    for step in range(10):
+        desired = tasks.wanted(*("a", "b")[: 1 + step % 2])
+        assert tasks.apply(dict.fromkeys(paths, desired)) == ()
+        assert [tasks.vips.observe(str(path)) for path in paths] == [desired] * len(paths)
     print(f"10 changes of {len(paths)} namespaces: {time.monotonic() - started:.3f} s")
 
 
-def test_one_namespace_that_is_gone_is_one_problem_and_stops_nothing_else(tasks: Tasks) -> None:
-    wanted = tasks.wanted("a")
-    (problem,) = tasks.apply({Path("/run/netns/skt-none"): wanted, tasks.c: wanted})
+def test_missing_namespace_is_reported_and_blocks_nothing_else(tasks: Tasks) -> None:
+    desired = tasks.wanted("a")
+    (problem,) = tasks.apply({Path("/run/netns/skt-none"): desired, tasks.c: desired})
     assert "/run/netns/skt-none" in problem
-    assert tasks.vips.observe(str(tasks.c)) == wanted
+    assert tasks.vips.observe(str(tasks.c)) == desired
 
 
-def test_bad_input_is_refused_before_anything_is_done(tasks: Tasks) -> None:
+def test_invalid_input_is_rejected_before_any_change(tasks: Tasks) -> None:
     before = tasks.kernel()
-    for vips, says in (
+    for vips, message in (
         ({"vip": ()}, "vip"),
         ({VIP: ("fd00::1",)}, "fd00::1"),
         ({VIP: (EMPTY,), EMPTY: ()}, "is itself a virtual IP"),
     ):
         (problem,) = tasks.apply({tasks.c: vips})
-        assert says in problem
+        assert message in problem
     assert tasks.kernel() == before
 
 
 def retried_attempt(tasks: Tasks) -> str:
-    """The answer to a connection that begins while the rule of its VIP is missing."""
+    """Return the result of a connection that starts while its VIP's rule is missing."""
     nft, chain = Nft(), f"{nft_table.table_of('n3')} {nft_table.chain_of(VIP)}"
     run_in(tasks.c, nft.run, f"flush chain ip {chain}")
-    answers: list[str] = []
+    responses: list[str] = []
 
     def attempt() -> None:
-        answers.append(answer_of(VIP, 80, DEADLINE_S))
+        responses.append(answer_of(VIP, 80, DEADLINE_S))
 
-    def has_left() -> bool:
-        # Without a guard, the kernel asks for the address on the network.
-        neighbours = tasks.lab.lab.command(tasks.c, "ip", "neigh", "show", VIP)
-        return tasks.strays() > 0 or bool(neighbours)
+    def is_syn_sent() -> bool:
+        # Without the guard, the kernel sends an ARP request for the VIP.
+        neighbors = tasks.lab.lab.command(tasks.c, "ip", "neigh", "show", VIP)
+        return tasks.strays() > 0 or bool(neighbors)
 
     thread = threading.Thread(target=run_in, args=(tasks.c, attempt))
     thread.start()
-    eventually(has_left)
+    eventually(is_syn_sent)
     rule = "dnat to numgen inc mod 1 offset 0 map @backends"
     run_in(tasks.c, nft.run, f"add rule ip {chain} {rule}")
     thread.join()
-    return answers[0]
+    return responses[0]
 
 
-def test_an_untranslated_connection_is_dropped_and_succeeds_when_retried(
+def test_untranslated_connection_is_dropped_and_succeeds_on_retry(
     tasks: Tasks,
 ) -> None:
     tasks.put("a")
@@ -269,7 +269,7 @@ def test_an_untranslated_connection_is_dropped_and_succeeds_when_retried(
     assert tasks.strays() == 1
 
 
-def test_without_the_guard_such_a_connection_fails(tasks: Tasks) -> None:
+def test_untranslated_connection_fails_without_the_guard(tasks: Tasks) -> None:
     tasks.put("a")
     run_in(tasks.c, Nft().run, f"flush chain ip {nft_table.table_of('n3')} leaving")
     assert "Error" in retried_attempt(tasks)

@@ -1,4 +1,4 @@
-"""What a node's kernel should hold, from what managers say."""
+"""Tests for planning a node's kernel state from the managers' snapshot."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ SECRET = NetworkEntry(
 
 
 def task(number: int, node_id: NodeId) -> Endpoint:
-    """Task t<n>, 10.0.1.<n> on the application's network and 10.255.1.<n> on the ingress one."""
+    """Return task t<n>, with 10.0.1.<n> on the app network and 10.255.1.<n> on the ingress one."""
     return Endpoint(
         task_id=TaskId(f"t{number}"),
         node_id=node_id,
@@ -81,108 +81,108 @@ WEB = ServiceEndpoints(
 
 
 def plan(*services: ServiceEndpoints, here: tuple[NetworkId, ...] = (APP,)) -> KernelPlan:
-    by_id = {each.service_id: each for each in services}
+    by_id = {service.service_id: service for service in services}
     return Planner(HERE).plan(ClusterSnapshot(7, by_id, NODES, NETWORKS, frozenset(here)))
 
 
-def hosts(made: KernelPlan) -> list[tuple[str, int, str]]:
-    return [(each.host, each.port, each.protocol) for each in made.listeners]
+def hosts(result: KernelPlan) -> list[tuple[str, int, str]]:
+    return [(listener.host, listener.port, listener.protocol) for listener in result.listeners]
 
 
-def test_a_service_in_the_kernel() -> None:
-    made = plan(WEB)
-    assert made.version == 7
-    assert made.problems == ()
-    assert made.vips == {(4098, "10.0.1.2"): ("10.0.1.11", "10.0.1.12")}
-    assert made.ports == (IngressPort("tcp", 8080, 80, ("10.255.1.11", "10.255.1.12"), "web"),)
-    assert made.peers == {
+def test_service_plan_has_vips_ports_peers_and_listeners() -> None:
+    result = plan(WEB)
+    assert result.version == 7
+    assert result.problems == ()
+    assert result.vips == {(4098, "10.0.1.2"): ("10.0.1.11", "10.0.1.12")}
+    assert result.ports == (IngressPort("tcp", 8080, 80, ("10.255.1.11", "10.255.1.12"), "web"),)
+    assert result.peers == {
         "app": (Peer("10.0.1.12", "192.0.2.3"),),
         "ingress": (Peer("10.255.1.12", "192.0.2.3"), Peer("10.255.0.3", "192.0.2.3")),
     }
-    assert made.sources == (SourceRoute(2, "10.255.0.2"), SourceRoute(3, "10.255.0.3"))
-    assert made.ingress_address == "10.255.0.2"
-    # Loopback and IPv6 are for user space, which also sees whether the port is free.
-    assert hosts(made) == [("0.0.0.0", 8080, "tcp"), ("::", 8080, "tcp")]
-    assert [c.address for c in made.listeners[0].candidates] == ["10.255.1.11", "10.255.1.12"]
+    assert result.sources == (SourceRoute(2, "10.255.0.2"), SourceRoute(3, "10.255.0.3"))
+    assert result.ingress_address == "10.255.0.2"
+    # Loopback and IPv6 are handled in user space, which also detects whether the port is free.
+    assert hosts(result) == [("0.0.0.0", 8080, "tcp"), ("::", 8080, "tcp")]
+    assert [c.address for c in result.listeners[0].candidates] == ["10.255.1.11", "10.255.1.12"]
 
 
-def test_a_network_is_there_when_a_task_of_this_node_is_on_it() -> None:
+def test_network_is_planned_only_if_a_local_task_uses_it() -> None:
     assert [n.network_id for n in plan(WEB, here=()).networks] == ["ingress"]
     assert plan(WEB).networks[0] == NETWORKS[APP]
     assert plan(WEB, here=(NetworkId("gone"),)).networks == plan(WEB, here=()).networks
-    # Its virtual addresses cost nothing, and are there before the first task needs them.
+    # Virtual IPs cost nothing, so they are set up before the first task needs them.
     assert plan(WEB, here=()).vips == plan(WEB).vips
 
 
-def test_tasks_that_do_not_serve_are_reached_by_address_and_nothing_else() -> None:
+def test_non_serving_tasks_are_reachable_only_by_address() -> None:
     draining = replace(WEB, endpoints=(task(11, HERE),), others=(task(12, THERE),))
-    made = plan(draining)
-    assert made.vips == {(4098, "10.0.1.2"): ("10.0.1.11",)}
-    assert made.ports[0].backends == ("10.255.1.11",)
-    assert made.peers == plan(WEB).peers
+    result = plan(draining)
+    assert result.vips == {(4098, "10.0.1.2"): ("10.0.1.11",)}
+    assert result.ports[0].backends == ("10.255.1.11",)
+    assert result.peers == plan(WEB).peers
     empty = plan(replace(WEB, endpoints=()))
     assert empty.vips == {(4098, "10.0.1.2"): ()}
     assert empty.ports[0].backends == ()
 
 
-def test_a_port_on_one_address_is_the_relay_s() -> None:
-    made = plan(replace(WEB, ports=(replace(WEB.ports[0], host_ip="127.0.0.1"),)))
-    assert (made.ports, hosts(made)) == ((), [("127.0.0.1", 8080, "tcp")])
+def test_port_bound_to_one_address_uses_the_relay() -> None:
+    result = plan(replace(WEB, ports=(replace(WEB.ports[0], host_ip="127.0.0.1"),)))
+    assert (result.ports, hosts(result)) == ((), [("127.0.0.1", 8080, "tcp")])
 
 
-def test_two_services_may_have_one_number_on_different_addresses() -> None:
-    here, there = (replace(WEB.ports[0], host_ip=f"127.0.0.{number}") for number in (1, 2))
-    other = replace(
-        WEB, service_id=ServiceId("api"), name="api", ports=(there,), endpoints=(), vips=()
+def test_two_services_can_publish_one_port_on_different_addresses() -> None:
+    web_port, api_port = (replace(WEB.ports[0], host_ip=f"127.0.0.{number}") for number in (1, 2))
+    api = replace(
+        WEB, service_id=ServiceId("api"), name="api", ports=(api_port,), endpoints=(), vips=()
     )
-    made = plan(replace(WEB, ports=(here,)), other)
-    assert made.problems == ()
-    assert {(each.service_name, each.host) for each in made.listeners} == {
+    result = plan(replace(WEB, ports=(web_port,)), api)
+    assert result.problems == ()
+    assert {(listener.service_name, listener.host) for listener in result.listeners} == {
         ("web", "127.0.0.1"),
         ("api", "127.0.0.2"),
     }
 
 
-def test_a_port_that_speaks_the_proxy_protocol_is_the_relay_s() -> None:
+def test_proxy_protocol_port_uses_the_relay() -> None:
     port = replace(WEB.ports[0], proxy_protocol=ProxyProtocol.V2)
-    made = plan(replace(WEB, ports=(port,)))
-    assert made.ports == ()
-    assert hosts(made) == [("0.0.0.0", 8080, "tcp"), ("::", 8080, "tcp")]
-    assert {each.sends_proxy for each in made.listeners} == {"v2"}
-    taken = plan(replace(WEB, ports=(replace(WEB.ports[0], accepts_proxy_protocol=True),)))
-    assert taken.ports == ()
-    assert all(each.accepts_proxy for each in taken.listeners)
+    result = plan(replace(WEB, ports=(port,)))
+    assert result.ports == ()
+    assert hosts(result) == [("0.0.0.0", 8080, "tcp"), ("::", 8080, "tcp")]
+    assert {listener.sends_proxy for listener in result.listeners} == {"v2"}
+    accepting = plan(replace(WEB, ports=(replace(WEB.ports[0], accepts_proxy_protocol=True),)))
+    assert accepting.ports == ()
+    assert all(listener.accepts_proxy for listener in accepting.listeners)
 
 
-def test_a_port_in_host_mode_is_for_tasks_of_this_node_alone() -> None:
+def test_host_mode_port_routes_only_to_local_tasks() -> None:
     port = replace(WEB.ports[0], mode=PortMode.HOST)
-    made = plan(replace(WEB, ports=(port,)))
-    assert made.ports == (IngressPort("tcp", 8080, 80, ("10.255.1.11",), "web"),)
-    assert [c.task_id for c in made.listeners[0].candidates] == ["t11"]
+    result = plan(replace(WEB, ports=(port,)))
+    assert result.ports == (IngressPort("tcp", 8080, 80, ("10.255.1.11",), "web"),)
+    assert [c.task_id for c in result.listeners[0].candidates] == ["t11"]
     elsewhere = plan(replace(WEB, ports=(port,), endpoints=(task(12, THERE),)))
     assert (elsewhere.ports, elsewhere.listeners) == ((), ())
 
 
-def test_one_port_number_for_each_protocol() -> None:
+def test_port_numbers_conflict_only_within_a_protocol() -> None:
     udp = Port(target=53, published=8080, protocol=Protocol.UDP)
-    made = plan(replace(WEB, ports=(*WEB.ports, udp)))
-    assert [(p.protocol, p.published, p.target) for p in made.ports] == [
+    result = plan(replace(WEB, ports=(*WEB.ports, udp)))
+    assert [(p.protocol, p.published, p.target) for p in result.ports] == [
         ("tcp", 8080, 80),
         ("udp", 8080, 53),
     ]
-    assert made.problems == ()
-    other = replace(WEB, service_id=ServiceId("zeb"), name="zeb", vips=())
-    both = plan(WEB, other)
+    assert result.problems == ()
+    conflicting = replace(WEB, service_id=ServiceId("zeb"), name="zeb", vips=())
+    both = plan(WEB, conflicting)
     assert both.ports == plan(WEB).ports
     assert both.problems == ("zeb: port 8080: already in use by web",)
 
 
-def test_missing_things_are_reported() -> None:
-    lone = {HERE: NODES[HERE]}
-    made = Planner(HERE).plan(
-        ClusterSnapshot(1, {WEB.service_id: WEB}, lone, NETWORKS, frozenset((APP,)))
+def test_missing_node_and_ingress_network_are_reported() -> None:
+    only_this_node = {HERE: NODES[HERE]}
+    result = Planner(HERE).plan(
+        ClusterSnapshot(1, {WEB.service_id: WEB}, only_this_node, NETWORKS, frozenset((APP,)))
     )
-    assert made.problems == ("web: task t12 is unreachable: node there has no address",)
+    assert result.problems == ("web: task t12 is unreachable: node there has no address",)
     app = {APP: NETWORKS[APP]}
     early = Planner(HERE).plan(
         ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, app, frozenset((APP,)))
@@ -193,9 +193,9 @@ def test_missing_things_are_reported() -> None:
     assert plan(unnumbered).ports == ()
 
 
-def test_step_by_step_comes_to_the_same_as_at_once() -> None:
+def test_incremental_plan_equals_fresh_plan() -> None:
     planner = Planner(HERE)
-    worlds = [
+    snapshots = [
         ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, NETWORKS),
         ClusterSnapshot(2, {WEB.service_id: replace(WEB, endpoints=())}, NODES, NETWORKS),
         ClusterSnapshot(3, {WEB.service_id: WEB}, {HERE: NODES[HERE]}, NETWORKS),
@@ -203,12 +203,12 @@ def test_step_by_step_comes_to_the_same_as_at_once() -> None:
         ClusterSnapshot(5, {WEB.service_id: WEB}, NODES, {APP: NETWORKS[APP]}),
         ClusterSnapshot(6, {WEB.service_id: WEB}, NODES, NETWORKS),
     ]
-    for snapshot in worlds:
+    for snapshot in snapshots:
         assert planner.plan(snapshot) == Planner(HERE).plan(snapshot)
 
 
-# Versions of services (or none), whether the other node exists, and whether a task of the
-# application's network is here.
+# Each step: the variant of each service, whether the other node exists, and whether this node has a
+# task on the app network.
 STEPS = st.lists(
     st.tuples(
         st.dictionaries(st.sampled_from("abc"), st.integers(0, 4)), st.booleans(), st.booleans()
@@ -218,7 +218,7 @@ STEPS = st.lists(
 
 
 def variant(name: str, number: int) -> ServiceEndpoints:
-    """Ports and addresses are claimed by all, but for one variant."""
+    """Return a variant of the service. Most variants claim the same port and virtual IP."""
     service = replace(WEB, service_id=ServiceId(name), name=name)
     return (
         service,
@@ -229,59 +229,61 @@ def variant(name: str, number: int) -> ServiceEndpoints:
     )[number]
 
 
-# Of two that have one address, the one that hasn't got it changes.
+# Two services claim one address, and the one that did not get it changes.
 @example([({"a": 0, "b": 0}, True, True), ({"a": 1, "b": 0}, True, True)])
 @given(STEPS)
-def test_any_steps_come_to_the_same_as_at_once(
+def test_incremental_plan_equals_fresh_plan_for_any_steps(
     steps: list[tuple[dict[str, int], bool, bool]],
 ) -> None:
     planner = Planner(HERE)
-    held: dict[tuple[str, int], ServiceEndpoints] = {}
-    for version, (said, is_there, has_task) in enumerate(steps):
+    cache: dict[tuple[str, int], ServiceEndpoints] = {}
+    for version, (variants, has_other_node, has_task) in enumerate(steps):
         services = {
-            ServiceId(name): held.setdefault((name, number), variant(name, number))
-            for name, number in said.items()
+            ServiceId(name): cache.setdefault((name, number), variant(name, number))
+            for name, number in variants.items()
         }
-        nodes = NODES if is_there else {HERE: NODES[HERE]}
+        nodes = NODES if has_other_node else {HERE: NODES[HERE]}
         here = frozenset((APP,) if has_task else ())
         snapshot = ClusterSnapshot(version, services, nodes, NETWORKS, here)
         assert planner.plan(snapshot) == Planner(HERE).plan(snapshot)
         planner.check_invariants()
 
 
-def test_a_part_of_the_plan_that_has_not_changed_is_the_very_same_object() -> None:
+def test_unchanged_parts_of_the_plan_keep_their_identity() -> None:
     planner = Planner(HERE)
     here = frozenset((APP,))
     first = planner.plan(ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, NETWORKS, here))
-    starts = replace(WEB, endpoints=WEB.endpoints[:1], others=WEB.endpoints[1:])
-    second = planner.plan(ClusterSnapshot(2, {WEB.service_id: starts}, NODES, dict(NETWORKS), here))
+    starting = replace(WEB, endpoints=WEB.endpoints[:1], others=WEB.endpoints[1:])
+    second = planner.plan(
+        ClusterSnapshot(2, {WEB.service_id: starting}, NODES, dict(NETWORKS), here)
+    )
     assert second.vips != first.vips
     assert second.peers is first.peers
     assert second.sources is first.sources
     lone = replace(WEB, service_id=ServiceId("lone"), name="lone", ports=(), vips=())
-    services = {WEB.service_id: starts, lone.service_id: lone}
+    services = {WEB.service_id: starting, lone.service_id: lone}
     third = planner.plan(ClusterSnapshot(3, services, NODES, NETWORKS, here))
     assert third.listeners is second.listeners
     assert third.ports is second.ports
 
 
-def test_without_ipv6_nothing_listens_there() -> None:
+def test_no_ipv6_listener_without_ipv6() -> None:
     snapshot = ClusterSnapshot(1, {WEB.service_id: WEB}, NODES, NETWORKS)
-    made = Planner(HERE, has_ipv6=False).plan(snapshot)
-    assert hosts(made) == [("0.0.0.0", 8080, "tcp")]
+    result = Planner(HERE, has_ipv6=False).plan(snapshot)
+    assert hosts(result) == [("0.0.0.0", 8080, "tcp")]
 
 
-def test_a_node_that_cannot_be_answered_by_is_left_out() -> None:
+def test_node_with_out_of_range_ingress_address_is_omitted() -> None:
     high = replace(NODES[THERE], ingress_address="10.255.200.1")
     snapshot = ClusterSnapshot(1, {}, {HERE: NODES[HERE], THERE: high}, NETWORKS)
-    made = Planner(HERE).plan(snapshot)
-    assert made.sources == (SourceRoute(2, "10.255.0.2"),)
-    assert made.problems == (
+    result = Planner(HERE).plan(snapshot)
+    assert result.sources == (SourceRoute(2, "10.255.0.2"),)
+    assert result.problems == (
         "cannot route replies through some nodes: their ingress addresses are out of range",
     )
 
 
-def test_a_network_that_overlaps_with_the_node_s_own_is_reported() -> None:
+def test_network_overlapping_node_addresses_is_reported() -> None:
     check_apart(NETWORKS.values(), "172.29.0.0/16", "192.0.2.2")
     with pytest.raises(Retryable, match=r"network app .* contains this node's address 10\.0\.1\.9"):
         check_apart(NETWORKS.values(), "172.29.0.0/16", "10.0.1.9")
@@ -296,7 +298,7 @@ KEYED = {
     HERE: replace(NODES[HERE], wireguard_key=text_of(OWN_KEY)),
     THERE: replace(NODES[THERE], wireguard_key=text_of(THEIR_KEY), name="n3"),
 }
-OVER_THERE = Endpoint(
+REMOTE_TASK = Endpoint(
     task_id=TaskId("t12"),
     node_id=THERE,
     address="127.32.16.12",
@@ -311,37 +313,37 @@ def secret_plan(
     nodes: Mapping[NodeId, NodeEntry] = KEYED, *, here: NetworkId = SECRET.network_id
 ) -> KernelPlan:
     vault = replace(WEB, service_id=ServiceId("vault"), name="vault", ports=(), vips=())
-    vault = replace(vault, endpoints=(OVER_THERE,))
+    vault = replace(vault, endpoints=(REMOTE_TASK,))
     networks = {**NETWORKS, SECRET.network_id: SECRET}
     services = {vault.service_id: vault}
     snapshot = ClusterSnapshot(7, services, nodes, networks, frozenset((here, APP)))
     return Planner(HERE, key=OWN_KEY).plan(snapshot)
 
 
-def test_an_encrypted_network_is_reached_by_the_tunnel() -> None:
-    made = secret_plan()
-    assert made.problems == ()
-    assert made.networks[2] == SECRET
-    # Its nodes are known by their addresses in the tunnel, and those of others as ever.
-    assert made.peers["secret"] == (Peer("10.0.9.12", "10.255.0.3"),)
-    assert made.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
+def test_encrypted_network_is_reached_through_the_tunnel() -> None:
+    result = secret_plan()
+    assert result.problems == ()
+    assert result.networks[2] == SECRET
+    # Its peers use tunnel addresses, while other networks keep using node addresses.
+    assert result.peers["secret"] == (Peer("10.0.9.12", "10.255.0.3"),)
+    assert result.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
     peer = TunnelPeer("10.255.0.3", "192.0.2.3")
-    assert made.tunnel == Tunnel("10.255.0.2", 16, {THEIR_KEY: peer})
+    assert result.tunnel == Tunnel("10.255.0.2", 16, {THEIR_KEY: peer})
 
 
-def test_there_is_a_tunnel_where_an_encrypted_network_is() -> None:
+def test_tunnel_exists_only_with_an_encrypted_network() -> None:
     assert secret_plan(here=APP).tunnel is None
     no_address = {**KEYED, HERE: replace(KEYED[HERE], ingress_address="")}
     assert secret_plan(no_address).tunnel is None
 
 
-@pytest.mark.parametrize("lacks", ["wireguard_key", "ingress_address"])
-def test_a_node_without_a_key_is_never_reached_in_the_clear(lacks: str) -> None:
-    made = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **{lacks: ""})})
-    assert made.peers["secret"] == ()
-    assert made.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
-    assert made.tunnel == Tunnel("10.255.0.2", 16, {})
-    assert made.problems == (
+@pytest.mark.parametrize("missing_field", ["wireguard_key", "ingress_address"])
+def test_node_without_key_is_never_reached_in_plaintext(missing_field: str) -> None:
+    result = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **{missing_field: ""})})
+    assert result.peers["secret"] == ()
+    assert result.peers["app"] == (Peer("10.0.1.12", "192.0.2.3"),)
+    assert result.tunnel == Tunnel("10.255.0.2", 16, {})
+    assert result.problems == (
         "vault: tasks on node n3 are unreachable: network secret is encrypted, but that node has "
         "no WireGuard key",
     )
@@ -355,16 +357,16 @@ def test_a_node_without_a_key_is_never_reached_in_the_clear(lacks: str) -> None:
         {"address": "192.0.2.3:1\nallowed_ip=0.0.0.0/0\nendpoint=192.0.2.3"},
     ],
 )
-def test_a_node_whose_addresses_are_none_is_left_out_and_named(changes: dict[str, str]) -> None:
-    made = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
-    assert made.tunnel == Tunnel("10.255.0.2", 16, {})
-    (problem,) = (text for text in made.problems if "not an IPv4 address" in text)
+def test_node_with_invalid_address_is_omitted_and_reported(changes: dict[str, str]) -> None:
+    result = secret_plan({**KEYED, THERE: replace(KEYED[THERE], **changes)})
+    assert result.tunnel == Tunnel("10.255.0.2", 16, {})
+    (problem,) = (text for text in result.problems if "not an IPv4 address" in text)
     assert problem.startswith("encrypted networks: node n3 is unreachable: ")
     assert "\n" not in problem
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "problem"),
+    ("local_key", "remote_key", "problem"),
     [
         (None, THEIR_KEY, "managers do not have this node's WireGuard key"),
         (THEIR_KEY, None, "managers do not have this node's WireGuard key"),
@@ -376,8 +378,10 @@ def test_a_node_whose_addresses_are_none_is_left_out_and_named(changes: dict[str
         (OWN_KEY, b"short", "node n3 has an invalid WireGuard key"),
     ],
 )
-def test_keys_that_can_not_be(ours: bytes | None, theirs: bytes | None, problem: str) -> None:
-    keys = {HERE: ours, THERE: theirs}
+def test_invalid_keys_are_reported(
+    local_key: bytes | None, remote_key: bytes | None, problem: str
+) -> None:
+    keys = {HERE: local_key, THERE: remote_key}
     nodes = {
         node_id: replace(KEYED[node_id], wireguard_key="" if key is None else text_of(key))
         for node_id, key in keys.items()
@@ -385,12 +389,12 @@ def test_keys_that_can_not_be(ours: bytes | None, theirs: bytes | None, problem:
     assert any(problem in text for text in secret_plan(nodes).problems)
 
 
-def test_two_nodes_with_one_key_are_named() -> None:
+def test_two_nodes_with_the_same_key_are_reported() -> None:
     twin = replace(KEYED[THERE], node_id=NodeId("twin"), name="n4", ingress_address="10.255.0.4")
-    made = secret_plan({**KEYED, twin.node_id: twin})
+    result = secret_plan({**KEYED, twin.node_id: twin})
     assert any(
         "node n4 is unreachable because it has the same WireGuard key as n3" in text
-        for text in made.problems
+        for text in result.problems
     )
-    assert made.tunnel is not None
-    assert set(made.tunnel.peers) == {THEIR_KEY}
+    assert result.tunnel is not None
+    assert set(result.tunnel.peers) == {THEIR_KEY}

@@ -1,4 +1,4 @@
-"""The kernel's plane as a whole, on one node of a lab: its restarts, its modes, its counters."""
+"""Tests for the whole kernel data plane on one lab node: restarts, modes and counters."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ DEADLINE_S = 30.0
 
 
 class _NoRelay:
-    """The relay, which is tested elsewhere."""
+    """A stub for the relay, which is tested elsewhere."""
 
     worker_count = 0
     worker_pids = ()
@@ -78,30 +78,30 @@ class _NoRelay:
 
 
 class Node:
-    """The node n1 of a lab; everything runs in its namespace."""
+    """Node n1 of a lab. Everything runs in its namespace."""
 
-    def __init__(self, machine: Lab, folder: Path) -> None:
+    def __init__(self, machine: Lab, directory: Path) -> None:
         self.machine = machine
         self.name = f"{machine.name}-n1"
-        self.config = NodeConfig(self.name, machine.address("n1"), folder=folder / "run")
-        self.folder = folder
+        self.config = NodeConfig(self.name, machine.address("n1"), folder=directory / "run")
+        self.folder = directory
         self.snapshot = _snapshot(machine, WEB)
         self.servers: list[Task] = []
         self.clients: list[Task] = []
 
     def run(self, work: Callable[[], Awaitable[None]]) -> None:
-        async def go() -> None:
+        async def scenario() -> None:
             await work()
 
-        self.machine.run("n1", lambda: asyncio.run(asyncio.wait_for(go(), DEADLINE_S)))
+        self.machine.run("n1", lambda: asyncio.run(asyncio.wait_for(scenario(), DEADLINE_S)))
 
     async def plane(self, mode: str, *, counts_traffic: bool = False) -> KernelPlane:
         disk = RealDisk(self.folder / "disk")
         env: Env = real_env(self.name, GrpcTransport(), disk)
         disk.close()
-        made = KernelPlane(env, self.config, HERE, cast(Relay, _NoRelay()))
-        await made.open(mode, counts_traffic=counts_traffic)
-        return made
+        plane = KernelPlane(env, self.config, HERE, cast(Relay, _NoRelay()))
+        await plane.open(mode, counts_traffic=counts_traffic)
+        return plane
 
     async def apply(self, plane: KernelPlane, *services: ServiceEndpoints) -> None:
         self.snapshot = _snapshot(self.machine, *services) if services else self.snapshot
@@ -131,13 +131,13 @@ class Node:
         self.clients.append(self._start(number, self.cgroup if is_in_cgroup else None))
         return self.clients[-1]
 
-    def _start(self, number: int, folder: Path | None) -> Task:
-        # Named from where named namespaces are.
-        return Task(f"../..{self.path(number)}", folder)
+    def _start(self, number: int, directory: Path | None) -> Task:
+        # The path is relative to the directory of named namespaces.
+        return Task(f"../..{self.path(number)}", directory)
 
     def end(self) -> None:
-        for each in (*self.clients, *self.servers):
-            each.close()
+        for process in (*self.clients, *self.servers):
+            process.close()
         assert self.machine.run("n1", lambda: asyncio.run(clean(self.config))) == ()
 
 
@@ -152,45 +152,49 @@ def request(number: int) -> AttachRequest:
 
 
 def _snapshot(machine: Lab, *services: ServiceEndpoints) -> ClusterSnapshot:
-    me = NodeEntry(
+    this_node = NodeEntry(
         node_id=HERE,
         address=machine.address("n1"),
         ingress_address="10.255.0.2",
     )
     both = (task(11, HERE), task(12, HERE))
-    here = [replace(s, endpoints=both) if s.endpoints is WEB.endpoints else s for s in services]
-    by_id = {each.service_id: each for each in here}
-    return ClusterSnapshot(7, by_id, {HERE: me}, NETWORKS, frozenset(NETWORKS))
+    local_services = [
+        replace(s, endpoints=both) if s.endpoints is WEB.endpoints else s for s in services
+    ]
+    by_id = {service.service_id: service for service in local_services}
+    return ClusterSnapshot(7, by_id, {HERE: this_node}, NETWORKS, frozenset(NETWORKS))
 
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[Node]:
     with lab(2) as machine:
-        made = Node(machine, tmp_path)
+        test_node = Node(machine, tmp_path)
         try:
-            yield made
+            yield test_node
         finally:
-            made.end()
+            test_node.end()
 
 
 @contextlib.contextmanager
 def connecting(client: Task, address: str) -> Iterator[Callable[[], None]]:
-    """Connects again and again meanwhile, without a failure. The yielded function waits for one
-    more connection."""
+    """Connect continuously in the background, and assert that no connection fails.
+
+    The yielded function waits until more connections have been made.
+    """
     failures: list[object] = []
-    made = [0]
+    count = [0]
     stop = threading.Event()
 
     def connect() -> None:
         while not stop.is_set() and not failures:
             results = client.do("loop", address, PORT, 10)
-            failures.extend(who for *_, who in results if who not in BACKENDS)
-            made[0] += len(results)
+            failures.extend(server for *_, server in results if server not in BACKENDS)
+            count[0] += len(results)
 
     def wait_for_more() -> None:
-        before, ends = made[0], time.monotonic() + DEADLINE_S
-        while made[0] < before + 20 and not failures:
-            assert time.monotonic() < ends
+        before, deadline = count[0], time.monotonic() + DEADLINE_S
+        while count[0] < before + 20 and not failures:
+            assert time.monotonic() < deadline
             stop.wait(0.005)
 
     thread = threading.Thread(target=connect)
@@ -207,8 +211,8 @@ def connecting(client: Task, address: str) -> Iterator[Callable[[], None]]:
 
 def answers(client: Task, address: str, times: int = 8) -> set[str]:
     return {
-        each if isinstance(each, str) else each[0]
-        for each in client.do("connect", address, PORT, times)
+        result if isinstance(result, str) else result[0]
+        for result in client.do("connect", address, PORT, times)
     }
 
 
@@ -216,10 +220,8 @@ MODES = [pytest.param("bpf", marks=needs_bpf), "nft"]
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_restart_takes_nothing_from_tasks_that_are_not_attached_again_yet(
-    node: Node, mode: str
-) -> None:
-    async def go() -> None:
+def test_restart_does_not_disrupt_tasks_that_are_not_reattached_yet(node: Node, mode: str) -> None:
+    async def scenario() -> None:
         plane = await node.plane(mode)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
@@ -227,31 +229,31 @@ def test_a_restart_takes_nothing_from_tasks_that_are_not_attached_again_yet(
         node.serve(11, 12)
         client = node.client(12, is_in_cgroup=mode == "bpf")
         assert answers(client, VIP) == set(BACKENDS)
-        with connecting(client, VIP) as one_more:
+        with connecting(client, VIP) as wait_for_more:
             await plane.close(0)
-            again = await node.plane(mode)
+            new_plane = await node.plane(mode)
             tasks = frozenset((TaskId("t11"), TaskId("t12")))
             node.snapshot = dataclasses.replace(node.snapshot, tasks=tasks)
-            # First come a task without networks and one that isn't the client.
-            await again.attach(
+            # First attach a task without networks, then a task other than the client.
+            await new_plane.attach(
                 AttachRequest(task_id=TaskId("t90"), service_id=ServiceId("x"), service_name="x"),
                 ClusterSnapshot(),
             )
-            await asyncio.to_thread(one_more)
-            await node.attach(again, 11)
-            await asyncio.to_thread(one_more)
+            await asyncio.to_thread(wait_for_more)
+            await node.attach(new_plane, 11)
+            await asyncio.to_thread(wait_for_more)
             assert _published(node) in {b"10.255.1.11", b"10.255.1.12"}
-            await node.attach(again, 12)
-            await node.apply(again)
-            await asyncio.to_thread(one_more)
-        assert await again.differences() == ()
-        await again.close(0)
+            await node.attach(new_plane, 12)
+            await node.apply(new_plane)
+            await asyncio.to_thread(wait_for_more)
+        assert await new_plane.differences() == ()
+        await new_plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_running_tasks_reach_the_subnets_that_their_networks_get(node: Node, mode: str) -> None:
+def test_running_tasks_reach_subnets_added_to_their_networks(node: Node, mode: str) -> None:
     grown = {
         APP: replace(NETWORKS[APP], more_subnets=("10.9.16.0/20",)),
         INGRESS: replace(NETWORKS[INGRESS], more_subnets=("10.8.0.0/16",)),
@@ -264,22 +266,22 @@ def test_running_tasks_reach_the_subnets_that_their_networks_get(node: Node, mod
     vips = (replace(WEB.vips[0], address="10.9.16.2"),)
     far = replace(WEB, service_id=ServiceId("far"), name="far", endpoints=(late,), vips=vips)
 
-    async def go() -> None:
+    async def scenario() -> None:
         plane = await node.plane(mode)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
         client = node.client(12, is_in_cgroup=mode == "bpf")
-        asked = replace(request(50), attachments=attachments)
+        attach_request = replace(request(50), attachments=attachments)
         with pytest.raises(Retryable, match=r"10\.9\.16\.50 is not in any subnet of network app"):
-            await plane.attach(asked, node.snapshot)
-        with connecting(client, VIP) as one_more:
+            await plane.attach(attach_request, node.snapshot)
+        with connecting(client, VIP) as wait_for_more:
             node.snapshot = _snapshot(node.machine, replace(WEB, ports=()), far)
             node.snapshot = dataclasses.replace(node.snapshot, networks=grown)
             await node.apply(plane)
-            await asyncio.to_thread(one_more)
-            await plane.attach(asked, node.snapshot)
+            await asyncio.to_thread(wait_for_more)
+            await plane.attach(attach_request, node.snapshot)
             await node.apply(plane)
         server = node.client(50, is_in_cgroup=mode == "bpf")
         node.servers.append(node.client(50, is_in_cgroup=False))
@@ -290,34 +292,34 @@ def test_running_tasks_reach_the_subnets_that_their_networks_get(node: Node, mod
         assert await plane.differences() == ()
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_a_task_on_an_encrypted_network_waits_for_a_node_that_can(node: Node) -> None:
-    async def go() -> None:
+def test_task_on_encrypted_network_waits_for_encryption_support(node: Node) -> None:
+    async def scenario() -> None:
         plane = await node.plane("nft")
         node.snapshot = dataclasses.replace(
             node.snapshot, networks={**NETWORKS, SECRET.network_id: SECRET}
         )
         attachments = (Attachment(network_id=SECRET.network_id, address="10.0.9.11"),)
-        asked = replace(request(11), attachments=attachments)
+        attach_request = replace(request(11), attachments=attachments)
         with pytest.raises(
             Retryable, match=r"network secret is encrypted, .*: support was not checked"
         ):
-            await plane.attach(asked, node.snapshot)
+            await plane.attach(attach_request, node.snapshot)
         assert "encryption: none: support was not checked" in plane.facts()
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
 def _published(node: Node) -> bytes:
-    """Who answers at the node's published port."""
+    """Return the address of the task that responds on the node's published port."""
 
     def ask() -> bytes:
         address = (node.machine.address("n1"), PUBLISHED)
-        with socket.create_connection(address, timeout=5) as one:
-            return one.recv(100)
+        with socket.create_connection(address, timeout=5) as connection:
+            return connection.recv(100)
 
     return node.machine.run("n2", ask)
 
@@ -326,30 +328,30 @@ def _published(node: Node) -> bytes:
 def test_modes_are_switched_without_a_gap(node: Node) -> None:
     async def restarted(plane: KernelPlane, mode: str, *numbers: int) -> KernelPlane:
         await plane.close(0)
-        again = await node.plane(mode)
-        await node.attach(again, *numbers)
-        await node.apply(again)
-        return again
+        new_plane = await node.plane(mode)
+        await node.attach(new_plane, *numbers)
+        await node.apply(new_plane)
+        return new_plane
 
-    async def go() -> None:
+    async def scenario() -> None:
         plane = await node.plane("bpf")
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
         first = node.client(12, is_in_cgroup=True)
-        with connecting(first, VIP) as one_more:
+        with connecting(first, VIP) as wait_for_more:
             plane = await restarted(plane, "nft", 11, 12)
-            await asyncio.to_thread(one_more)
+            await asyncio.to_thread(wait_for_more)
             assert f"cgroup {node.cgroup} (0 BPF programs)" in cleanup.look(node.config)
-            # One that has started meanwhile is in no control group, and never will be.
+            # A task started in nft mode is not in the cgroup, and never will be.
             await node.attach(plane, 13)
             await node.apply(plane)
             second = node.client(13, is_in_cgroup=False)
-            with connecting(second, VIP) as another:
+            with connecting(second, VIP) as wait_for_second:
                 plane = await restarted(plane, "bpf", 11, 12, 13)
-                await asyncio.to_thread(another)
-                # What changes from now on is for those, too.
+                await asyncio.to_thread(wait_for_second)
+                # Later changes must apply to such tasks too.
                 other = replace(
                     WEB,
                     service_id=ServiceId("other"),
@@ -372,106 +374,112 @@ def test_modes_are_switched_without_a_gap(node: Node) -> None:
         assert answers(third, VIP) == set(BACKENDS)
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
 def _tables(node: Node, number: int) -> set[str]:
-    """The tables of virtual addresses in a task's namespace."""
+    """Return the VIP tables in a task's namespace."""
     command = ["nsenter", f"--net={node.path(number)}", "nft", "list", "tables"]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    return {line for line in done.stdout.splitlines() if "skepvip" in line}
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    return {line for line in result.stdout.splitlines() if "skepvip" in line}
 
 
-def test_a_published_udp_server_may_ask_others_from_its_own_port(node: Node) -> None:
-    """As name servers do: what it sends goes out by the ingress network, by which it answers."""
+def test_published_udp_server_can_send_queries_from_its_own_port(node: Node) -> None:
+    """DNS servers do this. The queries leave through the ingress network, as responses do."""
 
-    async def go() -> None:
+    async def scenario() -> None:
         plane = await node.plane("nft")
         port = Port(target=53, published=5353, protocol=Protocol.UDP)
         await node.apply(plane, replace(WEB, ports=(port,), endpoints=(task(11, HERE),)))
         await node.attach(plane, 11)
         await node.apply(plane)
-        there = node.machine.run("n2", _datagram_socket, node.machine.address("n2"), 0)
+        remote = node.machine.run("n2", _datagram_socket, node.machine.address("n2"), 0)
         server = run_in(node.path(11), _datagram_socket, "0.0.0.0", 53)
-        with there, server:
-            server.sendto(b"who?", there.getsockname())
-            question, peer = there.recvfrom(100)
+        with remote, server:
+            server.sendto(b"who?", remote.getsockname())
+            question, peer = remote.recvfrom(100)
             assert (question, peer[0]) == (b"who?", node.machine.address("n1"))
-            there.sendto(b"me", peer)
+            remote.sendto(b"me", peer)
             assert server.recv(100) == b"me"
-            # And it is reached as before.
-            asker = node.machine.run("n2", _datagram_socket, node.machine.address("n2"), 0)
-            with asker:
-                asker.sendto(b"again", (node.machine.address("n1"), 5353))
-                asked, client = server.recvfrom(100)
-                assert (asked, client) == (b"again", asker.getsockname())
+            # The server is still reachable through the published port.
+            client_socket = node.machine.run("n2", _datagram_socket, node.machine.address("n2"), 0)
+            with client_socket:
+                client_socket.sendto(b"again", (node.machine.address("n1"), 5353))
+                data, client = server.recvfrom(100)
+                assert (data, client) == (b"again", client_socket.getsockname())
                 server.sendto(b"yes", client)
-                assert asker.recvfrom(100) == (b"yes", (node.machine.address("n1"), 5353))
+                assert client_socket.recvfrom(100) == (b"yes", (node.machine.address("n1"), 5353))
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_a_published_port_is_no_way_out_of_internal_networks(node: Node) -> None:
-    async def go() -> None:
+def test_published_port_gives_internal_networks_no_egress(node: Node) -> None:
+    async def scenario() -> None:
         plane = await node.plane("nft")
         await node.apply(plane)
         networks = {**NETWORKS, APP: replace(NETWORKS[APP], is_internal=True)}
-        w = node.snapshot
-        node.snapshot = ClusterSnapshot(8, w.services, w.nodes, networks, frozenset(networks))
+        previous = node.snapshot
+        node.snapshot = ClusterSnapshot(
+            8, previous.services, previous.nodes, networks, frozenset(networks)
+        )
         await node.apply(plane)
         await node.attach(plane, 11, 12)
         await node.apply(plane)
         node.serve(11, 12)
         assert _published(node) in {b"10.255.1.11", b"10.255.1.12"}
-        with node.machine.run("n2", socket.create_server, (node.machine.address("n2"), 0)) as there:
+        with node.machine.run(
+            "n2", socket.create_server, (node.machine.address("n2"), 0)
+        ) as remote:
 
-            def leave(source: str) -> None:
-                socket.create_connection(there.getsockname(), 0.3, (source, 0)).close()
+            def connect_out(source: str) -> None:
+                socket.create_connection(remote.getsockname(), 0.3, (source, 0)).close()
 
             for source in ("10.255.1.11", ""):
                 with pytest.raises(OSError, match=r"timed out|unreachable"):
-                    run_in(node.path(11), leave, source)
+                    run_in(node.path(11), connect_out, source)
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_no_network_s_subnet_takes_the_world_from_tasks_on_others(node: Node) -> None:
-    """Deployers choose subnets. One may have the addresses of a server that others need."""
+def test_subnet_of_one_network_does_not_block_egress_from_another(node: Node) -> None:
+    """Deployers choose subnets, and one may contain a server that other tasks need."""
 
-    async def go() -> None:
+    async def scenario() -> None:
         plane = await node.plane("nft")
         await node.apply(plane)
-        there = node.machine.address("n2")
-        other = replace(SECRET, subnet=f"{there}/31", is_encrypted=False)
-        networks = {**NETWORKS, other.network_id: other}
-        w = node.snapshot
-        node.snapshot = ClusterSnapshot(8, w.services, w.nodes, networks, frozenset(networks))
+        remote_address = node.machine.address("n2")
+        overlapping = replace(SECRET, subnet=f"{remote_address}/31", is_encrypted=False)
+        networks = {**NETWORKS, overlapping.network_id: overlapping}
+        previous = node.snapshot
+        node.snapshot = ClusterSnapshot(
+            8, previous.services, previous.nodes, networks, frozenset(networks)
+        )
         await node.apply(plane)
         await node.attach(plane, 11)
         await node.apply(plane)
-        with node.machine.run("n2", socket.create_server, (there, 0)) as server:
-            where = server.getsockname()
-            with run_in(node.path(11), socket.create_connection, where, 2.0):
+        with node.machine.run("n2", socket.create_server, (remote_address, 0)) as server:
+            target = server.getsockname()
+            with run_in(node.path(11), socket.create_connection, target, 2.0):
                 connected, peer = server.accept()
                 connected.close()
         assert peer[0] == node.machine.address("n1")
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
 def _datagram_socket(host: str, port: int) -> socket.socket:
-    made = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-    made.settimeout(5)
-    made.bind((host, port))
-    return made
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.settimeout(5)
+    sock.bind((host, port))
+    return sock
 
 
 @needs_bpf
 def test_counters_are_reported_by_service(node: Node) -> None:
-    async def go() -> None:
+    async def scenario() -> None:
         plane = await node.plane("bpf", counts_traffic=True)
         await node.apply(plane)
         await node.attach(plane, 11, 12)
@@ -499,7 +507,7 @@ def test_counters_are_reported_by_service(node: Node) -> None:
         traffic = stats.traffic["web"]
         assert traffic.established == 5
         assert traffic.round_trip_s > 0
-        # Every answer is the backend's address, and its end.
+        # Each response consists of the backend's address and a FIN.
         assert traffic.from_task_bytes >= 5 * len(BACKENDS[0])
         [port] = stats.ports
         assert (port.service_name, port.port, port.connections) == ("web", "8080/tcp", 1)
@@ -507,25 +515,25 @@ def test_counters_are_reported_by_service(node: Node) -> None:
         assert port.bytes > 6 * 40
         assert stats.strays == 0
         await plane.close(0)
-        # Once it is closed, what was last read is what there is.
+        # After closing, the plane reports the counters that it last read.
         assert plane.stats() == stats
 
-    node.run(go)
+    node.run(scenario)
 
 
 def _told(plane: KernelPlane, closed: int) -> Stats:
-    """The counters, once the kernel has seen so many connections end."""
-    ends = time.monotonic() + DEADLINE_S
+    """Return the counters once the kernel has seen `closed` connections close."""
+    deadline = time.monotonic() + DEADLINE_S
     while True:
         stats = plane.stats()
-        # Bytes are counted at the very end of a connection.
-        if stats.traffic["web"].from_client_bytes >= closed or time.monotonic() > ends:
+        # Bytes are counted only when a connection closes.
+        if stats.traffic["web"].from_client_bytes >= closed or time.monotonic() > deadline:
             return stats
         time.sleep(0.01)
 
 
-def test_a_node_is_one_process_alone(node: Node) -> None:
-    async def go() -> None:
+def test_only_one_netproxy_runs_per_node(node: Node) -> None:
+    async def scenario() -> None:
         plane = await node.plane("auto")
         with pytest.raises(
             Rejected, match=f"another netproxy for node {node.name} is already running"
@@ -534,11 +542,11 @@ def test_a_node_is_one_process_alone(node: Node) -> None:
         await plane.close(0)
         await (await node.plane("auto")).close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_clocks_are_the_same_for_all_addresses_where_they_are_translated(node: Node) -> None:
-    async def go() -> None:
+def test_nft_mode_disables_per_destination_tcp_timestamp_offsets(node: Node) -> None:
+    async def scenario() -> None:
         plane = await node.plane("nft")
         await node.apply(plane)
         await node.attach(plane, 11)
@@ -547,12 +555,12 @@ def test_clocks_are_the_same_for_all_addresses_where_they_are_translated(node: N
         assert text.strip() == "2"
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_a_sandbox_that_is_half_made_is_completed(node: Node) -> None:
-    async def go() -> None:
-        # As if its process had died between making the file and mounting the namespace on it.
+def test_partially_created_sandbox_is_completed(node: Node) -> None:
+    async def scenario() -> None:
+        # Simulate a crash between creating the file and mounting the namespace on it.
         node.config.tasks.mkdir(parents=True)
         node.config.sandbox.touch()
         node.path(11).touch()
@@ -565,23 +573,23 @@ def test_a_sandbox_that_is_half_made_is_completed(node: Node) -> None:
         assert await plane.differences() == ()
         await plane.close(0)
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_a_missing_library_is_reported_before_anything_is_made(
+def test_missing_library_is_reported_before_anything_is_created(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ingress, "Nft", lambda: Nft("libnftables-of-nobody.so"))
 
-    async def go() -> None:
+    async def scenario() -> None:
         with pytest.raises(Rejected, match="apt-get install libnftables1"):
             await node.plane("auto")
         assert not node.config.home.exists()
 
-    node.run(go)
+    node.run(scenario)
 
 
-def test_the_reason_against_bpf_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reason_for_not_using_bpf_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bpf_vips, "supported", lambda: "this kernel is too old")
     chosen = vipmodes.choose("skt-x", "auto")
     assert (chosen.name, chosen.hindrance) == ("nft", "BPF unavailable: this kernel is too old")

@@ -1,4 +1,4 @@
-"""The way back to the clients of published ports, as text and values."""
+"""Tests for the nftables scripts and routes that return replies to published ports' clients."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ delete element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 }
 add element ip skepsource_n1 nodes { 02:42:0a:ff:00:02 : 2 }
 """
     )
-    # The address went to another node.
-    other = frozenset([SourceRoute(7, "10.255.0.1")])
+    # The address moved to another node.
+    reassigned = frozenset([SourceRoute(7, "10.255.0.1")])
     assert (
-        return_routes.change("n1", "ing0", frozenset([ONE]), other)
+        return_routes.change("n1", "ing0", frozenset([ONE]), reassigned)
         == """\
 delete element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 }
 add element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 : 7 }
@@ -40,7 +40,7 @@ add element ip skepsource_n1 nodes { 02:42:0a:ff:00:01 : 7 }
     assert return_routes.change("n1", "ing0", frozenset([ONE]), frozenset([ONE])) == ""
 
 
-def test_the_routing_of_a_task() -> None:
+def test_task_routing_has_a_table_and_rule_per_node() -> None:
     routing = routing_of(LINK, [ONE, TWO], [53])
     assert routing.gateways == {10_000: "10.255.0.1", 10_001: "10.255.0.1", 10_002: "10.255.0.2"}
     assert routing.rules == {
@@ -54,8 +54,8 @@ def test_the_routing_of_a_task() -> None:
 
 
 def test_only_what_differs_is_changed() -> None:
-    now, then = routing_of(LINK, [ONE], [53]), routing_of(LINK, [TWO], [54])
-    added, removed = changes(now, then)
+    current, desired = routing_of(LINK, [ONE], [53]), routing_of(LINK, [TWO], [54])
+    added, removed = changes(current, desired)
     assert added.gateways == {10_002: "10.255.0.2"}
     assert added.rules == {
         Rule(10_002, 10_002, mark=2),
@@ -66,12 +66,12 @@ def test_only_what_differs_is_changed() -> None:
         Rule(10_001, 10_001, mark=1),
         Rule(31_003, 10_000, udp_port=53, is_sourceless=True),
     }
-    assert changes(now, now) == (NO_ROUTING, NO_ROUTING)
-    assert changes(now, NO_ROUTING) == (NO_ROUTING, now)
+    assert changes(current, current) == (NO_ROUTING, NO_ROUTING)
+    assert changes(current, NO_ROUTING) == (NO_ROUTING, current)
 
 
 @pytest.mark.parametrize(
-    ("routes", "says"),
+    ("routes", "message"),
     [
         ([SourceRoute(0, "10.0.0.1")], "node number 0"),
         ([SourceRoute(20_001, "10.0.0.1")], "node number 20001"),
@@ -80,6 +80,6 @@ def test_only_what_differs_is_changed() -> None:
         ([ONE, SourceRoute(2, "10.255.0.1")], "duplicate ingress address 10.255.0.1"),
     ],
 )
-def test_what_cannot_be_is_refused(routes: list[SourceRoute], says: str) -> None:
-    with pytest.raises(Rejected, match=says):
+def test_invalid_routes_are_rejected(routes: list[SourceRoute], message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         return_routes.check_routes(routes)

@@ -1,4 +1,4 @@
-"""What a sandbox does if its state is uncertain. The kernel's part is in `test_links_repair`."""
+"""Tests for a sandbox with uncertain state. See `test_links_repair` for real-kernel tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from skep.netproxy.linux.netlink import Message, Netlink
 
 
 class Socket:
-    """A socket in a namespace, which holds nothing."""
+    """A fake netlink socket in a namespace."""
 
     def __init__(self) -> None:
         self.is_open = True
@@ -32,7 +32,7 @@ class Socket:
 
 
 class Kernel:
-    """The sandbox's file, and the sockets that were opened by it."""
+    """A fake for the sandbox's namespace file and the sockets opened through it."""
 
     def __init__(self) -> None:
         self.has_file = True
@@ -49,48 +49,48 @@ class Kernel:
 
 @pytest.fixture
 def kernel(monkeypatch: pytest.MonkeyPatch) -> Kernel:
-    made = Kernel()
+    fake = Kernel()
     monkeypatch.setattr(sandbox, "Netlink", Socket)
     monkeypatch.setattr(sandbox, "_underlay", lambda *_: Underlay("192.0.2.1", 4789, 1500))
-    monkeypatch.setattr(node_namespaces, "ensure", made.ensure)
-    monkeypatch.setattr(node_namespaces, "find", made.find)
+    monkeypatch.setattr(node_namespaces, "ensure", fake.ensure)
+    monkeypatch.setattr(node_namespaces, "find", fake.find)
     monkeypatch.setattr(messages, "records", lambda _: Records())
-    return made
+    return fake
 
 
-def test_a_sandbox_without_its_file_stays_until_the_next_start(
+def test_sandbox_without_its_file_stays_open_until_next_start(
     kernel: Kernel, tmp_path: Path
 ) -> None:
-    """A namespace ends with its last holder, and with it all networks of the node's tasks."""
+    """A namespace is destroyed when its last holder closes, taking all task networks with it."""
     config = NodeConfig("n1", "192.0.2.1", folder=tmp_path)
-    opened = Sandbox(config)
-    opened.read()
-    assert [each.is_open for each in kernel.opened] == [False, True]
+    node_sandbox = Sandbox(config)
+    node_sandbox.read()
+    assert [sock.is_open for sock in kernel.opened] == [False, True]
     kernel.has_file = False
     with pytest.raises(OSError, match="is no longer a network namespace"):
-        opened.read()
-    assert [each.is_open for each in kernel.opened] == [False, True]
-    opened.ensure_read()  # What is known of it still holds.
-    opened.close()
+        node_sandbox.read()
+    assert [sock.is_open for sock in kernel.opened] == [False, True]
+    node_sandbox.ensure_read()  # The cached state is still valid.
+    node_sandbox.close()
     Sandbox(config)
-    assert [each.is_open for each in kernel.opened] == [False, False, True]
+    assert [sock.is_open for sock in kernel.opened] == [False, False, True]
 
 
-def test_an_uncertain_sandbox_is_read_for_a_task_without_networks(
+def test_uncertain_sandbox_is_reread_for_task_without_networks(
     kernel: Kernel, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the kernel plane each task has a namespace, also one that only has a way out."""
-    monkeypatch.setattr(netns, "run_in_new", lambda *_: pytest.fail("it was not read"))
-    opened = Sandbox(NodeConfig("n1", "192.0.2.1", folder=tmp_path))
-    opened.invalidate()
+    """In the kernel data plane every task has a namespace, even if it only has egress."""
+    monkeypatch.setattr(netns, "run_in_new", lambda *_: pytest.fail("the sandbox was not read"))
+    node_sandbox = Sandbox(NodeConfig("n1", "192.0.2.1", folder=tmp_path))
+    node_sandbox.invalidate()
     kernel.has_file = False
     with pytest.raises(OSError, match="is no longer a network namespace"):
-        Tasks(opened, cast("Egress", None)).attach(
+        Tasks(node_sandbox, cast("Egress", None)).attach(
             "t1", [], has_egress=True, takes_any_source=False
         )
 
 
-def test_an_address_that_no_interface_has_may_come_later() -> None:
-    """systemd doesn't start a program again that was refused."""
+def test_missing_node_address_is_not_a_permanent_error() -> None:
+    """The address may appear later, and systemd does not restart a process that was rejected."""
     with Netlink() as host, pytest.raises(OSError, match=r"no interface has the address 192\.0"):
         sandbox._underlay(host, NodeConfig("n1", "192.0.2.1"))

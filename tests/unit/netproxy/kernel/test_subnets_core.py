@@ -1,4 +1,4 @@
-"""The places of addresses on networks with several subnets."""
+"""Tests for addresses on networks with multiple subnets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SMALL = NetworkEntry(network_id=NetworkId("n"), name="app", vni=1, subnet="10.0.
 GROWN = replace(SMALL, more_subnets=("10.0.16.0/20",))
 
 
-def test_an_address_is_in_one_subnet_and_has_routes_to_the_others() -> None:
+def test_address_is_in_one_subnet_and_has_routes_to_the_others() -> None:
     assert link_to(SMALL, "10.0.1.7", "eth0") == TaskLink("n", "10.0.1.7", 24, "eth0")
     old, new = link_to(GROWN, "10.0.1.7", "eth0"), link_to(GROWN, "10.0.17.7", "eth1")
     assert old == TaskLink("n", "10.0.1.7", 24, "eth0", ("10.0.16.0/20",))
@@ -37,7 +37,7 @@ def test_the_tunnel_reaches_the_nodes_in_all_subnets() -> None:
     assert common_prefix(GROWN) == 19
 
 
-def test_a_removed_network_has_not_grown() -> None:
+def test_removed_network_does_not_count_as_grown() -> None:
     links = (link_to(SMALL, "10.0.1.7", "eth0"),)
     attachments = [Attachment(network_id=SMALL.network_id, address="10.0.1.7")]
     assert have_grown(links, attachments, {SMALL.network_id: GROWN})

@@ -1,4 +1,4 @@
-"""Layouts, slots, and the changes that lead from one state of the maps to another."""
+"""Tests for VIP map layouts, slot allocation, and the writes that update the maps."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE, TWO, THREE = (bytes((10, 0, 1, last)) for last in (21, 22, 23))
 # ---------------------------------------------------------------------------------- slots
 
 
-def test_slots_rest_before_they_are_taken_again() -> None:
+def test_released_slots_cool_down_before_reuse() -> None:
     slots = Slots(4)
     assert slots.take(2, 0) == 0
     assert slots.take(2, 0) == 2
@@ -36,7 +36,7 @@ def test_slots_rest_before_they_are_taken_again() -> None:
     assert slots.take(2, 100 + REST_NS) == 0
 
 
-def test_slots_side_by_side_become_one_range_again() -> None:
+def test_adjacent_free_slots_are_merged() -> None:
     slots = Slots(6, used=[(0, 2), (2, 2), (4, 2)])
     for first in (0, 4, 2):
         slots.give(first, 2, 0)
@@ -44,30 +44,30 @@ def test_slots_side_by_side_become_one_range_again() -> None:
 
 
 @given(st.lists(st.integers(0, 9), max_size=60))
-def test_no_slot_is_taken_twice(draws: list[int]) -> None:
-    slots, taken, now = Slots(40), list[tuple[int, int]](), 0
+def test_no_slot_is_allocated_twice(draws: list[int]) -> None:
+    slots, allocated, now = Slots(40), list[tuple[int, int]](), 0
     for draw in draws:
         now += REST_NS // 3
-        if draw < 3 and taken:
-            first, count = taken.pop(draw % len(taken))
+        if draw < 3 and allocated:
+            first, count = allocated.pop(draw % len(allocated))
             slots.give(first, count, now)
         else:
             try:
                 first = slots.take(draw, now)
             except Retryable:
                 continue
-            wanted = set(range(first, first + draw))
-            assert max(wanted, default=0) < 40
-            assert not any(wanted & set(range(f, f + c)) for f, c in taken)
+            new_slots = set(range(first, first + draw))
+            assert max(new_slots, default=0) < 40
+            assert not any(new_slots & set(range(f, f + c)) for f, c in allocated)
             if draw:
-                taken.append((first, draw))
+                allocated.append((first, draw))
         slots.check_invariants()
 
 
 # --------------------------------------------------------------------------------- parsing
 
 
-def test_a_scope_is_read_as_it_was_written() -> None:
+def test_scope_round_trips() -> None:
     networks = ((7, "10.0.1.0/24"), (8, "10.1.0.0/16"))
     value = maps.parse_scope(4711, networks)
     assert len(value) == programs.MAPS["skep_scopes"].value_bytes
@@ -75,7 +75,7 @@ def test_a_scope_is_read_as_it_was_written() -> None:
 
 
 @pytest.mark.parametrize(
-    ("networks", "why"),
+    ("networks", "message"),
     [
         (
             tuple((n, f"10.0.{n}.0/24") for n in range(1, 66)),
@@ -87,12 +87,12 @@ def test_a_scope_is_read_as_it_was_written() -> None:
         (((7, "10.0.0.0/16"), (8, "10.0.1.0/24")), "10.0.0.0/16 and 10.0.1.0/24 overlap"),
     ],
 )
-def test_a_wrong_scope_is_refused(networks: Networks, why: str) -> None:
-    with pytest.raises(Rejected, match=why):
+def test_invalid_scope_is_rejected(networks: Networks, message: str) -> None:
+    with pytest.raises(Rejected, match=message):
         maps.parse_scope(4711, networks)
 
 
-def test_wrong_addresses_and_numbers_are_refused() -> None:
+def test_invalid_addresses_and_numbers_are_rejected() -> None:
     with pytest.raises(Rejected, match="'web' is not an IPv4 address"):
         maps.parse_key(7, "web")
     with pytest.raises(Rejected, match="network number 4294967296"):
@@ -101,7 +101,7 @@ def test_wrong_addresses_and_numbers_are_refused() -> None:
         maps.parse_cookie(0)
 
 
-def test_backends_are_sorted_and_there_once() -> None:
+def test_backends_are_sorted_and_deduplicated() -> None:
     assert maps.parse_services({(7, "10.0.1.2"): ("10.0.1.22", "10.0.1.21", "10.0.1.22")}) == {
         WEB: (ONE, TWO)
     }
@@ -112,7 +112,7 @@ def test_backends_are_sorted_and_there_once() -> None:
 
 @dataclass
 class Kernel:
-    """The maps, as Python has them; writes may stop anywhere, as a process may."""
+    """An in-memory model of the maps. Writes can stop at any step, as if the process crashed."""
 
     slots: dict[int, bytes] = field(default_factory=dict)
     maps: dict[str, dict[bytes, bytes]] = field(default_factory=lambda: defaultdict(dict))
@@ -136,15 +136,15 @@ class Kernel:
             for first, contents in writes.slots:
                 for n in range(len(contents) // size):
                     self.slots[first + n] = contents[n * size : (n + 1) * size]
-        for done, (name, gone, entries) in enumerate(writes.maps):
-            if steps > 1 + 2 * done:
-                for key in gone:
+        for index, (name, deleted, entries) in enumerate(writes.maps):
+            if steps > 1 + 2 * index:
+                for key in deleted:
                     del self.maps[name][key]
-            if steps > 2 + 2 * done:
+            if steps > 2 + 2 * index:
                 self.maps[name].update(entries)
 
 
-def test_an_update_takes_fresh_slots_and_gives_the_old_ones_back() -> None:
+def test_update_allocates_new_slots_and_releases_old_ones() -> None:
     kernel, slots = Kernel(), Slots(100)
     kernel.write(maps.plan(kernel.held(), {WEB: (ONE, TWO)}, slots, 1))
     writes = maps.plan(kernel.held(), {WEB: (TWO, THREE)}, slots, 2)
@@ -157,53 +157,59 @@ def test_an_update_takes_fresh_slots_and_gives_the_old_ones_back() -> None:
     assert (services[0], maps.read_place(value)) == ("skep_services", ((2, 2), 2))
 
 
-def test_what_is_as_it_should_be_is_not_written() -> None:
+def test_unchanged_services_are_not_written() -> None:
     kernel, slots = Kernel(), Slots(100)
-    wanted: dict[bytes, tuple[bytes, ...] | None] = {WEB: (ONE,), API: ()}
-    kernel.write(maps.plan(kernel.held(), wanted, slots, 1))
-    assert maps.plan(kernel.held(), wanted, slots, 2) == Writes()
+    desired: dict[bytes, tuple[bytes, ...] | None] = {WEB: (ONE,), API: ()}
+    kernel.write(maps.plan(kernel.held(), desired, slots, 1))
+    assert maps.plan(kernel.held(), desired, slots, 2) == Writes()
 
 
-def test_a_service_that_goes_leaves_nothing() -> None:
+def test_removed_service_leaves_no_entries() -> None:
     kernel, slots = Kernel(), Slots(100)
     kernel.write(maps.plan(kernel.held(), {WEB: (ONE,), API: (TWO,)}, slots, 1))
-    wanted = maps.with_gone({API: (TWO,)}, kernel.held())
-    writes = maps.plan(kernel.held(), wanted, slots, 2)
+    desired = maps.with_gone({API: (TWO,)}, kernel.held())
+    writes = maps.plan(kernel.held(), desired, slots, 2)
     kernel.write(writes)
     assert writes.slots_freed == ((0, 1),)
-    held = kernel.held()
-    assert (set(held.services), held.members, held.counters) == ({API}, {API + TWO}, {API})
+    map_state = kernel.held()
+    assert (set(map_state.services), map_state.members, map_state.counters) == (
+        {API},
+        {API + TWO},
+        {API},
+    )
 
 
-backends = st.sets(st.sampled_from([ONE, TWO, THREE])).map(lambda some: tuple(sorted(some)))
-wishes = st.dictionaries(st.sampled_from([WEB, API]), backends)
+backends = st.sets(st.sampled_from([ONE, TWO, THREE])).map(lambda subset: tuple(sorted(subset)))
+desired_states = st.dictionaries(st.sampled_from([WEB, API]), backends)
 
 
-@given(st.lists(st.tuples(wishes, st.integers(0, 9)), max_size=8), wishes)
-def test_a_pass_puts_right_whatever_broken_off_passes_have_left(
-    broken: list[tuple[dict[bytes, tuple[bytes, ...]], int]],
+@given(st.lists(st.tuples(desired_states, st.integers(0, 9)), max_size=8), desired_states)
+def test_pass_repairs_state_left_by_interrupted_passes(
+    interrupted: list[tuple[dict[bytes, tuple[bytes, ...]], int]],
     last: dict[bytes, tuple[bytes, ...]],
 ) -> None:
     kernel = Kernel()
-    for now, (wanted, steps) in enumerate([*broken, (last, 9)]):
-        # As a new process would: from what the maps hold.
-        places = [maps.read_place(value)[0] for value in kernel.services.values()]
-        held = kernel.held()
-        writes = maps.plan(held, maps.with_gone(wanted, held), Slots(100, places), now)
+    for now, (desired, steps) in enumerate([*interrupted, (last, 9)]):
+        # Start from the contents of the maps, as a new process would.
+        ranges = [maps.read_place(value)[0] for value in kernel.services.values()]
+        map_state = kernel.held()
+        writes = maps.plan(map_state, maps.with_gone(desired, map_state), Slots(100, ranges), now)
         kernel.write(writes, steps)
-    held = kernel.held()
-    assert {key: entry.backends for key, entry in held.services.items()} == last
-    assert held.counters == last.keys()
-    assert held.members == {key + one for key, several in last.items() for one in several}
+    map_state = kernel.held()
+    assert {key: entry.backends for key, entry in map_state.services.items()} == last
+    assert map_state.counters == last.keys()
+    assert map_state.members == {
+        key + backend for key, addresses in last.items() for backend in addresses
+    }
 
 
 # -------------------------------------------------------------------------------- programs
 
 
-def test_the_layouts_fit_the_maps() -> None:
+def test_layouts_match_map_sizes() -> None:
     specs = programs.MAPS
-    held = Held({}, set(), set())
-    writes = maps.plan(held, {WEB: (ONE,)}, Slots(10), 1)
+    map_state = Held({}, set(), set())
+    writes = maps.plan(map_state, {WEB: (ONE,)}, Slots(10), 1)
     assert len(writes.slots[0][1]) == maps.SLOT_BYTES == specs["skep_backends"].value_bytes
     assert len(writes.maps) == 3
     for name, _, entries in writes.maps:
@@ -211,7 +217,7 @@ def test_the_layouts_fit_the_maps() -> None:
         assert (len(key), len(value)) == (specs[name].key_bytes, specs[name].value_bytes), name
 
 
-def test_names_fit_and_are_known_again() -> None:
+def test_names_fit_kernel_limit_and_are_recognized() -> None:
     for kind in Kind:
         assert len(programs.name(kind)) <= 15
         assert PROGRAM_NAME.fullmatch(programs.name(kind))
@@ -222,6 +228,6 @@ def test_names_fit_and_are_known_again() -> None:
 
 @pytest.mark.parametrize("missing", programs.MAPS)
 def test_one_program_uses_all_maps(missing: str) -> None:
-    """By it, the next process finds them."""
+    """The next process finds the maps through that program."""
     with pytest.raises(ValueError, match=f"undefined map {missing}"):
         programs.build(Kind.SENDMSG4, dict.fromkeys(programs.MAPS.keys() - {missing}, 1))

@@ -1,4 +1,4 @@
-"""The counters of connections to VIPs."""
+"""Tests for the traffic counters of connections to VIPs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from tests.unit.netproxy.kernel.lab import DEADLINE_S, ELSEWHERE, PORT, SERVERS,
 
 pytestmark = [
     pytest.mark.process,
-    pytest.mark.skipif(supported() is not None, reason=f"no VIPs by BPF: {supported()}"),
+    pytest.mark.skipif(
+        supported() is not None, reason=f"BPF VIPs are not supported: {supported()}"
+    ),
 ]
 
 VIP, OTHER = "10.0.1.2", "10.0.1.3"
@@ -46,37 +48,43 @@ def network(vips: BpfNode) -> Iterator[Network]:
 def eventually(
     vips: BpfNode, is_enough: Callable[[Mapping[VipKey, TrafficStats]], bool]
 ) -> Mapping[VipKey, TrafficStats]:
-    """The counters, once there is enough: bytes count after a connection has ended."""
+    """Poll the counters until `is_enough` holds. Bytes are counted after a connection closes."""
     deadline = time.monotonic() + DEADLINE_S
-    while not is_enough(seen := vips.mode.counters().traffic):
-        assert time.monotonic() < deadline, seen
-    return seen
+    while not is_enough(traffic := vips.mode.counters().traffic):
+        assert time.monotonic() < deadline, traffic
+    return traffic
 
 
 def counting_programs(vips: BpfNode) -> int:
     return len(cgroup.program_names(vips.cgroup, (ATTACH_TYPE,)))
 
 
-def test_connections_bytes_and_round_trips_by_vip(vips: BpfNode, network: Network) -> None:
+def test_connections_bytes_and_round_trips_are_counted_by_vip(
+    vips: BpfNode, network: Network
+) -> None:
     network.client.do("connect", VIP, PORT, 6)
     network.client.do("connect", f"::ffff:{VIP}", PORT, 3, INET6)
     network.client.do("connect", OTHER, PORT, 1)
     network.client.do("connect", ELSEWHERE, PORT, 5)
     network.client.do("connect", SERVERS[0], PORT, 5)
-    # Each answer is the server's address; the client sends nothing but a SYN, and a FIN in time.
-    # The server's FIN counts where it came before the client's socket was gone.
-    answer = len(SERVERS[0])
-    seen = eventually(vips, lambda seen: seen[7, VIP].from_task_bytes >= 9 * answer)
-    assert seen.keys() == {(7, VIP), (7, OTHER)}
-    one = seen[7, VIP]
-    assert one.established == 9
-    assert one.from_task_bytes <= 9 * (answer + 1)
-    assert 9 <= one.from_client_bytes <= 18
-    assert 0 < one.round_trip_s < 9
-    assert seen[7, OTHER].established == 1
+    # Each response is the server's address. The client sends only a SYN and eventually a FIN. The
+    # server's FIN is counted only if it arrived before the client's socket was closed.
+    response_bytes = len(SERVERS[0])
+    traffic = eventually(
+        vips, lambda traffic: traffic[7, VIP].from_task_bytes >= 9 * response_bytes
+    )
+    assert traffic.keys() == {(7, VIP), (7, OTHER)}
+    stats = traffic[7, VIP]
+    assert stats.established == 9
+    assert stats.from_task_bytes <= 9 * (response_bytes + 1)
+    assert 9 <= stats.from_client_bytes <= 18
+    assert 0 < stats.round_trip_s < 9
+    assert traffic[7, OTHER].established == 1
 
 
-def test_bytes_of_a_connection_that_outlives_its_service(vips: BpfNode, network: Network) -> None:
+def test_bytes_are_counted_for_connection_that_outlives_its_service(
+    vips: BpfNode, network: Network
+) -> None:
     task = network.start(vips.cgroup)
     task.do("keep", OTHER, PORT)
     vips.drop_service(7, OTHER)
@@ -84,12 +92,12 @@ def test_bytes_of_a_connection_that_outlives_its_service(vips: BpfNode, network:
         task.do("talk")
     assert vips.mode.counters().traffic[7, OTHER].from_task_bytes == 0
     task.close()
-    one = eventually(vips, lambda seen: seen[7, OTHER].from_task_bytes > 0)[7, OTHER]
-    assert one.from_task_bytes >= len(SERVERS[0]) + 20
-    assert one.from_client_bytes >= 10
+    stats = eventually(vips, lambda traffic: traffic[7, OTHER].from_task_bytes > 0)[7, OTHER]
+    assert stats.from_task_bytes >= len(SERVERS[0]) + 20
+    assert stats.from_client_bytes >= 10
 
 
-def test_a_later_process_goes_on_counting(vips: BpfNode, network: Network) -> None:
+def test_new_process_continues_counting(vips: BpfNode, network: Network) -> None:
     network.client.do("connect", VIP, PORT, 3)
     vips.close()
     network.client.do("connect", VIP, PORT, 3)
@@ -99,7 +107,7 @@ def test_a_later_process_goes_on_counting(vips: BpfNode, network: Network) -> No
     later.close()
 
 
-def test_one_of_vip_programs_that_are_gone_is_replaced(
+def test_counting_program_is_replaced_along_with_vip_programs(
     vips: BpfNode, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     network.client.do("connect", VIP, PORT, 3)
@@ -112,7 +120,7 @@ def test_one_of_vip_programs_that_are_gone_is_replaced(
     newer.close()
 
 
-def test_it_ends_with_the_process_that_does_not_want_it(vips: BpfNode) -> None:
+def test_process_with_counting_disabled_detaches_the_program(vips: BpfNode) -> None:
     assert counting_programs(vips) == 1
     without = BpfNode(vips.node)
     assert counting_programs(vips) == 0

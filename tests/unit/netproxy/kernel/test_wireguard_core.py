@@ -1,4 +1,4 @@
-"""Settings of a WireGuard device, as requests and as answers."""
+"""Tests for WireGuard device settings, as configuration requests and responses."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from skep.netproxy.kernel.wireguard.core import (
 )
 from tests.unit.netproxy.kernel.test_plan_core import APP, INGRESS, NETWORKS, SECRET
 
-OWN, ONE, OTHER = (bytes([number]) * 32 for number in (1, 2, 3))
+OWN_KEY, FIRST_KEY, SECOND_KEY = (bytes([number]) * 32 for number in (1, 2, 3))
 FIRST, SECOND = TunnelPeer("10.255.0.3", "192.0.2.3"), TunnelPeer("10.255.0.4", "192.0.2.4")
-WANTED = Device(OWN, 51820, {ONE: FIRST, OTHER: SECOND})
+DESIRED = Device(OWN_KEY, 51820, {FIRST_KEY: FIRST, SECOND_KEY: SECOND})
 
-SAID = f"""\
-private_key={OWN.hex()}
+RESPONSE = f"""\
+private_key={OWN_KEY.hex()}
 listen_port=51820
-public_key={ONE.hex()}
+public_key={FIRST_KEY.hex()}
 preshared_key={"0" * 64}
 endpoint=192.0.2.3:51820
 last_handshake_time_sec=1
@@ -39,7 +39,7 @@ rx_bytes=7
 persistent_keepalive_interval=0
 allowed_ip=10.255.0.3/32
 protocol_version=1
-public_key={OTHER.hex()}
+public_key={SECOND_KEY.hex()}
 endpoint=192.0.2.4:51820
 allowed_ip=10.255.0.4/32
 """
@@ -47,58 +47,64 @@ allowed_ip=10.255.0.4/32
 
 @pytest.mark.parametrize(
     "holder",
-    [WANTED, Change(OWN), Encryption(KernelDriver(), OWN)],
+    [DESIRED, Change(OWN_KEY), Encryption(KernelDriver(), OWN_KEY)],
     ids=("device", "change", "encryption"),
 )
-def test_a_private_key_is_in_no_text(holder: object) -> None:
+def test_private_key_is_not_in_repr_or_str(holder: object) -> None:
     for text in (repr(holder), str(holder)):
-        assert repr(OWN) not in text
+        assert repr(OWN_KEY) not in text
         assert "private_key" not in text
 
 
-def test_a_device_as_it_is_described() -> None:
-    assert parse_device(SAID) == WANTED
+def test_device_description_is_parsed() -> None:
+    assert parse_device(RESPONSE) == DESIRED
     assert parse_device("") == Device(bytes(32), 0)
-    strange = parse_device(SAID + "allowed_ip=0.0.0.0/0\n")
-    assert strange.peers[OTHER].address == "10.255.0.4 0.0.0.0/0"
-    assert change(WANTED, strange).peers == {OTHER: SECOND}
+    unexpected = parse_device(RESPONSE + "allowed_ip=0.0.0.0/0\n")
+    assert unexpected.peers[SECOND_KEY].address == "10.255.0.4 0.0.0.0/0"
+    assert change(DESIRED, unexpected).peers == {SECOND_KEY: SECOND}
 
 
-def test_a_new_device_gets_all_settings() -> None:
-    step = change(WANTED, Device(bytes(32), 0))
+def test_new_device_gets_all_settings() -> None:
+    step = change(DESIRED, Device(bytes(32), 0))
     assert request_of(step, 51820) == (
-        f"set=1\nprivate_key={OWN.hex()}\nlisten_port=51820\n"
-        f"public_key={ONE.hex()}\nendpoint=192.0.2.3:51820\n"
+        f"set=1\nprivate_key={OWN_KEY.hex()}\nlisten_port=51820\n"
+        f"public_key={FIRST_KEY.hex()}\nendpoint=192.0.2.3:51820\n"
         "replace_allowed_ips=true\nallowed_ip=10.255.0.3/32\n"
-        f"public_key={OTHER.hex()}\nendpoint=192.0.2.4:51820\n"
+        f"public_key={SECOND_KEY.hex()}\nendpoint=192.0.2.4:51820\n"
         "replace_allowed_ips=true\nallowed_ip=10.255.0.4/32\n\n"
     )
 
 
-def test_a_device_gets_only_differences() -> None:
-    assert change(WANTED, WANTED) == Change()
-    found = Device(OWN, 51820, {ONE: TunnelPeer("10.255.0.3", "192.0.2.9"), OWN: SECOND})
-    step = change(WANTED, found)
-    assert step == Change(removed=(OWN,), peers={ONE: FIRST, OTHER: SECOND})
-    assert request_of(step, 51820).startswith(f"set=1\npublic_key={OWN.hex()}\nremove=true\n")
+def test_existing_device_gets_only_differences() -> None:
+    assert change(DESIRED, DESIRED) == Change()
+    observed = Device(
+        OWN_KEY, 51820, {FIRST_KEY: TunnelPeer("10.255.0.3", "192.0.2.9"), OWN_KEY: SECOND}
+    )
+    step = change(DESIRED, observed)
+    assert step == Change(removed=(OWN_KEY,), peers={FIRST_KEY: FIRST, SECOND_KEY: SECOND})
+    assert request_of(step, 51820).startswith(f"set=1\npublic_key={OWN_KEY.hex()}\nremove=true\n")
 
 
 def test_differences_are_explained() -> None:
-    assert list(differences(WANTED, WANTED)) == []
+    assert list(differences(DESIRED, DESIRED)) == []
     # WireGuard itself updates a peer's endpoint.
-    moved = Device(OWN, 51820, {**WANTED.peers, ONE: TunnelPeer("10.255.0.3", "198.51.100.7")})
-    assert list(differences(WANTED, moved)) == []
-    found = Device(ONE, 7, {OWN: FIRST, ONE: TunnelPeer("10.255.0.9", "192.0.2.3")})
-    assert list(differences(WANTED, found)) == [
+    moved = Device(
+        OWN_KEY, 51820, {**DESIRED.peers, FIRST_KEY: TunnelPeer("10.255.0.3", "198.51.100.7")}
+    )
+    assert list(differences(DESIRED, moved)) == []
+    observed = Device(
+        FIRST_KEY, 7, {OWN_KEY: FIRST, FIRST_KEY: TunnelPeer("10.255.0.9", "192.0.2.3")}
+    )
+    assert list(differences(DESIRED, observed)) == [
         "WireGuard: the private key does not match this node's key",
         "WireGuard: listening on port 7 instead of 51820",
-        f"WireGuard: peer {text_of(OWN)} does not belong to any node",
+        f"WireGuard: peer {text_of(OWN_KEY)} does not belong to any node",
         "WireGuard: peer 192.0.2.3 is missing or has the wrong address",
         "WireGuard: peer 192.0.2.4 is missing or has the wrong address",
     ]
 
 
-def test_a_task_on_an_encrypted_network_waits_for_a_node_that_can() -> None:
+def test_task_on_encrypted_network_waits_for_encryption_support() -> None:
     check_encryption([NETWORKS[APP], NETWORKS[INGRESS]], "no WireGuard")
     with pytest.raises(Retryable, match=r"network secret is encrypted, .* can't: no WireGuard"):
         check_encryption([NETWORKS[APP], SECRET], "no WireGuard")
@@ -111,12 +117,12 @@ PRIVATE = bytes.fromhex("5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b2
 PUBLIC = "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f"
 
 
-def test_a_private_key_has_one_public_key() -> None:
+def test_public_key_matches_rfc_test_vector() -> None:
     assert public_key(PRIVATE).hex() == PUBLIC
     assert public_key(clamped(PRIVATE)).hex() == PUBLIC
 
 
-def test_a_private_key_is_clamped_as_a_device_reports_it() -> None:
+def test_private_key_is_clamped_as_devices_report_it() -> None:
     assert clamped(b"\xff" * 32) == b"\xf8" + b"\xff" * 30 + b"\x7f"
     assert clamped(bytes(32)) == bytes(31) + b"\x40"
     assert clamped(clamped(PRIVATE)) == clamped(PRIVATE)
@@ -125,7 +131,7 @@ def test_a_private_key_is_clamped_as_a_device_reports_it() -> None:
 @pytest.mark.parametrize(
     "text", ["", "abc", "?" * 44, text_of(b"short"), text_of(bytes(33)), "\N{SNOWMAN}"]
 )
-def test_what_is_no_key(text: str) -> None:
+def test_invalid_key_is_not_parsed(text: str) -> None:
     assert parse_key(text) is None
 
 

@@ -1,4 +1,4 @@
-"""Messages of the kernel's WireGuard, which this machine may lack."""
+"""Tests for the netlink messages of the kernel's WireGuard, which this machine may not have."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pyroute2.netlink.generic.wireguard import wgmsg
 from skep.netproxy.kernel.wireguard.adapters.kernel import device_of, settings_of
 from skep.netproxy.kernel.wireguard.core import Change, Device, TunnelPeer, text_of
 
-OWN, ONE, OTHER = (bytes([number]) * 32 for number in (1, 2, 3))
+OWN_KEY, FIRST_KEY, SECOND_KEY = (bytes([number]) * 32 for number in (1, 2, 3))
 PEER = TunnelPeer("10.255.0.3", "192.0.2.3")
 
 
 def said(*attrs: Any) -> Any:
-    """One message, encoded and decoded."""
+    """Encode a message with these attributes and decode it again."""
     message = wgmsg()
     message["attrs"] = [("WGDEVICE_A_IFNAME", "x"), *attrs]
     message.encode()
@@ -36,29 +36,29 @@ def allowed(address: bytes, prefix_length: int = 32) -> tuple[str, Any]:
     return "WGPEER_A_ALLOWEDIPS", [{"attrs": settings}]
 
 
-def test_a_device_in_several_messages() -> None:
+def test_device_is_assembled_from_several_messages() -> None:
     endpoint = ("WGPEER_A_ENDPOINT", {"addr": "192.0.2.3", "port": 51820})
     messages = [
         said(
-            ("WGDEVICE_A_PRIVATE_KEY", text_of(OWN)),
+            ("WGDEVICE_A_PRIVATE_KEY", text_of(OWN_KEY)),
             ("WGDEVICE_A_LISTEN_PORT", 51820),
-            peer(ONE, endpoint, allowed(b"\x0a\xff\0\3")),
+            peer(FIRST_KEY, endpoint, allowed(b"\x0a\xff\0\3")),
         ),
-        said(peer(OTHER)),
-        said(peer(OTHER, allowed(bytes(4), 0))),
+        said(peer(SECOND_KEY)),
+        said(peer(SECOND_KEY, allowed(bytes(4), 0))),
     ]
-    strange = TunnelPeer("0.0.0.0/0", "")
-    assert device_of(messages) == Device(OWN, 51820, {ONE: PEER, OTHER: strange})
+    unexpected = TunnelPeer("0.0.0.0/0", "")
+    assert device_of(messages) == Device(OWN_KEY, 51820, {FIRST_KEY: PEER, SECOND_KEY: unexpected})
     assert device_of([said()]) == Device(bytes(32), 0)
 
 
-def test_a_change_is_made_one_after_the_other() -> None:
-    assert list(settings_of(Change(OWN, 51820, (OTHER,), {ONE: PEER}), 51820)) == [
-        {"private_key": text_of(OWN), "listen_port": 51820},
-        {"peer": {"public_key": text_of(OTHER), "remove": True}},
+def test_change_is_split_into_sequential_requests() -> None:
+    assert list(settings_of(Change(OWN_KEY, 51820, (SECOND_KEY,), {FIRST_KEY: PEER}), 51820)) == [
+        {"private_key": text_of(OWN_KEY), "listen_port": 51820},
+        {"peer": {"public_key": text_of(SECOND_KEY), "remove": True}},
         {
             "peer": {
-                "public_key": text_of(ONE),
+                "public_key": text_of(FIRST_KEY),
                 "endpoint_addr": "192.0.2.3",
                 "endpoint_port": 51820,
                 "replace_allowed_ips": True,

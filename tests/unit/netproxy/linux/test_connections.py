@@ -1,4 +1,4 @@
-"""Connections as reported by the kernel, with real sockets on separate addresses."""
+"""Tests for detecting busy connections from kernel state, with real sockets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 
 TASK, OTHER = "127.77.16.1", "127.77.16.2"
 # Allows for the kernel's clock ticks and a machine busy with other tests.
-WITHIN_S = 10 * RECENT_MS / 1000
+TIMEOUT_S = 10 * RECENT_MS / 1000
 
 
 def busy(address: str = TASK) -> bool:
@@ -26,7 +26,7 @@ def busy(address: str = TASK) -> bool:
 
 
 class Pair:
-    """A client and the task's end of its connection."""
+    """Both ends of a connection between a client and a task."""
 
     def __init__(self, server: socket.socket) -> None:
         self.client = socket.create_connection(server.getsockname()[:2])
@@ -47,7 +47,7 @@ class Pair:
 
 @pytest.fixture(params=[socket.AF_INET, socket.AF_INET6], ids=["IPv4", "both families"])
 def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
-    """Dual-stack servers also have IPv4 clients."""
+    """Yield a connection to an IPv4 or a dual-stack server. The client always uses IPv4."""
     family = request.param
     if family == socket.AF_INET:
         server = socket.create_server((TASK, 0))
@@ -57,12 +57,12 @@ def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
         port = server.getsockname()[1]
         if family == socket.AF_INET6:
             server = _At(server, (TASK, port))  # type: ignore[assignment]
-        with closing(Pair(server)) as made:
-            yield made
+        with closing(Pair(server)) as connection:
+            yield connection
 
 
 class _At:
-    """A server reached at one of its addresses."""
+    """A wrapper that reports one specific address for a wildcard server socket."""
 
     def __init__(self, server: socket.socket, address: tuple[str, int]) -> None:
         self._server = server
@@ -75,48 +75,48 @@ class _At:
         return self._server.accept()
 
 
-def test_request_is_pending_until_answered(pair: Pair) -> None:
+def test_request_is_pending_until_response(pair: Pair) -> None:
     pair.ask()
-    until = time.monotonic() + 1.5 * RECENT_MS / 1000
-    while time.monotonic() < until:
+    deadline = time.monotonic() + 1.5 * RECENT_MS / 1000
+    while time.monotonic() < deadline:
         assert busy()
     assert not busy(OTHER)
     pair.answer()
-    eventually(lambda: not busy(), WITHIN_S)
+    eventually(lambda: not busy(), TIMEOUT_S)
 
 
-def test_request_right_after_an_answer_is_pending(pair: Pair) -> None:
+def test_request_right_after_a_response_is_pending(pair: Pair) -> None:
     """All of this happens within one tick of the kernel's clock (a few milliseconds)."""
     for _ in range(5):
         pair.ask()
         pair.answer()
     pair.ask()
-    until = time.monotonic() + 1.5 * RECENT_MS / 1000
-    while time.monotonic() < until:
+    deadline = time.monotonic() + 1.5 * RECENT_MS / 1000
+    while time.monotonic() < deadline:
         assert busy()
 
 
-def test_connection_that_the_task_opened_does_not_count(pair: Pair) -> None:
-    """Its other end counts if that is a task."""
-    with closing(socket.create_server((OTHER, 0))) as other:
-        own = socket.create_connection(other.getsockname(), source_address=(TASK, 0))
-        with closing(own):
-            eventually(lambda: not busy(), WITHIN_S)
-            own.sendall(b"?")
+def test_connection_opened_by_the_task_does_not_count(pair: Pair) -> None:
+    """The other end does count, if it is a task."""
+    with closing(socket.create_server((OTHER, 0))) as server:
+        outbound = socket.create_connection(server.getsockname(), source_address=(TASK, 0))
+        with closing(outbound):
+            eventually(lambda: not busy(), TIMEOUT_S)
+            outbound.sendall(b"?")
             assert busy(OTHER)
             assert not busy()
 
 
 @netns.needs_namespaces()
 def test_connections_from_within_the_namespace_do_not_count() -> None:
-    """Health checks and a program's own helpers connect from inside."""
+    """Health checks and an application's helper processes connect from inside."""
     with netns.lab(2) as lab, closing(lab.run("n1", socket.create_server, ("", 0))) as server:
-        port, place = server.getsockname()[1], str(lab.path("n1"))
+        port, namespace = server.getsockname()[1], str(lab.path("n1"))
         for node, is_expected in (("n1", False), ("n2", True)):
             client = lab.run(node, socket.create_connection, (lab.address("n1"), port))
             with closing(client):
                 client.sendall(b"?")
-                assert asyncio.run(is_busy(place)) is is_expected
+                assert asyncio.run(is_busy(namespace)) is is_expected
 
 
 def test_without_kernel_support_nothing_is_pending() -> None:

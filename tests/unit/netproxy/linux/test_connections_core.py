@@ -1,4 +1,4 @@
-"""Which connections have pending work, according to the kernel's data on their sockets."""
+"""Tests for deciding from the kernel's socket data which connections have pending work."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ LINE = (
 
 
 def connection(**changes: int) -> Connection:
-    """One that is idle: it was answered 4 s after the request, 10 s ago."""
-    usual = {
+    """Return an idle connection. Its last response was sent 10 s ago, 4 s after the request."""
+    defaults = {
         "family": IPV4,
         "state": ESTABLISHED,
         "port": 80,
@@ -34,7 +34,7 @@ def connection(**changes: int) -> Connection:
         "received_ms": 14_000,
         "acknowledged_ms": 10_000,
     }
-    return Connection(is_internal=False, **(usual | changes))
+    return Connection(is_internal=False, **(defaults | changes))
 
 
 @pytest.mark.parametrize(
@@ -52,25 +52,27 @@ def connection(**changes: int) -> Connection:
         ({"received_bytes": 0, "sent_ms": 900, "received_ms": 900}, True),
         # Opened in advance, and never used.
         ({"received_bytes": 0, "sent_ms": 5_000, "received_ms": 5_000}, False),
-        # The program hasn't read the request yet, or the client hasn't read the answer.
+        # The task has not read the request yet, or the client has not read the response.
         ({"unread_bytes": 1}, True),
         ({"undelivered_bytes": 1}, True),
-        # The program has closed its end: all is delivered, or all but the end, or not.
+        # The task has closed its end, with everything, everything but the FIN, or less delivered.
         ({"state": FIN_WAIT_1, "received_ms": 9_000}, False),
         ({"state": FIN_WAIT_1, "undelivered_bytes": 1}, False),
         ({"state": FIN_WAIT_1, "undelivered_bytes": 2}, True),
-        # Answered within the same tick of the kernel's clock; the client acknowledged that later.
+        # The response was sent in the same kernel clock tick, and acknowledged later.
         ({"received_ms": 10_000, "acknowledged_ms": 9_960}, False),
-        # Whether the answer or the request came first can't be known.
+        # The order of the request and the response cannot be determined.
         ({"received_ms": 10_000}, None),
     ],
 )
-def test_which_end_sent_last(changes: dict[str, int], is_expected: bool | None) -> None:
+def test_pending_work_depends_on_which_end_sent_last(
+    changes: dict[str, int], is_expected: bool | None
+) -> None:
     assert has_work(connection(**changes)) is is_expected
 
 
-def test_request_is_unanswered_if_its_acknowledgement_carried_no_data() -> None:
-    # The kernel's mode of answering is the lowest bit; above it are acknowledgements to come.
+def test_request_is_pending_if_its_ack_carried_no_data() -> None:
+    # The lowest bit is the kernel's ping-pong mode; the higher bits count pending quick ACKs.
     assert unanswered(LINE.format(inode=7, mode=28)) == 7
     assert unanswered(LINE.format(inode=7, mode=29)) is None
 

@@ -1,4 +1,4 @@
-"""Connections to a machine that doesn't answer any more, with real sockets on two nodes."""
+"""Tests for resetting connections to an unresponsive machine, with real sockets on two nodes."""
 
 from __future__ import annotations
 
@@ -19,74 +19,74 @@ DEADLINE_S = 10.0
 
 @pytest.fixture
 def machines() -> Iterator[Lab]:
-    with lab(2) as made:
-        yield made
+    with lab(2) as new_lab:
+        yield new_lab
 
 
 def connected(machines: Lab) -> tuple[socket.socket, socket.socket]:
-    """A client on n1, and a server's end on n2."""
+    """Return a client socket on n1 and the accepted socket on n2."""
     address = machines.address("n2"), 80
     with machines.run("n2", socket.create_server, address) as server:
         client = machines.run("n1", socket.create_connection, address, DEADLINE_S)
-        served, _ = server.accept()
-    served.settimeout(DEADLINE_S)
-    return client, served
+        accepted, _ = server.accept()
+    accepted.settimeout(DEADLINE_S)
+    return client, accepted
 
 
-def test_both_ends_of_a_connection_learn_that_it_was_lost(machines: Lab) -> None:
-    client, served = connected(machines)
-    with closing(client), closing(served):
-        served.sendall(b"!")
+def test_both_ends_learn_that_the_connection_was_lost(machines: Lab) -> None:
+    client, accepted = connected(machines)
+    with closing(client), closing(accepted):
+        accepted.sendall(b"!")
         assert client.recv(1) == b"!"
         machines.cut("n2")
 
         def is_lost(ends: Ends) -> bool:
             return ends.peer_host == machines.address("n2")
 
-        # It has just been used.
+        # The connection was just used, so it is not idle long enough.
         assert machines.run("n1", resets.destroy, is_lost, 60_000) == []
         assert machines.run("n1", resets.destroy, lambda ends: not is_lost(ends), 0) == []
         ends = machines.run("n1", resets.destroy, is_lost, 0)
-        assert ends == [Ends(*client_ends(machines, served))]
+        assert ends == [Ends(*client_ends(machines, accepted))]
         with pytest.raises(ConnectionAbortedError):
             client.recv(1)
 
         machines.cut("n2", is_cut=False)
-        served.setblocking(False)
+        accepted.setblocking(False)
         with pytest.raises(BlockingIOError):
-            served.recv(1)
-        served.settimeout(DEADLINE_S)
+            accepted.recv(1)
+        accepted.settimeout(DEADLINE_S)
         machines.run("n1", resets.challenge, ends)
         with pytest.raises(ConnectionResetError):
-            served.recv(1)
+            accepted.recv(1)
 
 
-def client_ends(machines: Lab, served: socket.socket) -> tuple[str, int, str, int]:
-    return machines.address("n1"), peer_port(served), machines.address("n2"), 80
+def client_ends(machines: Lab, accepted: socket.socket) -> tuple[str, int, str, int]:
+    return machines.address("n1"), peer_port(accepted), machines.address("n2"), 80
 
 
-def peer_port(served: socket.socket) -> int:
-    return int(served.getpeername()[1])
+def peer_port(accepted: socket.socket) -> int:
+    return int(accepted.getpeername()[1])
 
 
-def test_a_challenge_does_no_harm_to_a_living_connection(machines: Lab) -> None:
-    client, served = connected(machines)
-    with closing(client), closing(served):
-        machines.run("n1", resets.challenge, [Ends(*client_ends(machines, served))])
-        for each, other in ((client, served), (served, client)):
-            each.sendall(b"?")
-            assert other.recv(1) == b"?"
+def test_challenge_does_not_harm_a_live_connection(machines: Lab) -> None:
+    client, accepted = connected(machines)
+    with closing(client), closing(accepted):
+        machines.run("n1", resets.challenge, [Ends(*client_ends(machines, accepted))])
+        for sender, receiver in ((client, accepted), (accepted, client)):
+            sender.sendall(b"?")
+            assert receiver.recv(1) == b"?"
 
 
-def test_a_connection_request_without_an_answer_ends_as_well(machines: Lab) -> None:
+def test_pending_connect_is_aborted_too(machines: Lab) -> None:
     machines.cut("n2")
 
-    def begin() -> socket.socket:
+    def start_connecting() -> socket.socket:
         client = socket.socket()
         client.setblocking(False)
         assert client.connect_ex((machines.address("n2"), 80)) == errno.EINPROGRESS
         return client
 
-    with machines.run("n1", begin) as client:
+    with machines.run("n1", start_connecting) as client:
         assert len(machines.run("n1", resets.destroy, lambda _: True, 0)) == 1
         assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNABORTED

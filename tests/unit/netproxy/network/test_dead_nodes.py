@@ -1,4 +1,4 @@
-"""What becomes of connections to lost and removed nodes, by a data plane that records its calls."""
+"""Tests for resetting connections to lost and removed nodes, using a recording data plane."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.support.simulated import in_simulation
 from tests.unit.netproxy.network.test_network import APP, BACK
 
 ME, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
-NODES = {each: NodeEntry(node_id=each) for each in (ME, N2, N3)}
+NODES = {node_id: NodeEntry(node_id=node_id) for node_id in (ME, N2, N3)}
 
 
 def task(name: str, node_id: NodeId, **places: str) -> Endpoint:
-    at = {"app": APP, "back": BACK}
-    attachments = tuple(Attachment(network_id=at[n], address=a) for n, a in places.items())
+    network_ids = {"app": APP, "back": BACK}
+    attachments = tuple(Attachment(network_id=network_ids[n], address=a) for n, a in places.items())
     return Endpoint(task_id=TaskId(name), node_id=node_id, address="", attachments=attachments)
 
 
@@ -37,7 +37,7 @@ SNAPSHOT = ClusterSnapshot(1, {WEB.service_id: WEB}, NODES)
 
 
 class Plane:
-    """A data plane whose connections are these; `silent` machines don't answer."""
+    """A fake data plane that records its calls. Nodes in `unresponsive` do not respond."""
 
     def __init__(self) -> None:
         self.connections = self
@@ -50,21 +50,23 @@ class Plane:
         return node.node.node_id not in self.silent
 
     async def reset(self, node: LostNode, silent_s: float) -> None:
-        places = sorted(address for each in node.tasks.values() for address in each)
-        self.calls.append(("reset", node.node.node_id, silent_s, *places))
+        addresses = sorted(
+            address for task_addresses in node.tasks.values() for address in task_addresses
+        )
+        self.calls.append(("reset", node.node.node_id, silent_s, *addresses))
 
     async def finish(self, node_id: NodeId) -> None:
         self.calls.append(("finish", node_id))
 
 
-def test_a_silent_machine_s_connections_are_reset_and_finished_when_it_is_back() -> None:
+def test_connections_to_unresponsive_node_are_reset_and_finished_when_it_returns() -> None:
     async def run(env: Env) -> None:
         plane = Plane()
-        losses = LossWatch(env, ME, cast("Dataplane", plane))
-        losses.follow(SNAPSHOT)
-        running = env.spawn("losses", losses.run())
-        # This node's own agent may be stopped, too.
-        losses.report((ME, N2))
+        prober = LossWatch(env, ME, cast("Dataplane", plane))
+        prober.follow(SNAPSHOT)
+        running = env.spawn("losses", prober.run())
+        # This node's own agent can be reported as lost too.
+        prober.report((ME, N2))
         await asyncio.sleep(1.0)
         plane.silent = {N2, N3}
         await asyncio.sleep(PERIOD_S + ANSWER_S)
@@ -73,7 +75,7 @@ def test_a_silent_machine_s_connections_are_reset_and_finished_when_it_is_back()
         await asyncio.sleep(PERIOD_S + ANSWER_S)
         reset = ("reset", N2, ANSWER_S, "10.0.1.4", "10.0.1.6", "10.0.2.6")
         assert plane.calls == [reset]
-        losses.report((ME,))
+        prober.report((ME,))
         await asyncio.sleep(0.1)
         assert plane.calls == [reset, ("finish", N2)]
         running.cancel()
@@ -81,14 +83,14 @@ def test_a_silent_machine_s_connections_are_reset_and_finished_when_it_is_back()
     in_simulation(run)
 
 
-def test_a_removed_node_s_connections_are_reset_at_once() -> None:
+def test_connections_to_removed_node_are_reset_immediately() -> None:
     async def run(env: Env) -> None:
         plane = Plane()
-        losses = LossWatch(env, ME, cast("Dataplane", plane))
-        losses.follow(SNAPSHOT)
-        running = env.spawn("losses", losses.run())
-        left = {node_id: node for node_id, node in NODES.items() if node_id != N3}
-        losses.follow(replace(SNAPSHOT, nodes=left))
+        prober = LossWatch(env, ME, cast("Dataplane", plane))
+        prober.follow(SNAPSHOT)
+        running = env.spawn("losses", prober.run())
+        remaining = {node_id: node for node_id, node in NODES.items() if node_id != N3}
+        prober.follow(replace(SNAPSHOT, nodes=remaining))
         await asyncio.sleep(0.1)
         assert plane.calls == [("reset", N3, 0.0, "10.0.1.5"), ("finish", N3)]
         running.cancel()

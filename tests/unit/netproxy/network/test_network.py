@@ -1,4 +1,4 @@
-"""A node's network: attachments, DNS names, and restarts."""
+"""Tests for a node's network: attachments, DNS names and restarts."""
 
 from __future__ import annotations
 
@@ -140,13 +140,13 @@ class Server:
             raise Retryable(self.trouble)
         self.zones = {NetworkId(zone.network_id): zone for zone in zones}
         self.listens = {listen.scope.scope_id: listen for listen in scopes}
-        return tuple(ScopeError(*each) for each in self.refused.items() if each[0] in self.listens)
+        return tuple(ScopeError(*item) for item in self.refused.items() if item[0] in self.listens)
 
 
 DnsAddress = Callable[[int], tuple[str, int]]
 
 
-# The virtual addresses 1 and 2 on this node.
+# Virtual IPs 1 and 2 on this node.
 VIPS_HERE = ("127.36.0.1", "127.36.0.2")
 
 
@@ -155,17 +155,19 @@ def shared_dns(set_number: int) -> tuple[str, int]:
 
 
 class Process:
-    """One run of a netproxy process; its state folder outlives it."""
+    """One run of a netproxy process. Its state directory persists across runs."""
 
-    def __init__(self, folder: Path, plane: Plane, dns_address: DnsAddress | None = None) -> None:
+    def __init__(
+        self, state_dir: Path, plane: Plane, dns_address: DnsAddress | None = None
+    ) -> None:
         self.plane = plane
         self.server = Server()
-        self.disk = RealDisk(folder)
+        self.disk = RealDisk(state_dir)
         env = real_env("n1", GrpcTransport(), self.disk)
         self.network = NodeNetwork(env, OWN, plane, self.server, dns_address)
 
     async def know(self, *services: ServiceEndpoints, version: int = 1) -> tuple[str, ...]:
-        by_id = {each.service_id: each for each in services}
+        by_id = {service.service_id: service for service in services}
         snapshot = ClusterSnapshot(version, by_id, {}, NETWORKS)
         return await self.network.apply(snapshot)
 
@@ -177,38 +179,38 @@ def request(task: str, *networks: NetworkId, names: tuple[str, ...] = ()) -> Att
         service_name="web",
         attachments=tuple(
             # The first task is at 10.0.0.3 on its first network.
-            Attachment(network_id=each, address=f"10.0.{place}.{2 + int(task[1:])}")
-            for place, each in enumerate(networks)
+            Attachment(network_id=network_id, address=f"10.0.{index}.{2 + int(task[1:])}")
+            for index, network_id in enumerate(networks)
         ),
         names=names,
         hostname=f"web.1.{task}",
     )
 
 
-def run(folder: Path, steps: Callable[[Process], Awaitable[None]], **plane: bool) -> None:
-    async def go() -> None:
+def run(state_dir: Path, steps: Callable[[Process], Awaitable[None]], **plane: bool) -> None:
+    async def main() -> None:
         dns_address = None if plane.get("has_namespaces", True) else shared_dns
-        process = Process(folder, Plane(**plane), dns_address)
+        process = Process(state_dir, Plane(**plane), dns_address)
         try:
             async with asyncio.timeout(20):
                 await steps(process)
         finally:
             process.disk.close()
 
-    asyncio.run(go())
+    asyncio.run(main())
 
 
 def test_task_with_a_namespace_has_dns_in_its_namespace(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
         await process.know(DB)
-        answer = await process.network.attach(request("t1", INGRESS, APP, names=("db",)))
-        assert answer.namespace == "/ns/t1"
-        assert answer.cgroup == "/group"
-        assert answer.address == "0.0.0.0"
-        assert answer.dns == "127.0.0.11:53"
-        assert "nameserver 127.0.0.11" in answer.resolv_conf
-        assert answer.hosts.endswith("10.0.0.3\tweb.1.t1\n")
-        assert answer.vips == (("db", "10.0.1.7"),)
+        response = await process.network.attach(request("t1", INGRESS, APP, names=("db",)))
+        assert response.namespace == "/ns/t1"
+        assert response.cgroup == "/group"
+        assert response.address == "0.0.0.0"
+        assert response.dns == "127.0.0.11:53"
+        assert "nameserver 127.0.0.11" in response.resolv_conf
+        assert response.hosts.endswith("10.0.0.3\tweb.1.t1\n")
+        assert response.vips == (("db", "10.0.1.7"),)
         listen = process.server.listens["t1"]
         assert (listen.address, listen.port, listen.namespace) == ("127.0.0.11", 53, "/ns/t1")
         assert listen.scope.networks == (APP,)
@@ -238,7 +240,7 @@ def test_without_namespaces_tasks_on_the_same_networks_share_a_dns_address(tmp_p
 
 
 def of_stack(stack: str, number: int) -> ServiceEndpoints:
-    """A stack's service `db` on the shared network."""
+    """Return a stack's `db` service on the shared network."""
     endpoint = replace(
         DB.endpoints[0],
         task_id=TaskId(stack),
@@ -257,15 +259,15 @@ def of_stack(stack: str, number: int) -> ServiceEndpoints:
 
 
 @pytest.mark.parametrize("has_namespaces", [True, False])
-def test_a_task_gets_the_service_of_its_own_stack(tmp_path: Path, has_namespaces: bool) -> None:
+def test_task_resolves_the_service_of_its_own_stack(tmp_path: Path, has_namespaces: bool) -> None:
     async def steps(process: Process) -> None:
         await process.know(of_stack("alpha", 1), of_stack("zeta", 2))
         vips, dns = [], set()
         for task, stack in (("t1", "alpha"), ("t2", "zeta"), ("t3", "zeta")):
-            asked = replace(request(task, INGRESS, APP, names=("db",)), stack=stack)
-            answer = await process.network.attach(asked)
-            vips += [address for _, address in answer.vips]
-            dns.add(answer.dns)
+            attach_request = replace(request(task, INGRESS, APP, names=("db",)), stack=stack)
+            response = await process.network.attach(attach_request)
+            vips += [address for _, address in response.vips]
+            dns.add(response.dns)
         first, second = ("10.0.1.101", "10.0.1.102") if has_namespaces else VIPS_HERE
         assert vips == [first, second, second]
         assert len(dns) == (1 if has_namespaces else 2)
@@ -279,20 +281,24 @@ def test_a_task_gets_the_service_of_its_own_stack(tmp_path: Path, has_namespaces
             assert entry.record.addresses == (address,)
 
         question = NetworkQuestion(id="q", name="db", task_id=TaskId("t2"))
-        found = (await process.network.diagnose(question)).answer
-        assert found is not None
-        assert (found.service, found.network, found.addresses) == ("zeta_db", "app", (second,))
+        diagnosis = (await process.network.diagnose(question)).answer
+        assert diagnosis is not None
+        assert (diagnosis.service, diagnosis.network, diagnosis.addresses) == (
+            "zeta_db",
+            "app",
+            (second,),
+        )
         assert (
-            found.why
+            diagnosis.why
             == "the task's own stack takes precedence over alpha_db, which also has this name"
         )
-        assert len(found.probes) == 1
+        assert len(diagnosis.probes) == 1
 
     run(tmp_path, steps, has_namespaces=has_namespaces)
 
 
 def test_tasks_of_an_earlier_release_get_the_stack_of_their_service(tmp_path: Path) -> None:
-    """Its agents said nothing of stacks. In the relay plane these tasks share a DNS address."""
+    """Older agents did not send stacks. In the relay plane these tasks share a DNS address."""
 
     async def steps(process: Process) -> None:
         await process.know()
@@ -304,16 +310,16 @@ def test_tasks_of_an_earlier_release_get_the_stack_of_their_service(tmp_path: Pa
     run(tmp_path, steps)
 
 
-def test_a_name_of_several_services_is_explained_with_all(tmp_path: Path) -> None:
+def test_diagnosis_lists_all_services_that_share_a_name(tmp_path: Path) -> None:
     async def steps(process: Process) -> None:
         await process.know(of_stack("alpha", 1), of_stack("zeta", 2))
         await process.network.attach(request("t1", APP))
         question = NetworkQuestion(id="q", name="db", task_id=TaskId("t1"))
-        found = (await process.network.diagnose(question)).answer
-        assert found is not None
-        assert (found.service, found.sharing) == ("alpha_db", ("zeta_db",))
-        assert [probe.address for probe in found.probes] == ["10.0.1.1", "10.0.1.2"]
-        assert "use a full service name to select one" in found.why
+        diagnosis = (await process.network.diagnose(question)).answer
+        assert diagnosis is not None
+        assert (diagnosis.service, diagnosis.sharing) == ("alpha_db", ("zeta_db",))
+        assert [probe.address for probe in diagnosis.probes] == ["10.0.1.1", "10.0.1.2"]
+        assert "use a full service name to select one" in diagnosis.why
 
     run(tmp_path, steps)
 
@@ -353,7 +359,7 @@ def test_task_waits_for_networks_that_are_not_known_yet(tmp_path: Path) -> None:
     run(tmp_path, steps)
 
 
-def test_next_process_knows_the_attachments(tmp_path: Path) -> None:
+def test_attachments_survive_a_restart(tmp_path: Path) -> None:
     async def first(process: Process) -> None:
         await process.know(DB)
         await process.network.attach(request("t1", APP))
@@ -379,10 +385,10 @@ def test_next_process_knows_the_attachments(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"garbage", None])
-def test_running_tasks_keep_their_networks_when_the_attachments_can_not_be_read(
+def test_running_tasks_keep_their_networks_when_saved_attachments_are_unreadable(
     tmp_path: Path, content: bytes | None
 ) -> None:
-    t1, t2, apart = TaskId("t1"), TaskId("t2"), TaskId("needs no network")
+    t1, t2, without_network = TaskId("t1"), TaskId("t2"), TaskId("needs no network")
 
     async def first(process: Process) -> None:
         await process.know(DB)
@@ -395,16 +401,16 @@ def test_running_tasks_keep_their_networks_when_the_attachments_can_not_be_read(
             await process.know(DB)
         await process.network._detach_left_over()
         assert process.plane.there == {t1, t2}
-        # The worker's list names them, and t2 has ended meanwhile.
-        assert await process.network.hold((t1, apart)) == (apart, t1)
+        # The worker reports these tasks; t2 has exited in the meantime.
+        assert await process.network.hold((t1, without_network)) == (without_network, t1)
         await process.network.attach(request("t1", APP))
 
     async def third(process: Process) -> None:
         process.plane.there = {t1}
         with pytest.raises(Retryable, match="waiting for the worker to reattach"):
             await process.know(DB)
-        assert await process.network.hold((t1, apart)) == (apart,)
-        assert await process.network.hold((t1, apart)) == ()
+        assert await process.network.hold((t1, without_network)) == (without_network,)
+        assert await process.network.hold((t1, without_network)) == ()
         await process.know(DB)
         assert set(process.server.listens) == process.plane.there == {"t1"}
 
@@ -434,7 +440,7 @@ def test_leftovers_are_removed_even_if_unrecorded(tmp_path: Path) -> None:
     run(tmp_path, steps)
 
 
-def test_attachment_that_could_not_be_saved_is_saved_by_the_next_attempt(
+def test_attachment_that_failed_to_save_is_saved_on_retry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def first(process: Process) -> None:
@@ -470,16 +476,16 @@ def test_attachment_whose_address_was_reassigned_is_removed(tmp_path: Path) -> N
         await process.know()
         for task in ("t1", "t2"):
             await process.network.attach(request(task, APP))
-        heir = replace(request("t3", APP), attachments=request("t1", APP).attachments)
+        successor = replace(request("t3", APP), attachments=request("t1", APP).attachments)
         process.plane.trouble = "busy"
         with pytest.raises(Retryable, match="busy"):
-            await process.network.attach(heir)
+            await process.network.attach(successor)
         process.plane.trouble = None
-        await process.network.attach(heir)
+        await process.network.attach(successor)
         assert process.plane.there == {"t2", "t3"}
-        # The same address on another network is no conflict.
-        other = replace(heir.attachments[0], network_id=BACK)
-        await process.network.attach(replace(request("t4", BACK), attachments=(other,)))
+        # The same address on another network does not conflict.
+        on_back = replace(successor.attachments[0], network_id=BACK)
+        await process.network.attach(replace(request("t4", BACK), attachments=(on_back,)))
         assert process.plane.there == {"t2", "t3", "t4"}
 
     run(tmp_path, steps)
@@ -507,32 +513,32 @@ def test_diagnosis_explains_a_name(tmp_path: Path) -> None:
 
         async def ask(name: str, task: str) -> NameAnswer:
             question = NetworkQuestion(id="q", name=name, task_id=TaskId(task))
-            answer = (await process.network.diagnose(question)).answer
-            assert answer is not None
-            return answer
+            response = (await process.network.diagnose(question)).answer
+            assert response is not None
+            return response
 
-        answer = await ask("db", "t1")
-        assert (answer.kind, answer.network, answer.service) == ("vip", "app", "db")
-        assert answer.addresses == ("10.0.1.7",)
-        [probe] = answer.probes
+        response = await ask("db", "t1")
+        assert (response.kind, response.network, response.service) == ("vip", "app", "db")
+        assert response.addresses == ("10.0.1.7",)
+        [probe] = response.probes
         assert (probe.address, probe.latency_ns, probe.error) == ("10.0.1.9", 1000, "")
         process.plane.trouble = "down"
         [probe] = (await ask("tasks.db", "t1")).probes
         assert (probe.latency_ns, probe.error) == (None, "Connection refused on port 5432")
-        other = await ask("db", "t2")
-        assert other.kind == "unknown"
-        assert other.why == "no service with this name exists on the task's networks"
+        unknown = await ask("db", "t2")
+        assert unknown.kind == "unknown"
+        assert unknown.why == "no service with this name exists on the task's networks"
         assert "has no networks" in (await ask("db", "t9")).why
         process.plane.wrong = ("a bridge is missing",)
-        look = await process.network.diagnose(NetworkQuestion(id="q"))
-        assert look.differences == ("a bridge is missing",)
-        assert look.facts == ("2 attached tasks", "a fact")
+        report = await process.network.diagnose(NetworkQuestion(id="q"))
+        assert report.differences == ("a bridge is missing",)
+        assert report.facts == ("2 attached tasks", "a fact")
 
     run(tmp_path, steps)
 
 
-def test_a_firewall_between_two_nodes_is_found(tmp_path: Path) -> None:
-    """Some requests to published ports are lost then, and managers don't notice anything."""
+def test_firewall_between_two_nodes_is_detected(tmp_path: Path) -> None:
+    """It drops some requests to published ports without the managers noticing."""
     address = "10.255.0.9"
     web = replace(
         DB,
@@ -550,9 +556,9 @@ def test_a_firewall_between_two_nodes_is_found(tmp_path: Path) -> None:
         await process.network.apply(ClusterSnapshot(1, services, {node.node_id: node}, NETWORKS))
         assert not (await process.network.diagnose(NetworkQuestion(id="q"))).differences
         process.plane.blocked = {address}
-        [found] = (await process.network.diagnose(NetworkQuestion(id="q"))).differences
-        assert "cannot reach db.1 on w2" in found
-        assert "a firewall blocks UDP port 4789" in found
+        [difference] = (await process.network.diagnose(NetworkQuestion(id="q"))).differences
+        assert "cannot reach db.1 on w2" in difference
+        assert "a firewall blocks UDP port 4789" in difference
 
     run(tmp_path, steps)
 
@@ -584,7 +590,7 @@ def test_version_counts_as_applied_only_with_its_names(tmp_path: Path) -> None:
         with pytest.raises(Retryable, match="no answer"):
             await process.know(DB, version=2)
         assert [d.version for d in process.plane.applied] == [1, 2], (
-            "the plane does not wait for it"
+            "the data plane does not wait for DNS"
         )
         process.server.trouble = None
         process.server.refused = {"t9": "port 53 is taken"}
@@ -628,17 +634,19 @@ def test_detached_task_is_dropped_from_disk_before_its_cleanup(tmp_path: Path) -
         run(tmp_path, process)
 
 
-def test_pending_work_is_answered_during_an_apply(tmp_path: Path) -> None:
-    """Stopping a task can't wait until a change is applied."""
+def test_busy_check_responds_during_an_apply(tmp_path: Path) -> None:
+    """Stopping a task must not wait for a change to be applied."""
 
     async def steps(process: Process) -> None:
         await process.know()
         await process.network.attach(request("t1", APP))
-        ask = worker_calls(process.network, OWN[1], process.plane).calls["skep.v1.Attach/Busy"]
+        call_busy = worker_calls(process.network, OWN[1], process.plane).calls[
+            "skep.v1.Attach/Busy"
+        ]
         async with process.network._lock:
             for task_id, is_busy in ((TaskId("t1"), True), (TaskId("t2"), False)):
-                answer = await ask(codec.encode(BusyRequest(task_id=task_id)))
-                assert codec.decode(BusyResponse, answer) == BusyResponse(is_busy=is_busy)
+                response = await call_busy(codec.encode(BusyRequest(task_id=task_id)))
+                assert codec.decode(BusyResponse, response) == BusyResponse(is_busy=is_busy)
 
     run(tmp_path, steps)
 
@@ -659,27 +667,27 @@ def test_leftovers_are_removed_despite_frequent_changes() -> None:
 
 
 def test_task_is_attached_as_soon_as_managers_have_sent_its_network() -> None:
-    """They do so when the first task comes, and the worker may be faster."""
+    """Managers send a network when its first task is assigned, but the worker may be faster."""
 
     async def body(env: Env) -> None:
         network = NodeNetwork(env, OWN, Plane(), Server(), None)
         await network.apply(ClusterSnapshot(1, {}, {}, NETWORKS))
         await network.attach(request("t1", APP))
-        # For managers, the task has ended. This node has the names of its network no more.
+        # The managers consider the task finished, so this node no longer has the network's names.
         await network.apply(ClusterSnapshot(2))
         attaching = env.spawn("attach", network.attach(request("t2", APP)))
         await env.clock.sleep(0.1)
         assert not attaching.done()
-        began = env.now()
+        started_at = env.now()
         await network.apply(ClusterSnapshot(3, {}, {}, NETWORKS))
         await attaching
-        assert env.now() - began < 0.1
+        assert env.now() - started_at < 0.1
 
     in_simulation(body, range(1))
 
 
 def test_network_is_removed_with_its_last_task_without_a_manager_update() -> None:
-    """After a reboot, a node removes tasks that its managers already know to have ended."""
+    """After a reboot, a node removes tasks that its managers already know have exited."""
 
     async def body(env: Env) -> None:
         plane = Plane()
@@ -700,7 +708,7 @@ def test_network_is_removed_with_its_last_task_without_a_manager_update() -> Non
     in_simulation(body, range(1))
 
 
-def test_unrepairable_finding_is_a_problem_until_it_is_gone() -> None:
+def test_unrepairable_drift_is_reported_until_it_is_gone() -> None:
     missing = "published ports: their table is missing"
     reports: list[None] = []
 

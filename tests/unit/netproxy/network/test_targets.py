@@ -1,4 +1,4 @@
-"""Which nodes a node tries to reach when it is asked for problems of the network."""
+"""Tests for which nodes a node probes when it is asked to diagnose the network."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from skep.netproxy.network.checks import NODES_LIMIT, targets
 INGRESS = NetworkId("ingress")
 
 
-def test_of_many_nodes_each_is_tried_by_some() -> None:
+def test_probes_are_spread_evenly_over_many_nodes() -> None:
     numbers = range(3 * NODES_LIMIT)
     nodes = {
         NodeId(f"n{n:02}"): NodeEntry(node_id=NodeId(f"n{n:02}"), name=f"w{n}") for n in numbers
@@ -39,6 +39,6 @@ def test_of_many_nodes_each_is_tried_by_some() -> None:
     )
     snapshot = ClusterSnapshot(1, {web.service_id: web}, nodes, {INGRESS: ingress})
     plane: Any = SimpleNamespace(name="kernel", addressing=KernelAddressing())
-    tried = [{each.node for each in targets(snapshot, node_id, plane)} for node_id in nodes]
-    assert {len(each) for each in tried} == {NODES_LIMIT}
-    assert {sum(f"w{number}" in each for each in tried) for number in numbers} == {NODES_LIMIT}
+    tried = [{target.node for target in targets(snapshot, node_id, plane)} for node_id in nodes]
+    assert {len(probed) for probed in tried} == {NODES_LIMIT}
+    assert {sum(f"w{number}" in probed for probed in tried) for number in numbers} == {NODES_LIMIT}

@@ -1,4 +1,4 @@
-"""Real UDP sockets on a small loop with an adjustable clock."""
+"""Test harness with real UDP sockets on a small event loop with an adjustable clock."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _numbers = itertools.count(1)
 
 
 def fresh_host() -> str:
-    """An unused loopback address."""
+    """Return an unused loopback address."""
     number = next(_numbers)
     block, page = 224 + os.getpid() % 28, (os.getpid() // 28 * 2 + number // 250) % 256
     return f"127.{block}.{page}.{number % 250 + 1}"
@@ -46,7 +46,7 @@ class Timer:
 
 
 class EpollLoop:
-    """The loop of a relay worker, run by the test."""
+    """A relay worker's event loop, stepped by the test."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
@@ -72,7 +72,7 @@ class EpollLoop:
         return timer
 
     def turn(self, wait_s: float = 0.0) -> bool:
-        """Run one turn; return whether there was anything to do."""
+        """Run one iteration and return whether there was anything to do."""
         events = self._epoll.poll(wait_s)
         # A socket closed by an earlier handler still gets its event, which must be harmless.
         for handler, mask in [(self._watched[fd], mask) for fd, mask in events]:
@@ -85,14 +85,14 @@ class EpollLoop:
         return bool(events) or bool(due)
 
     def until(self, condition: Callable[[], object]) -> None:
-        """Run turns until the condition holds."""
-        end = time.monotonic() + DEADLINE_S
+        """Run the loop until the condition holds."""
+        deadline = time.monotonic() + DEADLINE_S
         while not condition():
-            assert time.monotonic() < end, "it never came true"
+            assert time.monotonic() < deadline, "timed out waiting for the condition"
             self.turn(0.005)
 
     def settle(self) -> None:
-        """Run turns until nothing is left to do. On loopback, datagrams arrive at once."""
+        """Run the loop until it is idle. On loopback, datagrams arrive immediately."""
         while self.turn():
             pass
 
@@ -107,14 +107,14 @@ class EpollLoop:
 
 
 def bound(host: str, port: int = 0) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
-    made.setblocking(False)
-    made.bind((host, port))
-    return made
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    sock.bind((host, port))
+    return sock
 
 
 class Task:
-    """A task that answers each datagram with its name and the payload."""
+    """A task that replies to each datagram with its name and the payload."""
 
     def __init__(self, lab: Lab, name: str, host: str, port: int = TARGET) -> None:
         self.name = name
@@ -149,16 +149,16 @@ class Client:
         self.socket.sendto(data, self.to)
 
     def receive(self) -> bytes:
-        """Return the next answer, which must come from the address this client sends to."""
-        got: list[tuple[bytes, tuple[str, int]]] = []
+        """Return the next response, which must come from the address that this client sends to."""
+        received: list[tuple[bytes, tuple[str, int]]] = []
 
         def arrived() -> bool:
             with contextlib.suppress(BlockingIOError):
-                got.append(self.socket.recvfrom(65536))
-            return bool(got)
+                received.append(self.socket.recvfrom(65536))
+            return bool(received)
 
         self._loop.until(arrived)
-        data, peer = got[0]
+        data, peer = received[0]
         assert peer[:2] == self.to
         return data
 
@@ -176,7 +176,7 @@ class Client:
 
 
 class Tables:
-    """The tables of a worker."""
+    """A stub for a relay worker's listener tables."""
 
     def __init__(self) -> None:
         self.listeners: dict[Key, Entry] = {}
@@ -225,7 +225,7 @@ class Node:
         return len(self.datagrams)
 
     def serve(self, *candidates: Candidate) -> None:
-        """Replace the listener's candidates, within one turn of the loop."""
+        """Replace the listener's candidates within one loop iteration."""
         before = self.tables.listeners.get(WEB)
         if before is None:
             self.tables.listeners[WEB] = entry(candidates)
@@ -280,21 +280,21 @@ def here(task: Task) -> Candidate:
 
 @contextlib.contextmanager
 def lab() -> Iterator[Lab]:
-    """Check that nothing is left: no socket, no flow, no timer with an effect."""
-    made = Lab()
-    yield made
-    made.loop.settle()
-    for node in made.nodes:
+    """Yield a lab, and check afterward that no socket, flow or active timer is left."""
+    new_lab = Lab()
+    yield new_lab
+    new_lab.loop.settle()
+    for node in new_lab.nodes:
         node.datagrams.check_invariants()
         node.datagrams.close()
         assert node.flow_count == 0
         assert node.datagrams.buffered_bytes() == BUFFER_BYTES
-        assert all(each.active == 0 for each in node.seen())
-        for balancer in (each.balancer for each in node.tables.listeners.values()):
+        assert all(item.active == 0 for item in node.seen())
+        for balancer in (item.balancer for item in node.tables.listeners.values()):
             balancer.check_invariants()
-            assert not any(balancer.active(TaskId(task.name)) for task in made.tasks)
-    for task in made.tasks:
+            assert not any(balancer.active(TaskId(task.name)) for task in new_lab.tasks)
+    for task in new_lab.tasks:
         task.close()
-    for client in made.clients:
+    for client in new_lab.clients:
         client.socket.close()
-    made.loop.close()
+    new_lab.loop.close()

@@ -1,4 +1,4 @@
-"""The accept queue: when accepted clients are served, and with what data."""
+"""Tests for the accept queue: when accepted clients are served, and with what data."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ADDRESS = Key("127.0.0.1", 80)
 
 
 class FakeLoop:
-    """A loop whose turns the test runs: first the ready sockets, then the deferred calls."""
+    """An event loop stepped by the test. Ready sockets run first, then deferred calls."""
 
     def __init__(self) -> None:
         self.handlers: dict[int, Callable[[int], object]] = {}
@@ -39,8 +39,8 @@ class FakeLoop:
     def turn(self, ready: dict[int, int] | None = None) -> None:
         for fd, events in (ready or {}).items():
             self.handlers[fd](events)
-        put_off, self.put_off = self.put_off, []
-        for run in put_off:
+        deferred, self.put_off = self.put_off, []
+        for run in deferred:
             run()
 
 
@@ -54,37 +54,37 @@ class Harness:
         self.sockets: list[socket.socket] = []
 
     def arrive(self) -> tuple[socket.socket, socket.socket]:
-        """A client and the socket accepted for it."""
-        ours, theirs = socket.socketpair()
-        self.sockets += (ours, theirs)
-        self.queue.add(ADDRESS, ours, ("127.0.0.9", 1))
-        return theirs, ours
+        """Queue a new client, and return its socket and the accepted socket."""
+        accepted, client = socket.socketpair()
+        self.sockets += (accepted, client)
+        self.queue.add(ADDRESS, accepted, ("127.0.0.9", 1))
+        return client, accepted
 
 
 @pytest.fixture
 def harness() -> Iterator[Harness]:
-    made = Harness()
-    yield made
-    for each in made.sockets:
-        each.close()
+    new_harness = Harness()
+    yield new_harness
+    for sock in new_harness.sockets:
+        sock.close()
 
 
-def test_silent_client_is_served_after_two_turns(harness: Harness) -> None:
+def test_silent_client_is_served_after_two_iterations(harness: Harness) -> None:
     _, first = harness.arrive()
     harness.loop.turn()
     _, second = harness.arrive()
     assert (harness.served, len(harness.queue)) == ([], 2)
     harness.loop.turn()
-    assert [each.client for each in harness.served] == [first]
+    assert [served.client for served in harness.served] == [first]
     assert (harness.served[0].read(), harness.served[0].events) == (b"", 0)
     harness.loop.turn()
-    assert [each.client for each in harness.served] == [first, second]
+    assert [served.client for served in harness.served] == [first, second]
     assert len(harness.queue) == 0
     harness.loop.turn()
     assert not harness.loop.put_off
 
 
-def test_client_that_sends_is_served_at_once_with_its_data(harness: Harness) -> None:
+def test_client_that_sends_is_served_immediately_with_its_data(harness: Harness) -> None:
     client, accepted = harness.arrive()
     client.send(b"hello")
     harness.loop.turn({accepted.fileno(): READABLE})
@@ -96,7 +96,7 @@ def test_client_that_sends_is_served_at_once_with_its_data(harness: Harness) -> 
 
 
 @pytest.mark.parametrize(
-    ("said", "events", "left"),
+    ("sent_bytes", "events", "remaining"),
     [
         (FIRST_BYTES - 1, READABLE, 0),
         (FIRST_BYTES, READABLE, READABLE),
@@ -106,19 +106,19 @@ def test_client_that_sends_is_served_at_once_with_its_data(harness: Harness) -> 
     ],
 )
 def test_remaining_readiness_is_passed_on(
-    harness: Harness, said: int, events: int, left: int
+    harness: Harness, sent_bytes: int, events: int, remaining: int
 ) -> None:
     client, accepted = harness.arrive()
-    client.send(b"x" * said)
+    client.send(b"x" * sent_bytes)
     client.shutdown(socket.SHUT_WR)
     harness.loop.turn({accepted.fileno(): events})
     (served,) = harness.served
-    assert served.read() == b"x" * min(said, FIRST_BYTES)
-    assert served.events == left
+    assert served.read() == b"x" * min(sent_bytes, FIRST_BYTES)
+    assert served.events == remaining
 
 
 def test_spurious_event_is_harmless(harness: Harness) -> None:
-    """It belonged to an earlier socket with the same descriptor."""
+    """The event belonged to an earlier socket with the same file descriptor."""
     _, accepted = harness.arrive()
     harness.loop.turn({accepted.fileno(): READABLE})
     assert harness.served[0].read() == b""

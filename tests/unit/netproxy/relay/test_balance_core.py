@@ -1,4 +1,4 @@
-"""Choice of the endpoint for a connection, and retries after a refusal."""
+"""Tests for choosing a connection's endpoint, and for retries after a refusal."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from skep.netproxy.relay.core.protocol import Candidate
 
 
 def candidates(count: int) -> tuple[Candidate, ...]:
-    """Local and remote endpoints alternately: the balancer must treat them alike."""
+    """Return `count` candidates named t1, t2 and so on."""
     return tuple(
         Candidate(
-            task_id=TaskId(f"t{place}"),
-            address=f"127.0.16.{place}",
+            task_id=TaskId(f"t{index}"),
+            address=f"127.0.16.{index}",
         )
-        for place in range(1, count + 1)
+        for index in range(1, count + 1)
     )
 
 
@@ -55,14 +55,14 @@ def test_endpoint_that_refused_is_skipped_for_a_while() -> None:
     assert picks(balancer, 3, now=10.0 + FIRST_EJECTION_S) == ["t1", "t2", "t3"]
 
 
-def test_repeated_failures_double_the_pause() -> None:
+def test_repeated_failures_double_the_ejection_time() -> None:
     balancer, now, waits = Balancer(Balance.ROUND_ROBIN, candidates(2)), 10.0, []
     for _ in range(6):
         assert balancer.refuse(now, TaskId("t1"))
-        began = now
+        started_at = now
         while balancer.pick(now, [TaskId("t2")]) and "t1" not in picks(balancer, 2, now):
             now += 1.0
-        waits.append(now - began)
+        waits.append(now - started_at)
         balancer.check_invariants()
     assert waits == [FIRST_EJECTION_S, 4.0, 8.0, 16.0, LONGEST_EJECTION_S, LONGEST_EJECTION_S]
     # One success resets it.
@@ -71,7 +71,7 @@ def test_repeated_failures_double_the_pause() -> None:
     assert "t1" in picks(balancer, 2, now + FIRST_EJECTION_S)
 
 
-def test_failures_during_the_pause_do_not_extend_it() -> None:
+def test_failures_during_ejection_do_not_extend_it() -> None:
     balancer = Balancer(Balance.ROUND_ROBIN, candidates(2))
     assert balancer.refuse(10.0, TaskId("t1"))
     assert not balancer.refuse(10.1, TaskId("t1"))
@@ -102,11 +102,11 @@ def test_connections_of_a_removed_task_can_still_close() -> None:
     assert balancer.active(TaskId("t2")) == 0
 
 
-def test_pick_without_endpoints() -> None:
+def test_pick_without_endpoints_returns_none() -> None:
     assert Balancer(Balance.ROUND_ROBIN).pick(0.0, ()) is None
 
 
-def test_dial_succeeds_at_once() -> None:
+def test_dial_succeeds_on_first_attempt() -> None:
     [first] = candidates(1)
     balancer = Balancer(Balance.ROUND_ROBIN, (first,))
     dial = Dial(balancer)
@@ -127,7 +127,7 @@ def test_refused_connection_tries_each_endpoint_at_most_once() -> None:
     assert balancer.active(first.task_id) == balancer.active(second.task_id) == 0
 
 
-def test_slow_tasks_are_tried_again_for_as_long_as_there_is_time() -> None:
+def test_slow_tasks_are_retried_until_the_deadline() -> None:
     first, second, third = candidates(3)
     dial = Dial(Balancer(Balance.ROUND_ROBIN, (first, second, third)))
     dial.begin(0.0)
@@ -138,18 +138,18 @@ def test_slow_tasks_are_tried_again_for_as_long_as_there_is_time() -> None:
     assert (dial.kind, dial.why()) == ("timeout", "t2 refused, t1 timed out after 3.0 s")
 
 
-def test_dial_without_endpoints_fails_at_once() -> None:
+def test_dial_without_endpoints_fails_immediately() -> None:
     dial = Dial(Balancer(Balance.ROUND_ROBIN))
     assert dial.begin(0.0) == GIVE_UP
     assert (dial.kind, dial.why()) == ("no_endpoints", "no healthy task")
 
 
 def test_total_time_of_all_attempts_is_limited() -> None:
-    several = candidates(9)
-    dial = Dial(Balancer(Balance.ROUND_ROBIN, several))
+    endpoints = candidates(9)
+    dial = Dial(Balancer(Balance.ROUND_ROBIN, endpoints))
     assert (dial.begin(0.0), dial.within_s) == (CONNECT, ATTEMPT_S)
     assert dial.refused(TOTAL_S - 0.5, "slow") == CONNECT
-    assert (dial.candidate, dial.within_s) == (several[1], 0.5)
+    assert (dial.candidate, dial.within_s) == (endpoints[1], 0.5)
     assert dial.refused(TOTAL_S, "slow") == GIVE_UP
     assert (dial.kind, dial.why()) == ("timeout", "t1 slow, t2 slow")
 
@@ -178,24 +178,26 @@ def test_abandoned_dial_releases_its_endpoint() -> None:
     st.sampled_from(list(Balance)),
     st.lists(st.tuples(st.integers(0, 5), st.integers(1, 5)), max_size=80),
 )
-def test_connection_counts_are_always_right(balance: Balance, moves: list[tuple[int, int]]) -> None:
+def test_connection_counts_are_always_correct(
+    balance: Balance, moves: list[tuple[int, int]]
+) -> None:
     balancer = Balancer(balance, candidates(3))
     opened: list[TaskId] = []
-    for place, (move, number) in enumerate(moves):
+    for index, (move, number) in enumerate(moves):
         match move:
             case 0:
                 balancer.update(balance, candidates(number))
             case 1:
-                balancer.refuse(float(place), TaskId(f"t{number}"))
+                balancer.refuse(float(index), TaskId(f"t{number}"))
             case 2 if opened:
                 balancer.release(opened.pop(number % len(opened)))
             case _:
                 tried = {TaskId(f"t{number}")}
-                candidate = balancer.pick(float(place), tried)
-                others = [c for c in balancer.candidates if c.task_id not in tried]
-                assert (candidate is None) == (not others)
+                candidate = balancer.pick(float(index), tried)
+                untried = [c for c in balancer.candidates if c.task_id not in tried]
+                assert (candidate is None) == (not untried)
                 if candidate is not None:
-                    assert candidate in others
+                    assert candidate in untried
                     opened.append(candidate.task_id)
         balancer.check_invariants()
         for number in range(1, 6):

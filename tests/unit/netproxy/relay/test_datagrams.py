@@ -1,4 +1,4 @@
-"""Datagrams through the relay, on real sockets."""
+"""Tests for relaying datagrams, on real sockets."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ from tests.unit.netproxy.relay.datagram_support import (
 
 @pytest.fixture
 def lab() -> Iterator[Lab]:
-    with datagram_support.lab() as made:
-        yield made
+    with datagram_support.lab() as new_lab:
+        yield new_lab
 
 
 def has_ipv6() -> bool:
@@ -41,20 +41,20 @@ def has_ipv6() -> bool:
     return False
 
 
-needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="no IPv6 on the loopback device here")
+needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="the loopback interface has no IPv6")
 
 
-def test_answer_returns_and_client_stays_with_its_task(lab: Lab) -> None:
-    node, one, two = lab.node(), lab.task("t1"), lab.task("t2")
-    node.serve(here(one), here(two))
+def test_response_is_relayed_and_client_sticks_to_its_task(lab: Lab) -> None:
+    node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
+    node.serve(here(task1), here(task2))
     clients = [lab.client(node.ingress) for _ in range(2)]
     for number in range(3):
-        answers = [client.ask(b"%d" % number) for client in clients]
-        assert answers == [b"t1:%d" % number, b"t2:%d" % number]
+        responses = [client.ask(b"%d" % number) for client in clients]
+        assert responses == [b"t1:%d" % number, b"t2:%d" % number]
     assert node.flow_count == 2
     # One socket per flow, from the node's own address.
-    assert len(set(one.peers)) == 1
-    assert one.peers[0][0] == node.host
+    assert len(set(task1.peers)) == 1
+    assert task1.peers[0][0] == node.host
     counts = node.counts.of("dns", "ingress_udp")
     assert (counts.connections, counts.active) == (2, 2)
     assert (counts.received[CLIENT], counts.received[TASK]) == (6, 6 * 4)
@@ -69,7 +69,7 @@ def test_datagrams_of_every_size(lab: Lab, size: int) -> None:
     assert lab.client(node.ingress).ask(data[:size]) == b"t1:" + data[:size]
 
 
-def test_task_may_send_any_number_of_answers(lab: Lab) -> None:
+def test_task_can_send_any_number_of_responses(lab: Lab) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(here(task))
     client = lab.client(node.ingress)
@@ -91,13 +91,13 @@ def test_flood_of_datagrams_is_forwarded_completely(lab: Lab) -> None:
 @pytest.mark.parametrize("listen", ["::1", "::", "0.0.0.0"])
 def test_listeners_of_every_kind(lab: Lab, listen: str) -> None:
     if ":" in listen and not has_ipv6():
-        pytest.skip("no IPv6 on the loopback device here")
+        pytest.skip("the loopback interface has no IPv6")
     node, task = lab.node(listen=listen), lab.task("t1")
     node.serve(here(task))
     port = node.ingress[1]
-    # The answer comes from the address the client sent to, although several reach the port.
-    asked = {"::1": ["::1"], "::": ["::1"], "0.0.0.0": [fresh_host(), "127.0.0.1"]}[listen]
-    for host in asked:
+    # The response comes from the address the client sent to, even if the port has several.
+    destinations = {"::1": ["::1"], "::": ["::1"], "0.0.0.0": [fresh_host(), "127.0.0.1"]}[listen]
+    for host in destinations:
         assert lab.client((host, port)).ask(b"x") == b"t1:x"
     assert node.errors() == {}
 
@@ -110,10 +110,10 @@ def test_ipv4_client_of_a_dual_stack_listener(lab: Lab) -> None:
     assert lab.client((host, node.ingress[1])).ask(b"x") == b"t1:x"
 
 
-# ------------------------------------------------------------------------------- what ends flows
+# ------------------------------------------------------------------------------ flow termination
 
 
-def test_removed_candidate_gets_no_datagrams_but_its_answer_arrives(lab: Lab) -> None:
+def test_removed_candidate_gets_no_datagrams_but_its_response_arrives(lab: Lab) -> None:
     node, old, new = lab.node(), lab.task("old"), lab.task("new")
     old.is_silent = True
     node.serve(here(old))
@@ -129,12 +129,12 @@ def test_removed_candidate_gets_no_datagrams_but_its_answer_arrives(lab: Lab) ->
 
 
 def test_clients_of_a_remaining_candidate_are_not_moved(lab: Lab) -> None:
-    node, one, two = lab.node(), lab.task("t1"), lab.task("t2")
-    node.serve(here(one), here(two))
+    node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
+    node.serve(here(task1), here(task2))
     first, second = lab.client(node.ingress), lab.client(node.ingress)
     assert (first.ask(b"x"), second.ask(b"x")) == (b"t1:x", b"t2:x")
-    node.serve(here(two))
-    node.serve(here(two), here(one))
+    node.serve(here(task2))
+    node.serve(here(task2), here(task1))
     assert second.ask(b"y") == b"t2:y"
 
 
@@ -164,12 +164,12 @@ def test_datagram_refused_by_a_dead_task_goes_to_the_next(lab: Lab) -> None:
 
 
 def test_clients_of_a_dying_task_move_to_another(lab: Lab) -> None:
-    node, one, two = lab.node(), lab.task("t1"), lab.task("t2")
-    node.serve(here(one), here(two))
+    node, task1, task2 = lab.node(), lab.task("t1"), lab.task("t2")
+    node.serve(here(task1), here(task2))
     client = lab.client(node.ingress)
     assert client.ask(b"1") == b"t1:1"
-    one.close()
-    # Both arrive before the relay has had a turn to see the refusal.
+    task1.close()
+    # Both arrive before the relay gets a chance to see the refusal.
     client.send(b"2")
     client.send(b"3")
     assert [client.receive(), client.receive()] == [b"t2:2", b"t2:3"]
@@ -190,7 +190,7 @@ def test_only_one_other_task_is_tried(lab: Lab) -> None:
     assert client.ask(b"found") == b"t3:found"
 
 
-def test_all_tasks_refuse_and_then_one_is_back(lab: Lab) -> None:
+def test_task_is_used_again_after_all_tasks_refused(lab: Lab) -> None:
     node, task = lab.node(), lab.task("t1")
     task.close()
     node.serve(here(task))
@@ -203,7 +203,7 @@ def test_all_tasks_refuse_and_then_one_is_back(lab: Lab) -> None:
     assert client.ask(b"y") == b"t1:y"
 
 
-def test_answered_datagrams_and_ended_flows_are_not_kept(lab: Lab) -> None:
+def test_retry_buffer_is_freed_on_response_and_on_flow_expiry(lab: Lab) -> None:
     node, task = lab.node(), lab.task("t1")
     node.serve(here(task))
     client = lab.client(node.ingress)
@@ -230,10 +230,10 @@ def test_tasks_without_a_route_are_skipped(
         return connect(address, source)
 
     monkeypatch.setattr(udp, "connect", fail_to)
-    far = [
+    unroutable = [
         Candidate(task_id=TaskId(f"far{number}"), address="far") for number in range(without_route)
     ]
-    node.serve(*far, here(task))
+    node.serve(*unroutable, here(task))
     client = lab.client(node.ingress)
     if without_route == 2:
         assert client.ask(b"x") == b"last:x"
@@ -279,7 +279,7 @@ def test_flow_limit_evicts_the_longest_idle(lab: Lab) -> None:
     assert task.peers[-1] != evicted
 
 
-def test_answer_to_a_flow_that_ends_in_the_same_turn(lab: Lab) -> None:
+def test_response_to_flow_evicted_in_the_same_iteration_is_dropped(lab: Lab) -> None:
     node, task = lab.node(flow_limit=1), lab.task("t1")
     node.serve(here(task))
     first, second = lab.client(node.ingress), lab.client(node.ingress)

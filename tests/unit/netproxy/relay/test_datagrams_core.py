@@ -1,4 +1,4 @@
-"""Flows: how a task is picked, and how long a client stays with it."""
+"""Tests for UDP flows: how a task is picked, and how long a client sticks to it."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def ids(*names: str) -> tuple[TaskId, ...]:
     return tuple(map(TaskId, names))
 
 
-def opened(flows: Flows[str], now: float, client: str, to: Entry) -> Flow[str]:
-    flow = flows.open(now, client, to, ())
+def opened(flows: Flows[str], now: float, client: str, target: Entry) -> Flow[str]:
+    flow = flows.open(now, client, target, ())
     flows.check_invariants()
     assert flow is not None
     return flow
@@ -46,8 +46,8 @@ def opened(flows: Flows[str], now: float, client: str, to: Entry) -> Flow[str]:
 
 def test_clients_are_spread_and_stay_with_their_task() -> None:
     flows: Flows[str] = Flows()
-    to = entry("t1", "t2")
-    first, second = opened(flows, 0.0, "a", to), opened(flows, 0.0, "b", to)
+    target = entry("t1", "t2")
+    first, second = opened(flows, 0.0, "a", target), opened(flows, 0.0, "b", target)
     assert (first.candidate.task_id, second.candidate.task_id) == ("t1", "t2")
     assert flows.find(1.0, "a") is first
     assert flows.find(1.0, "b") is second
@@ -56,8 +56,8 @@ def test_clients_are_spread_and_stay_with_their_task() -> None:
 
 def test_flow_without_datagrams_in_either_direction_expires() -> None:
     flows: Flows[str] = Flows()
-    to = entry("t1")
-    first, second = opened(flows, 0.0, "a", to), opened(flows, 1.0, "b", to)
+    target = entry("t1")
+    first, second = opened(flows, 0.0, "a", target), opened(flows, 1.0, "b", target)
     assert flows.next_expiry() == FLOW_IDLE_S
     flows.touch(2.0, first)
     flows.check_invariants()
@@ -67,19 +67,19 @@ def test_flow_without_datagrams_in_either_direction_expires() -> None:
     assert flows.expired(2.0 + FLOW_IDLE_S) == [second, first]
     for flow in (first, second):
         flows.end(flow)
-    assert to.balancer.active(TaskId("t1")) == 0
+    assert target.balancer.active(TaskId("t1")) == 0
     assert flows.next_expiry() is None
 
 
-def test_retired_flow_takes_no_datagrams_but_still_passes_answers() -> None:
+def test_retired_flow_takes_no_datagrams_but_still_relays_responses() -> None:
     flows: Flows[str] = Flows()
-    to = entry("t1", "t2")
-    old = opened(flows, 0.0, "a", to)
+    target = entry("t1", "t2")
+    old = opened(flows, 0.0, "a", target)
     flows.retire(lambda flow: flow.candidate.task_id != "t1")
     flows.check_invariants()
     assert old in flows
     assert flows.find(1.0, "a") is None
-    new = opened(flows, 1.0, "a", to)
+    new = opened(flows, 1.0, "a", target)
     assert new.candidate.task_id == "t2"
     flows.touch(2.0, old)
     flows.end(old)
@@ -89,37 +89,37 @@ def test_retired_flow_takes_no_datagrams_but_still_passes_answers() -> None:
 
 def test_task_that_refused_is_tried_last() -> None:
     flows: Flows[str] = Flows()
-    to = entry("t1", "t2")
-    flow = opened(flows, 0.0, "a", to)
+    target = entry("t1", "t2")
+    flow = opened(flows, 0.0, "a", target)
     flows.refuse(0.0, flow)
-    assert [opened(flows, 0.0, c, to).candidate.task_id for c in "abc"] == ["t2"] * 3
+    assert [opened(flows, 0.0, c, target).candidate.task_id for c in "abc"] == ["t2"] * 3
 
 
-def test_only_an_answer_shows_that_a_task_is_back() -> None:
+def test_only_a_response_resets_the_ejection_time() -> None:
     flows: Flows[str] = Flows()
-    to = entry("t1", "t2")
-    flows.refuse(0.0, opened(flows, 0.0, "a", to))
+    target = entry("t1", "t2")
+    flows.refuse(0.0, opened(flows, 0.0, "a", target))
     ejected_for_s = []
-    for at in (10.0, 100.0):
-        flow = flows.open(at, "b", to, ids("t2"))
+    for now in (10.0, 100.0):
+        flow = flows.open(now, "b", target, ids("t2"))
         assert flow is not None
-        if at == 100.0:
-            flows.answered(at, flow)
-        assert flows.refuse(at, flow)
+        if now == 100.0:
+            flows.answered(now, flow)
+        assert flows.refuse(now, flow)
         waited_s = 0.0
-        while taken(to, at + waited_s) != "t1":
+        while taken(target, now + waited_s) != "t1":
             waited_s += 1.0
         ejected_for_s.append(waited_s)
-    # Longer each time, until it has answered.
+    # The ejection time grows until the task responds.
     assert ejected_for_s == [2 * FIRST_EJECTION_S, FIRST_EJECTION_S]
 
 
-def taken(to: Entry, now: float) -> str:
-    """ "t1" if both tasks get a client, "t2" while that one gets all."""
-    chosen = [to.balancer.pick(now, ()) for _ in range(2)]
+def taken(target: Entry, now: float) -> str:
+    """Return "t1" if both tasks are picked, or "t2" while t1 is ejected."""
+    chosen = [target.balancer.pick(now, ()) for _ in range(2)]
     for candidate in chosen:
         assert candidate is not None
-        to.balancer.release(candidate.task_id)
+        target.balancer.release(candidate.task_id)
     return "t1" if len({c.task_id for c in chosen if c is not None}) == 2 else "t2"
 
 
@@ -132,8 +132,8 @@ def test_no_task_is_left_when_all_were_tried() -> None:
 
 def test_longest_idle_flow_is_evicted() -> None:
     flows: Flows[str] = Flows(limit=2)
-    to = entry("t1")
-    first, second = opened(flows, 0.0, "a", to), opened(flows, 1.0, "b", to)
+    target = entry("t1")
+    first, second = opened(flows, 0.0, "a", target), opened(flows, 1.0, "b", target)
     assert flows.is_full
     flows.find(2.0, "a")
     assert flows.oldest() is second
@@ -142,37 +142,39 @@ def test_longest_idle_flow_is_evicted() -> None:
     assert flows.oldest() is first
 
 
-def test_kept_datagrams_are_limited_to_the_newest() -> None:
-    kept = Kept(limit_bytes=10)
-    kept.put("a", b"12345")
-    kept.put("b", b"12345")
-    kept.put("a", b"123")
-    kept.put("c", b"1234")
-    kept.check_invariants()
-    assert [kept.take(flow) for flow in "abc"] == [b"123", None, b"1234"]
-    kept.put("a", b"12345678901")
-    assert kept.take("a") is None
-    assert kept.size_bytes == 0
+def test_retry_buffer_keeps_only_the_latest_datagrams() -> None:
+    buffer = Kept(limit_bytes=10)
+    buffer.put("a", b"12345")
+    buffer.put("b", b"12345")
+    buffer.put("a", b"123")
+    buffer.put("c", b"1234")
+    buffer.check_invariants()
+    assert [buffer.take(flow) for flow in "abc"] == [b"123", None, b"1234"]
+    buffer.put("a", b"12345678901")
+    assert buffer.take("a") is None
+    assert buffer.size_bytes == 0
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcd"), st.binary(max_size=6) | st.none())))
-def test_kept_datagrams_match_a_plain_list(steps: list[tuple[str, bytes | None]]) -> None:
-    kept, model = Kept(limit_bytes=10), OrderedDict[str, bytes]()
+def test_retry_buffer_matches_a_simple_model(steps: list[tuple[str, bytes | None]]) -> None:
+    buffer, model = Kept(limit_bytes=10), OrderedDict[str, bytes]()
     for flow, data in steps:
         if data is None:
-            assert kept.take(flow) == model.pop(flow, None)
+            assert buffer.take(flow) == model.pop(flow, None)
         else:
-            kept.put(flow, data)
+            buffer.put(flow, data)
             model.pop(flow, None)
             model[flow] = data
             while sum(map(len, model.values())) > 10:
                 model.popitem(last=False)
-        kept.check_invariants()
-    assert {flow: kept.take(flow) for flow in "abcd"} == {flow: model.get(flow) for flow in "abcd"}
+        buffer.check_invariants()
+    assert {flow: buffer.take(flow) for flow in "abcd"} == {
+        flow: model.get(flow) for flow in "abcd"
+    }
 
 
 class FlowsMachine(RuleBasedStateMachine):
-    """Any events in any order: the invariants hold, and no count is lost."""
+    """Checks that the invariants and connection counts hold for any sequence of events."""
 
     def __init__(self) -> None:
         super().__init__()

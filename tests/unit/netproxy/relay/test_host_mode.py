@@ -1,4 +1,4 @@
-"""Host-mode ports on real sockets: open only on nodes with a task, and leading only to it."""
+"""Tests for host-mode ports on real sockets: open only on nodes with a task, and routed to it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def on_host(*tasks: FakeTask, name: str = "web") -> ServiceEndpoints:
 
 
 def step(version: int, *services: ServiceEndpoints) -> EndpointUpdate:
-    """The update from the previous version."""
+    """Return an incremental update from the previous version."""
     return EndpointUpdate(from_version=version - 1, version=version, services=services)
 
 
@@ -52,7 +52,7 @@ async def is_refused(node: Netproxy) -> bool:
     return False
 
 
-def test_nodes_lead_to_their_own_tasks_and_refuse_without_one(loop: str) -> None:
+def test_nodes_route_to_their_own_tasks_and_refuse_without_one(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a", "b", "c") as (manager, nodes):
             a, b, c = nodes
@@ -75,12 +75,12 @@ def test_port_with_an_address_is_open_only_there(loop: str, mode: PortMode) -> N
     async def scenario() -> None:
         async with cluster("a", "b") as (manager, nodes):
             task = await FakeTask("t1", "a").start()
-            own = fresh_host()
-            port = Port(target=TARGET, published=PORT, mode=mode, host_ip=own)
+            host_ip = fresh_host()
+            port = Port(target=TARGET, published=PORT, mode=mode, host_ip=host_ip)
             web = replace(service(task), ports=(port,))
             await publish(manager, nodes, complete(5, web, nodes=tuple(nodes)))
             # Both nodes are on this machine, and in ingress mode either may be used.
-            assert {await request_name((own, PORT)) for _ in range(8)} == {"t1"}
+            assert {await request_name((host_ip, PORT)) for _ in range(8)} == {"t1"}
             assert [await is_refused(node) for node in nodes] == [True, True]
             await task.stop()
 
@@ -147,23 +147,23 @@ def test_service_takes_over_the_port_of_another(loop: str) -> None:
     async def scenario(between: Callable[[ServiceEndpoints], tuple[ServiceEndpoints, ...]]) -> None:
         async with cluster("a") as (manager, [a]):
             old, new = await FakeTask("t1", "a").start(), await FakeTask("t2", "a").start()
-            comes = on_host(new, name="other")
+            incoming = on_host(new, name="other")
             await publish(manager, [a], complete(5, on_host(old), nodes=(a,)))
-            await publish(manager, [a], step(6, *between(comes)))
-            await publish(manager, [a], step(7, on_host(), comes))
+            await publish(manager, [a], step(6, *between(incoming)))
+            await publish(manager, [a], step(7, on_host(), incoming))
             assert await request_name(a.ingress()) == "t2"
             conversation = await manager.follower("a")
             assert conversation.applied[-1].errors == ()
             await old.stop()
             await new.stop()
 
-    ways: tuple[Callable[[ServiceEndpoints], tuple[ServiceEndpoints, ...]], ...] = (
-        lambda comes: (),  # at once
-        lambda comes: (on_host(),),  # one after the other
-        lambda comes: (comes,),  # both for a moment
+    transitions: tuple[Callable[[ServiceEndpoints], tuple[ServiceEndpoints, ...]], ...] = (
+        lambda incoming: (),  # in one step
+        lambda incoming: (on_host(),),  # one after the other
+        lambda incoming: (incoming,),  # briefly overlapping
     )
-    for way in ways:
-        run(loop, scenario(way))
+    for transition in transitions:
+        run(loop, scenario(transition))
 
 
 def test_port_in_use_is_reported_with_its_service(loop: str) -> None:

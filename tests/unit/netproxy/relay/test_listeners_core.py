@@ -1,4 +1,4 @@
-"""A node's listeners for its services, and their candidates in a relay worker."""
+"""Tests for a node's service listeners and their candidates in a relay worker."""
 
 from __future__ import annotations
 
@@ -20,40 +20,40 @@ Built = tuple[tuple[Listener, ...], tuple[str, ...]]
 
 
 class Node:
-    """A node that receives one set of services after another."""
+    """A node that builds its listeners from successive sets of services."""
 
     def __init__(self, name: str = "here") -> None:
         self._table = ListenerTable(NodeId(name), HOST, lambda vip: f"127.33.0.{vip.index}")
 
     def build(self, *services: ServiceEndpoints) -> Built:
-        by_id = {each.service_id: each for each in services}
+        by_id = {service.service_id: service for service in services}
         built = self._table.build(ClusterSnapshot(1, by_id))
         self._table.check_invariants()
         return built
 
 
-def web(name: str = "web", published: int | None = 80, **where: str) -> ServiceEndpoints:
-    """A service with tasks on these nodes."""
+def web(name: str = "web", published: int | None = 80, **placement: str) -> ServiceEndpoints:
+    """Return a service. Keyword arguments map its task IDs to their nodes."""
     return ServiceEndpoints(
         service_id=ServiceId(name),
         name=name,
         ports=(Port(target=8080, published=published),),
         endpoints=tuple(
             Endpoint(task_id=TaskId(t), node_id=NodeId(n), address="127.0.16.1")
-            for t, n in where.items()
+            for t, n in placement.items()
         ),
     )
 
 
-def listener(name: str = "web", port: int = 80, host: str = HOST, **where: str) -> Listener:
-    """Return the listeners of the node "here" for such a service."""
+def listener(name: str = "web", port: int = 80, host: str = HOST, **placement: str) -> Listener:
+    """Return the listener that node "here" should have for such a service."""
     return Listener(
         host=host,
         port=port,
         service_id=ServiceId(name),
         service_name=name,
         target=8080,
-        candidates=tuple(Candidate(task_id=TaskId(t), address="127.0.16.1") for t in where),
+        candidates=tuple(Candidate(task_id=TaskId(t), address="127.0.16.1") for t in placement),
     )
 
 
@@ -62,7 +62,7 @@ def test_tasks_of_all_nodes_are_reached_at_their_addresses() -> None:
     assert built == ((listener(t1="here", t2="there"),), ())
 
 
-def test_task_without_a_valid_address_is_a_problem_and_no_candidate() -> None:
+def test_task_without_valid_address_is_reported_and_not_a_candidate() -> None:
     service = web(t1="there", t2="there")
     lost, reached = service.endpoints
     built, [problem] = Node().build(
@@ -72,7 +72,7 @@ def test_task_without_a_valid_address_is_a_problem_and_no_candidate() -> None:
     assert problem.startswith("web: task t1 is unreachable")
 
 
-def test_port_without_a_number_has_no_listener_and_a_conflict_is_a_problem() -> None:
+def test_port_without_a_number_has_no_listener_and_conflict_is_reported() -> None:
     services = (web("b", t1="here"), web("a", t2="here"), web("c", published=None))
     assert Node().build(*services) == (
         (listener("a", t2="here"),),
@@ -84,12 +84,12 @@ def test_virtual_address_has_the_published_and_the_exposed_ports() -> None:
     vip = Vip(network_id=NetworkId("n"), index=7, address="10.0.0.7")
     service = replace(web(t1="there"), vips=(vip,), exposed=(ExposedPort(target=9000),))
     listeners, problems = Node().build(service)
-    at = [each.key.address for each in listeners]
-    assert (at, problems) == ([(HOST, 80), ("127.33.0.7", 8080), ("127.33.0.7", 9000)], ())
-    assert {each.candidates for each in listeners} == {listener(t1="there").candidates}
+    addresses = [entry.key.address for entry in listeners]
+    assert (addresses, problems) == ([(HOST, 80), ("127.33.0.7", 8080), ("127.33.0.7", 9000)], ())
+    assert {entry.candidates for entry in listeners} == {listener(t1="there").candidates}
 
 
-def test_host_port_leads_only_to_tasks_of_its_node() -> None:
+def test_host_port_routes_only_to_tasks_on_its_node() -> None:
     service = replace(web(t1="here", t2="there", t3="here"), ports=(HOST_PORT,))
     assert Node().build(service) == ((listener(t1="here", t3="here"),), ())
 
@@ -111,7 +111,7 @@ def test_unreachable_task_opens_no_host_port() -> None:
     assert problem.startswith("web: task t1 is unreachable")
 
 
-def test_ingress_port_next_to_a_host_port_leads_to_all_nodes() -> None:
+def test_ingress_port_alongside_a_host_port_routes_to_all_nodes() -> None:
     ports = (HOST_PORT, Port(target=8080, published=81))
     service = replace(web(t1="here", t2="there"), ports=ports)
     both = listener(t1="here"), listener(port=81, t1="here", t2="there")
@@ -126,29 +126,32 @@ def test_services_on_different_nodes_may_share_a_host_port() -> None:
         replace(web("b", t2="there"), ports=(HOST_PORT,)),
     )
     assert Node().build(*services) == ((listener("a", t1="here"),), ())
-    assert [each.service_name for each in Node("there").build(*services)[0]] == ["b"]
+    assert [entry.service_name for entry in Node("there").build(*services)[0]] == ["b"]
 
 
-def test_host_port_conflict_on_a_node_is_a_problem_until_one_service_leaves() -> None:
+def test_host_port_conflict_is_reported_until_one_service_leaves() -> None:
     node = Node()
-    leaves = replace(web("a", ta="here"), ports=(HOST_PORT,))
-    comes = replace(web("b", tb="here"), ports=(HOST_PORT,))
-    assert node.build(leaves, comes)[1] == ("b: port 80: already in use by service a",)
-    assert node.build(replace(leaves, endpoints=()), comes) == ((listener("b", tb="here"),), ())
+    outgoing = replace(web("a", ta="here"), ports=(HOST_PORT,))
+    incoming = replace(web("b", tb="here"), ports=(HOST_PORT,))
+    assert node.build(outgoing, incoming)[1] == ("b: port 80: already in use by service a",)
+    assert node.build(replace(outgoing, endpoints=()), incoming) == (
+        (listener("b", tb="here"),),
+        (),
+    )
 
 
 def test_service_keeps_its_port_when_another_requests_it() -> None:
     node = Node()
     holder = replace(web("b", tb="here"), ports=(HOST_PORT,))
-    comes = replace(web("a", ta="here"), ports=(HOST_PORT,))
+    incoming = replace(web("a", ta="here"), ports=(HOST_PORT,))
     node.build(holder)
     for _ in range(2):
-        both = node.build(holder, comes)
+        both = node.build(holder, incoming)
         assert both == ((listener("b", tb="here"),), ("a: port 80: already in use by service b",))
-    assert node.build(comes) == ((listener("a", ta="here"),), ())
+    assert node.build(incoming) == ((listener("a", ta="here"),), ())
 
 
-# The services: ports, whether in host mode, and tasks' nodes.
+# For each service: its ports, whether they are in host mode, and the nodes of its tasks.
 STEPS = st.lists(
     st.dictionaries(
         st.sampled_from("abc"),
@@ -167,7 +170,7 @@ def test_incrementally_built_listeners_equal_those_of_a_new_table(
     steps: list[dict[str, tuple[set[int], bool, dict[str, str]]]],
 ) -> None:
     node = Node()
-    held: dict[ServiceId, ServiceEndpoints] = {}
+    previous: dict[ServiceId, ServiceEndpoints] = {}
     for step in steps:
         services = {}
         for name, (ports, is_host, tasks) in step.items():
@@ -176,23 +179,23 @@ def test_incrementally_built_listeners_equal_those_of_a_new_table(
                 web(name, None, **tasks),
                 ports=tuple(Port(target=8080, published=p, mode=mode) for p in sorted(ports)),
             )
-            old = held.get(service.service_id)
+            old = previous.get(service.service_id)
             services[service.service_id] = old if old is not None and old == service else service
-        held = services
+        previous = services
         listeners, problems = node.build(*services.values())
-        of_new, problems_of_new = Node().build(*services.values())
-        assert [each.key for each in listeners] == [each.key for each in of_new]
-        assert len(problems) == len(problems_of_new)
-        if not any("already in use" in each for each in problems):
-            # Which of several services has a port also depends on which one had it.
-            assert (listeners, problems) == (of_new, problems_of_new)
+        fresh_listeners, fresh_problems = Node().build(*services.values())
+        assert [entry.key for entry in listeners] == [entry.key for entry in fresh_listeners]
+        assert len(problems) == len(fresh_problems)
+        if not any("already in use" in entry for entry in problems):
+            # In a conflict, the winner also depends on which service had the port before.
+            assert (listeners, problems) == (fresh_listeners, fresh_problems)
 
 
-def test_unchanged_listeners_stay_the_same_objects() -> None:
+def test_unchanged_listeners_keep_their_identity() -> None:
     node = Node()
-    stays = web("a", 80, t1="there")
-    first, _ = node.build(stays, web("b", 81, t2="here"))
-    last, _ = node.build(stays, web("b", 81))
+    unchanged = web("a", 80, t1="there")
+    first, _ = node.build(unchanged, web("b", 81, t2="here"))
+    last, _ = node.build(unchanged, web("b", 81))
     assert last[0] is first[0]
     assert last[1].candidates == ()
 
@@ -226,5 +229,5 @@ def test_balancer_is_kept_with_its_service_and_emptied_when_removed() -> None:
 def test_virtual_address_has_the_ports_of_the_ingress_router() -> None:
     vip = Vip(network_id=NetworkId("ingress"), index=7, address="10.255.0.7")
     service = replace(web(t1="there"), ports=(), vips=(vip,), routed=(8080,))
-    found = listener(t1="there", host="127.33.0.7", port=8080)
-    assert Node().build(service) == ((found,), ())
+    expected = listener(t1="there", host="127.33.0.7", port=8080)
+    assert Node().build(service) == ((expected,), ())

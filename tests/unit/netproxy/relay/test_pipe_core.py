@@ -1,4 +1,4 @@
-"""A relayed connection: its state machine, and simulated sockets with random behaviour."""
+"""Tests for a relayed connection: its state machine, and simulated sockets with random behavior."""
 
 from __future__ import annotations
 
@@ -62,11 +62,11 @@ def broken(pipe: Pipe) -> object:
 
 def after(pipe: Pipe, *steps: Step) -> object:
     """Feed the steps and return the last result."""
-    answer: object = None
+    result: object = None
     for step in steps:
-        answer = step(pipe)
+        result = step(pipe)
         pipe.check_invariants()
-    return answer
+    return result
 
 
 def test_unsent_data_pauses_the_other_side() -> None:
@@ -88,7 +88,7 @@ def test_data_held_by_the_kernel_pauses_the_other_side() -> None:
     assert (pipe.deaf, pipe.is_held(CLIENT)) == (0, False)
 
 
-def test_half_close_is_passed_on_and_the_answer_still_arrives() -> None:
+def test_half_close_is_propagated_and_response_still_arrives() -> None:
     pipe = Pipe()
     assert after(pipe, ended(CLIENT)) == END_WRITING
     assert after(pipe, stuck(CLIENT, b"answer"), sent(CLIENT, 6)) == READ
@@ -132,7 +132,7 @@ def test_impossible_events_raise(steps: tuple[Step, ...]) -> None:
 
 
 class FakeSocket:
-    """A simulated socket: the test sets how much its peer accepts, sends, and how it ends."""
+    """A simulated socket. The test controls what its peer accepts and sends, and how it closes."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -141,7 +141,7 @@ class FakeSocket:
         self.is_broken = False
         self.room = 0
         self.taken = b""
-        self.sends: list[tuple[int, int]] = []  # how much was taken, with which flags
+        self.sends: list[tuple[int, int]] = []  # bytes written, flags
         self.keeps_back = False
         self.write_ended = False
         self.is_closed = False
@@ -186,7 +186,7 @@ class FakeSocket:
         self.keeps_back = False
 
     def close(self) -> None:
-        """Linger is set from the start, so closing sends a reset."""
+        """Close with a reset, because linger is set from the start."""
         self.is_closed = True
         self.was_reset = True
 
@@ -197,7 +197,7 @@ class FakeSocket:
 
 
 class FakeLoop:
-    """Reports each change once, like edge-triggered epoll, or nothing at all."""
+    """A fake loop that reports each change at most once, like edge-triggered epoll."""
 
     def __init__(self) -> None:
         self.handlers: dict[int, Callable[[int], object]] = {}
@@ -240,7 +240,7 @@ class Simulation:
         self.ended_times += 1
 
     def notify(self, side: int, events: int) -> None:
-        """Report these events in the next turn if they are watched."""
+        """Report these events in the next iteration if they are watched."""
         self.pending[side] |= events
 
     def run(self) -> None:
@@ -255,7 +255,7 @@ class Simulation:
                     handler(events)
             if not any(self.pending) and not self.loop.put_off:
                 return
-        raise AssertionError("it spins")
+        raise AssertionError("the loop never becomes idle")
 
     def _watched(self, end: FakeSocket) -> int:
         # Errors and hang-ups can't be masked.
@@ -265,7 +265,7 @@ class Simulation:
         end = self.ends[side]
         match name:
             case "send" if not end.peer_has_ended:
-                data = bytes((amount + place) % 251 for place in range(amount))
+                data = bytes((amount + index) % 251 for index in range(amount))
                 self.sent[side] += data
                 end.inbox += data
                 self.notify(side, select.EPOLLIN)
@@ -280,16 +280,16 @@ class Simulation:
                 self.notify(side, select.EPOLLIN | select.EPOLLOUT | select.EPOLLHUP)
                 self.notify(side, select.EPOLLERR)
             case "nothing":
-                self.notify(side, select.EPOLLIN)  # late, for an earlier socket of this number
+                self.notify(side, select.EPOLLIN)  # stale event for a reused descriptor
             case "no end":
-                self.notify(side, select.EPOLLIN | select.EPOLLRDHUP)  # likewise
+                self.notify(side, select.EPOLLIN | select.EPOLLRDHUP)  # also stale
             case _:
                 pass
 
     def check(self) -> None:
         for side, end in enumerate(self.ends):
-            assert self.sent[side ^ 1].startswith(end.taken), "bytes out = prefix of bytes in"
-            assert end.is_closed or not end.keeps_back, "what nothing follows is sent"
+            assert self.sent[side ^ 1].startswith(end.taken), "output must be a prefix of input"
+            assert end.is_closed or not end.keeps_back, "data must not stay corked"
             if end.write_ended:
                 assert self.ends[side ^ 1].peer_has_ended
                 assert end.taken == self.sent[side ^ 1]
@@ -322,7 +322,7 @@ MOVE = st.tuples(
 
 
 @given(st.lists(MOVE, max_size=60))
-def test_any_behaviour_of_the_sockets(moves: list[tuple[str, int, int, bool]]) -> None:
+def test_connection_handles_any_socket_behavior(moves: list[tuple[str, int, int, bool]]) -> None:
     simulation = Simulation()
     for name, side, amount, runs in moves:
         simulation.act(name, side, amount)
@@ -356,7 +356,7 @@ def test_slow_reader_pauses_the_sender_after_one_chunk() -> None:
     assert simulation.ends[TASK].taken == simulation.sent[CLIENT]
 
 
-def test_answer_is_corked_only_until_the_end_that_follows() -> None:
+def test_response_is_corked_only_until_the_following_fin() -> None:
     simulation = Simulation()
     for side in SIDES:
         simulation.act("take", side, 1_000)
@@ -374,7 +374,7 @@ def test_answer_is_corked_only_until_the_end_that_follows() -> None:
     assert simulation.ends[TASK].sends[1:] == [(70, socket.MSG_DONTWAIT)]
 
 
-def test_reset_after_a_half_close_is_passed_on() -> None:
+def test_reset_after_half_close_is_propagated() -> None:
     simulation = Simulation()
     simulation.act("end", CLIENT, 0)
     simulation.run()
@@ -386,37 +386,37 @@ def test_reset_after_a_half_close_is_passed_on() -> None:
     assert simulation.counts.errors == {"client_reset": 1}
 
 
-def test_linger_option_distinguishes_an_orderly_end_from_a_reset(
+def test_linger_option_distinguishes_orderly_close_from_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.undo()
     listener = socket.create_server(("127.0.0.1", 0))
     for is_orderly in (True, False):
-        one, _ = sockets.begin_connect(listener.getsockname(), "127.0.0.1")
-        linger = one.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8)
+        client, _ = sockets.begin_connect(listener.getsockname(), "127.0.0.1")
+        linger = client.getsockopt(socket.SOL_SOCKET, socket.SO_LINGER, 8)
         assert linger == struct.pack("ii", 1, 0)
-        other, _ = listener.accept()
+        accepted, _ = listener.accept()
         if is_orderly:
-            sockets.close_orderly(one)
-            assert other.recv(1) == b""
+            sockets.close_orderly(client)
+            assert accepted.recv(1) == b""
         else:
-            one.close()
+            client.close()
             with pytest.raises(ConnectionResetError):
-                other.recv(1)
-        other.close()
+                accepted.recv(1)
+        accepted.close()
     listener.close()
 
 
 def test_first_data_is_sent_with_the_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        one, sent = sockets.connect_with(listener.getsockname(), "127.0.0.1", b"hello")
+        client, sent = sockets.connect_with(listener.getsockname(), "127.0.0.1", b"hello")
         assert sent == 5
-        other, _ = listener.accept()
-        other.settimeout(60.0)
-        assert other.recv(10) == b"hello"
-        other.close()
-        one.close()
+        accepted, _ = listener.accept()
+        accepted.settimeout(60.0)
+        assert accepted.recv(10) == b"hello"
+        accepted.close()
+        client.close()
         address = listener.getsockname()
     with pytest.raises(ConnectionRefusedError):
         sockets.connect_with(address, "127.0.0.1", b"hello")
@@ -430,5 +430,5 @@ def test_nothing_is_sent_to_an_unresponsive_task(monkeypatch: pytest.MonkeyPatch
         assert sent is None
         assert not sockets.is_connected(waiting, listener.getsockname())
         waiting.close()
-        for one, _ in filling:
-            one.close()
+        for client, _ in filling:
+            client.close()

@@ -1,4 +1,4 @@
-"""The relay as a data plane: which tasks it accepts."""
+"""Tests for which tasks the relay data plane accepts."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NET = NetworkId("net")
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
-def test_task_on_an_encrypted_network_is_refused(is_encrypted: bool) -> None:
+def test_task_on_an_encrypted_network_is_rejected(is_encrypted: bool) -> None:
     entry = NetworkEntry(
         network_id=NET, name="back", vni=9, subnet="10.0.1.0/24", is_encrypted=is_encrypted
     )

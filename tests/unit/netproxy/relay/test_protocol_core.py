@@ -1,4 +1,4 @@
-"""Messages between the netproxy and its relay workers, and statistics."""
+"""Tests for the messages between the netproxy and its relay workers, and for their statistics."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ def test_frames_are_reassembled_from_any_chunks(size: int) -> None:
     assert not buffer
 
 
-def test_answers_round_trip() -> None:
+def test_responses_round_trip() -> None:
     count = Count(service_name="web", way="ingress", active=1, latencies=(1, 2), errors={"x": 1})
-    for answer in (Applied(), Report(counts=(count,), connections=2)):
-        assert list(unpack(bytearray(pack(answer)), ANSWERS)) == [answer]
+    for response in (Applied(), Report(counts=(count,), connections=2)):
+        assert list(unpack(bytearray(pack(response)), ANSWERS)) == [response]
 
 
-def test_invalid_frame_is_refused() -> None:
+def test_invalid_frame_is_rejected() -> None:
     with pytest.raises(FrameError, match="exceeds the limit"):
         list(unpack(bytearray((FRAME_LIMIT_BYTES + 1).to_bytes(4, "big")), COMMANDS))
     with pytest.raises(FrameError):
@@ -75,12 +75,12 @@ def test_invalid_frame_is_refused() -> None:
 
 
 def test_workers_get_only_changes() -> None:
-    other = replace(WEB, port=81)
+    second = replace(WEB, port=81)
     plan = Plan()
-    assert plan.update((WEB, other)) == Apply(changed=(WEB, other))
-    assert plan.update((WEB, other)) == Apply()
+    assert plan.update((WEB, second)) == Apply(changed=(WEB, second))
+    assert plan.update((WEB, second)) == Apply()
     moved = replace(WEB, target=9)
-    assert plan.update((moved,)) == Apply(changed=(moved,), removed=(other.key,))
+    assert plan.update((moved,)) == Apply(changed=(moved,), removed=(second.key,))
     assert plan.whole() == Apply(changed=(moved,))
 
 

@@ -1,4 +1,4 @@
-"""The PROXY protocol: headers that are written, read and refused."""
+"""Tests for encoding, parsing and rejecting PROXY protocol headers."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def v2(command: int, family: int, body: bytes, length: int | None = None) -> byt
         ("v1", ("2001:DB8:0::1", 0), ("::", 65535), b"PROXY TCP6 2001:db8::1 :: 0 65535\r\n"),
         ("v2", ("10.1.2.3", 56324), ("192.168.0.1", 443), bytes.fromhex(HEX_V4)),
         ("v2", ("2001:db8::1", 1), ("2001:db8::ff", 65535), bytes.fromhex(HEX_V6)),
-        # Two families, or none.
+        # Mixed address families, or no IP address.
         ("v1", ("10.1.2.3", 1), ("::1", 2), b"PROXY UNKNOWN\r\n"),
         ("v1", ("", 1), ("", 2), b"PROXY UNKNOWN\r\n"),
         ("v2", ("10.1.2.3", 1), ("::1", 2), bytes.fromhex(HEX_LOCAL)),
         ("v2", ("@socket", 1), ("10.1.2.3", 2), bytes.fromhex(HEX_LOCAL)),
-        # An IPv4 client of a socket for both, and a zone.
+        # An IPv4 client of a dual-stack socket, and addresses with a zone.
         (
             "v1",
             ("::ffff:10.1.2.3", 56324),
@@ -59,7 +59,7 @@ def v2(command: int, family: int, body: bytes, length: int | None = None) -> byt
         ("v1", ("fe80::1%eth0", 1), ("fe80::2%3", 2), b"PROXY TCP6 fe80::1 fe80::2 1 2\r\n"),
     ],
 )
-def test_written_headers(
+def test_headers_are_encoded(
     version: ProxyVersion, source: Address, destination: Address, data: bytes
 ) -> None:
     assert encode(version, source, destination) == data
@@ -83,7 +83,7 @@ def test_written_headers(
         # LOCAL: family and addresses are ignored.
         (v2(0x20, 0x11, bytes(5)), (None, None)),
         (v2(0x20, 0xFF, b""), (None, None)),
-        # UDP, TLVs behind the addresses, unspecified family or transport, UNIX sockets.
+        # UDP, TLVs after the addresses, unspecified family or transport, UNIX sockets.
         (v2(0x21, 0x12, bytes(range(12))), (("0.1.2.3", 0x0809), ("4.5.6.7", 0x0A0B))),
         (
             v2(0x21, 0x11, bytes(12) + b"\x04\x00\x01x" + b"\xe0\x00\x00"),
@@ -96,19 +96,19 @@ def test_written_headers(
         (v2(0x21, 0x31, bytes(216)), (None, None)),
     ],
 )
-def test_read_headers(data: bytes, parsed: tuple[Address | None, Address | None]) -> None:
+def test_headers_are_parsed(data: bytes, parsed: tuple[Address | None, Address | None]) -> None:
     for rest in (b"", b"GET / HTTP/1.1\r\n\r\n", V2_SIGNATURE):
-        got = parse(data + rest)
-        assert got is not None
-        assert got.length == len(data)
-        assert tuple(map(normal, (got.source, got.destination))) == tuple(map(normal, parsed))
+        header = parse(data + rest)
+        assert header is not None
+        assert header.length == len(data)
+        assert tuple(map(normal, (header.source, header.destination))) == tuple(map(normal, parsed))
     check_prefixes(data)
 
 
 def normal(
     address: Address | None,
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int] | None:
-    """Python versions format mapped addresses differently."""
+    """Parse the address, because Python versions format IPv4-mapped addresses differently."""
     return None if address is None else (ipaddress.ip_address(address[0]), address[1])
 
 
@@ -157,16 +157,16 @@ def normal(
         V2_SIGNATURE[:-1] + b"\r",
     ],
 )
-def test_invalid_headers_are_refused(data: bytes) -> None:
+def test_invalid_headers_are_rejected(data: bytes) -> None:
     with pytest.raises(ProxyHeaderError):
         parse(data)
 
 
-def test_hopeless_beginnings_are_refused_at_once() -> None:
+def test_invalid_prefixes_are_rejected_immediately() -> None:
     for data in (b"G", b"PROXY T\r", V2_SIGNATURE + b"\x11", V2_SIGNATURE + b"\x21\x41"):
-        with pytest.raises(ProxyHeaderError) as refused:
+        with pytest.raises(ProxyHeaderError) as caught:
             parse(data)
-        assert str(refused.value)
+        assert str(caught.value)
 
 
 ports = st.integers(0, 65535)
@@ -175,8 +175,8 @@ families = st.sampled_from((st.ip_addresses(v=4), st.ip_addresses(v=6)))
 
 @st.composite
 def ends(draw: st.DrawFn) -> tuple[Address, Address]:
-    of = draw(families)
-    return (str(draw(of)), draw(ports)), (str(draw(of)), draw(ports))
+    addresses = draw(families)
+    return (str(draw(addresses)), draw(ports)), (str(draw(addresses)), draw(ports))
 
 
 def check_prefixes(data: bytes) -> None:
@@ -185,21 +185,21 @@ def check_prefixes(data: bytes) -> None:
 
 
 @given(st.sampled_from(VERSIONS), ends(), st.binary(max_size=40))
-def test_round_trip(version: ProxyVersion, of: tuple[Address, Address], rest: bytes) -> None:
-    source, destination = of
+def test_round_trip(version: ProxyVersion, pair: tuple[Address, Address], rest: bytes) -> None:
+    source, destination = pair
     data = encode(version, source, destination)
     if any(
         isinstance(ip := ipaddress.ip_address(text), ipaddress.IPv6Address) and ip.ipv4_mapped
-        for text, _ in of
+        for text, _ in pair
     ):
-        return  # written as IPv4, which has its own test
+        return  # encoded as IPv4, which is tested separately
     expected = Parsed(source=source, destination=destination, length=len(data))
     assert parse(data + rest) == expected
     check_prefixes(data)
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_parsed_or_refused(data: bytes) -> None:
+def test_any_bytes_are_parsed_or_rejected(data: bytes) -> None:
     read_or_refuse(data)
     for start in (b"PROXY TCP4 ", b"PROXY TCP6 ", b"PROXY UNKNOWN", V2_SIGNATURE + b"\x21"):
         read_or_refuse(start + data)
@@ -207,17 +207,19 @@ def test_any_bytes_are_parsed_or_refused(data: bytes) -> None:
 
 
 @given(st.sampled_from(VERSIONS), ends(), st.data())
-def test_damaged_header_is_parsed_or_refused(
-    version: ProxyVersion, of: tuple[Address, Address], data: st.DataObject
+def test_corrupt_header_is_parsed_or_rejected(
+    version: ProxyVersion, pair: tuple[Address, Address], data: st.DataObject
 ) -> None:
-    damaged = bytearray(encode(version, *of))
+    corrupt = bytearray(encode(version, *pair))
     for _ in range(data.draw(st.integers(1, 3))):
-        damaged[data.draw(st.integers(0, len(damaged) - 1))] = data.draw(st.integers(0, 255))
-    read_or_refuse(bytes(damaged))
+        corrupt[data.draw(st.integers(0, len(corrupt) - 1))] = data.draw(st.integers(0, 255))
+    read_or_refuse(bytes(corrupt))
 
 
 def read_or_refuse(data: bytes) -> None:
-    """A parsed header has valid addresses, ends within the data, and ignores what follows."""
+    """Check that a parsed header has valid addresses, ends within the data, and ignores the
+    rest.
+    """
     try:
         parsed = parse(data)
     except ProxyHeaderError:

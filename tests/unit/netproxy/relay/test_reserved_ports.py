@@ -1,4 +1,4 @@
-"""A program of the node that is away for a moment finds its port free when it is back."""
+"""Tests that a host process that stops briefly finds its port free when it restarts."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from skep.netproxy.relay.core.protocol import Key
 from skep.netproxy.relay.core.reserved_ports import HELD_LIMIT, HeldPort, HeldPorts
 from tests.unit.netproxy.support import PORT, MemoryDisk, Netproxy, fresh_host, service
 
-IN_USE, KEPT = (f"web: port {PORT}: {why}" for why in (PORT_IN_USE, PORT_KEPT))
+IN_USE, KEPT = (f"web: port {PORT}: {reason}" for reason in (PORT_IN_USE, PORT_KEPT))
 
 
 def state(
@@ -26,7 +26,7 @@ def state(
 ) -> ClusterSnapshot:
     return ClusterSnapshot(
         version=5,
-        services={each.service_id: each for each in services},
+        services={entry.service_id: entry for entry in services},
         nodes={node.node_id: replace(node.entry, service_ports=given)},
     )
 
@@ -37,17 +37,17 @@ def published(**changes: object) -> ServiceEndpoints:
 
 
 def listening(host: str, protocol: Protocol = Protocol.TCP) -> socket.socket:
-    """The node's own program."""
+    """Return a socket that stands in for a host process on the port."""
     is_udp = protocol is Protocol.UDP
-    own = socket.socket(
+    sock = socket.socket(
         socket.AF_INET6 if ":" in host else socket.AF_INET,
         socket.SOCK_DGRAM if is_udp else socket.SOCK_STREAM,
     )
-    own.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not is_udp)
-    own.bind((host, PORT))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, not is_udp)
+    sock.bind((host, PORT))
     if not is_udp:
-        own.listen()
-    return own
+        sock.listen()
+    return sock
 
 
 @contextlib.asynccontextmanager
@@ -58,7 +58,7 @@ async def restarted(of: Netproxy) -> AsyncIterator[Netproxy]:
 
 @pytest.mark.parametrize("protocol", list(Protocol))
 @pytest.mark.parametrize("host", ["", "0.0.0.0", "::"])
-def test_a_port_is_not_taken_while_its_program_restarts(protocol: Protocol, host: str) -> None:
+def test_port_is_not_taken_while_its_host_process_restarts(protocol: Protocol, host: str) -> None:
     async def scenario() -> None:
         web = published(protocol=protocol)
         async with Netproxy("a") as node:
@@ -71,21 +71,21 @@ def test_a_port_is_not_taken_while_its_program_restarts(protocol: Protocol, host
             assert await node.apply(state(node, web)) == (KEPT,)
             with listening(host or node.host, protocol):
                 assert await node.apply(state(node, web)) == (IN_USE,)
-            # An operator has given the port to services.
+            # An operator has released the port to services.
             assert await node.apply(state(node, web, given=(PORT,))) == ()
             assert await node.apply(state(node, web)) == ()
 
     asyncio.run(scenario())
 
 
-def test_a_service_gets_a_port_that_nothing_else_has() -> None:
-    """Also one that a program had while no service wanted it."""
+def test_service_gets_a_port_that_nothing_else_uses() -> None:
+    """A reservation is dropped once no service publishes the port."""
 
     async def scenario() -> None:
         async with Netproxy("a") as node:
             with listening(node.host):
                 assert await node.apply(state(node, published())) == (IN_USE,)
-            # No task of it is here now.
+            # The service has no task on this node now.
             assert await node.apply(state(node, published(mode=PortMode.HOST))) == ()
             assert await node.apply(state(node, published())) == (KEPT,)
             assert await node.apply(state(node)) == ()
@@ -94,7 +94,7 @@ def test_a_service_gets_a_port_that_nothing_else_has() -> None:
     asyncio.run(scenario())
 
 
-def test_the_sockets_of_an_earlier_netproxy_are_only_waited_for() -> None:
+def test_sockets_of_a_previous_netproxy_do_not_reserve_the_port() -> None:
     async def scenario() -> None:
         async with Netproxy("a") as old:
             assert await old.apply(state(old, published())) == ()
@@ -106,7 +106,7 @@ def test_the_sockets_of_an_earlier_netproxy_are_only_waited_for() -> None:
     asyncio.run(scenario())
 
 
-def test_the_port_of_a_client_is_only_waited_for() -> None:
+def test_client_source_port_is_not_reserved() -> None:
     async def scenario() -> None:
         async with Netproxy("a") as node:
             with socket.create_server((fresh_host(), 0)) as server:
@@ -121,7 +121,7 @@ def test_the_port_of_a_client_is_only_waited_for() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\0", b'{"format": 1, "ports": [{"port": "x"}]}'])
-def test_a_damaged_record_is_begun_again(data: bytes) -> None:
+def test_corrupt_reservation_file_is_reset(data: bytes) -> None:
     async def scenario() -> None:
         disk = MemoryDisk()
         disk.files["held-ports"] = data
@@ -133,12 +133,12 @@ def test_a_damaged_record_is_begun_again(data: bytes) -> None:
     asyncio.run(scenario())
 
 
-def test_a_record_is_bounded() -> None:
-    held = HeldPorts(
+def test_number_of_reservations_is_bounded() -> None:
+    reserved = HeldPorts(
         HeldPort(host="", port=port, protocol="tcp") for port in range(1, HELD_LIMIT + 1)
     )
-    held.add(Key("10.0.0.1", 5000), ["0.0.0.0"])
-    assert len(held.ports) == HELD_LIMIT
-    assert held.is_held(Key("10.0.0.2", 5000))
-    assert not held.is_held(Key("10.0.0.2", 1))
-    assert not held.is_held(Key("::", 5000))
+    reserved.add(Key("10.0.0.1", 5000), ["0.0.0.0"])
+    assert len(reserved.ports) == HELD_LIMIT
+    assert reserved.is_held(Key("10.0.0.2", 5000))
+    assert not reserved.is_held(Key("10.0.0.2", 1))
+    assert not reserved.is_held(Key("::", 5000))

@@ -1,4 +1,4 @@
-"""A netproxy on real sockets, as seen by clients and tasks."""
+"""Tests for relaying TCP on real sockets, as seen by clients and tasks."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ Pair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @contextlib.asynccontextmanager
 async def connected(node: Netproxy) -> AsyncIterator[Pair]:
-    """A client's connection to the published port, with a deadline for the whole block."""
+    """Connect a client to the published port, with a deadline for the whole block."""
     async with asyncio.timeout(DEADLINE_S):
         reader, writer = await asyncio.open_connection(*node.ingress())
         try:
@@ -62,12 +62,12 @@ def errors(node: Netproxy) -> dict[str, int]:
 
 
 async def read_all(client: socket.socket) -> bytes:
-    """Return all data up to the end."""
-    whole, loop = b"", asyncio.get_running_loop()
+    """Read until EOF and return the data."""
+    received, loop = b"", asyncio.get_running_loop()
     async with asyncio.timeout(DEADLINE_S):
         while data := await loop.sock_recv(client, 65536):
-            whole += data
-    return whole
+            received += data
+    return received
 
 
 async def is_refused(node: Netproxy) -> bool:
@@ -79,7 +79,7 @@ async def is_refused(node: Netproxy) -> bool:
     return False
 
 
-def test_service_without_tasks_resets_at_once(loop: str) -> None:
+def test_service_without_tasks_resets_immediately(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             await publish(manager, [a], complete(5, service(), nodes=(a,)))
@@ -103,7 +103,7 @@ def test_task_that_refuses_is_skipped(loop: str) -> None:
 
 
 async def count_bytes(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """A task that answers with the number of bytes it received."""
+    """Respond with the number of bytes received, as a task's connection handler."""
     writer.write(b"%d" % len(await reader.read()))
 
 
@@ -112,17 +112,18 @@ def test_early_data_reaches_the_task_that_accepts(loop: str) -> None:
         async with cluster("a") as (manager, [a]):
             dead, alive = FakeTask("t1", "a"), await FakeTask("t2", "a").start(count_bytes)
             await publish(manager, [a], complete(5, service(dead, alive), nodes=(a,)))
-            # Nothing; less than, more than and exactly what is read before the task is connected.
-            said = (0, 1, FIRST_BYTES - 1, FIRST_BYTES, FIRST_BYTES + 1, 300_000) * 2
-            for amount in said:
-                # In one piece, so that it is there when the relay reads.
+            # Sizes around FIRST_BYTES, the amount that the relay reads before it connects to the
+            # task.
+            sizes = (0, 1, FIRST_BYTES - 1, FIRST_BYTES, FIRST_BYTES + 1, 300_000) * 2
+            for amount in sizes:
+                # Send it in one piece, so that it has arrived when the relay reads.
                 with socket.create_connection(a.ingress()) as client:
                     client.setblocking(False)
                     await asyncio.get_running_loop().sock_sendall(client, b"x" * amount)
                     client.shutdown(socket.SHUT_WR)
                     assert await read_all(client) == b"%d" % amount
             traffic = functools.partial(of_web, a.traffic)
-            await eventually(lambda: traffic().received[CLIENT] == sum(said))
+            await eventually(lambda: traffic().received[CLIENT] == sum(sizes))
             await eventually(lambda: a.relay.totals.connections == 0)
             assert errors(a) == {}
             await alive.stop()
@@ -130,7 +131,7 @@ def test_early_data_reaches_the_task_that_accepts(loop: str) -> None:
     run(loop, scenario())
 
 
-def test_client_that_closes_before_it_is_connected_leaves_nothing(loop: str) -> None:
+def test_client_that_closes_before_task_is_connected_leaks_nothing(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
@@ -150,14 +151,14 @@ def test_client_that_closes_before_it_is_connected_leaves_nothing(loop: str) -> 
     run(loop, scenario())
 
 
-def test_client_may_half_close_and_read_the_answer(loop: str) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        request = await reader.read()  # to the end
+def test_client_may_half_close_and_read_the_response(loop: str) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        request = await reader.read()  # until EOF
         writer.write(b"got %d" % len(request))
 
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            task = await FakeTask("t1", "a").start(answer)
+            task = await FakeTask("t1", "a").start(respond)
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 writer.write(b"x" * 100_000)
@@ -173,14 +174,14 @@ def test_client_may_half_close_and_read_the_answer(loop: str) -> None:
 def test_task_may_half_close_and_read_the_rest(loop: str) -> None:
     received: list[bytes] = []
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"bye")
         writer.write_eof()
         received.append(await reader.read())
 
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            task = await FakeTask("t1", "a").start(answer)
+            task = await FakeTask("t1", "a").start(respond)
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
             async with connected(a) as (reader, writer):
                 assert await reader.read() == b"bye"
@@ -216,14 +217,14 @@ def test_dying_task_resets_the_client(loop: str) -> None:
 def test_dying_client_resets_the_task(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            seen: list[str] = []
+            observed: list[str] = []
 
             async def wait(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
                 writer.write(b"ready\n")
                 try:
                     await reader.read()
                 except ConnectionResetError:
-                    seen.append("reset")
+                    observed.append("reset")
 
             task = await FakeTask("t1", "a").start(wait)
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
@@ -231,7 +232,7 @@ def test_dying_client_resets_the_task(loop: str) -> None:
                 assert await reader.readline() == b"ready\n"
                 reset_on_close(writer)
                 writer.transport.abort()
-                await eventually(lambda: seen == ["reset"])
+                await eventually(lambda: observed == ["reset"])
             await task.stop()
 
     run(loop, scenario())
@@ -242,26 +243,26 @@ def test_slow_reader_needs_limited_memory_and_loses_nothing(loop: str) -> None:
     block = bytes(range(256)) * 256
     digest = hashlib.sha256(block * (total // len(block))).hexdigest()
 
-    async def pour(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def send_blocks(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         for _ in range(total // len(block)):
             writer.write(block)
             await writer.drain()
 
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            task = await FakeTask("t1", "a").start(pour)
+            task = await FakeTask("t1", "a").start(send_blocks)
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
-            seen = hashlib.sha256()
+            observed = hashlib.sha256()
             await eventually(lambda: a.traffic.buffered_bytes)
-            most, idle = 0, a.traffic.buffered_bytes
+            peak, idle = 0, a.traffic.buffered_bytes
             async with connected(a) as (reader, _):
-                # It reads nothing until the relay's buffers are full.
+                # Read nothing until the relay's buffers are full.
                 await eventually(lambda: a.traffic.buffered_bytes > idle)
                 while data := await reader.read(65536):
-                    seen.update(data)
-                    most = max(most, a.traffic.buffered_bytes)
-            assert seen.hexdigest() == digest
-            assert idle < most <= idle + CHUNK_BYTES
+                    observed.update(data)
+                    peak = max(peak, a.traffic.buffered_bytes)
+            assert observed.hexdigest() == digest
+            assert idle < peak <= idle + CHUNK_BYTES
             await eventually(lambda: a.traffic.buffered_bytes == idle)
             await task.stop()
 
@@ -274,14 +275,15 @@ def test_least_connections_picks_the_task_with_the_fewest(loop: str) -> None:
             tasks = [await FakeTask(f"t{n}", "a").start() for n in range(1, 4)]
             web = service(*tasks, balance=Balance.LEAST_CONNECTIONS)
             await publish(manager, [a], complete(5, web, nodes=(a,)))
-            held = []
+            connections = []
             for _ in range(6):
                 reader, writer = await stack.enter_async_context(connected(a))
-                held.append(((await reader.readline()).decode().strip(), writer))
-            assert sorted(name for name, _ in held) == ["t1", "t1", "t2", "t2", "t3", "t3"]
-            # The reported counts lag a moment and could still include all four.
+                connections.append(((await reader.readline()).decode().strip(), writer))
+            assert sorted(name for name, _ in connections) == ["t1", "t1", "t2", "t2", "t3", "t3"]
+            # The reported count lags. Wait for all six, so that a stale four cannot satisfy the
+            # next wait.
             await eventually(lambda: a.relay.totals.connections == 6)
-            for name, writer in held:
+            for name, writer in connections:
                 if name == "t2":
                     writer.close()
             await eventually(lambda: a.relay.totals.connections == 4)
@@ -328,8 +330,8 @@ def test_removed_service_refuses_but_keeps_open_connections(loop: str) -> None:
                 await task.stop()
                 assert await reader.read() == b""
             await eventually(lambda: a.relay.totals.connections == 0)
-            stranger = NodeEntry(node_id=NodeId("x"))
-            await publish(manager, [a], complete(7, nodes=(a,), entries=(stranger,)))
+            new_node = NodeEntry(node_id=NodeId("x"))
+            await publish(manager, [a], complete(7, nodes=(a,), entries=(new_node,)))
             assert ("web", "ingress") not in a.traffic.services
 
     run(loop, scenario())
@@ -349,49 +351,49 @@ class DeafTask(FakeTask):
             self._waiting.append(waiting)
 
     async def stop(self) -> None:
-        for of in (self._listener, *self._waiting):
-            of.close()
+        for sock in (self._listener, *self._waiting):
+            sock.close()
 
 
 async def connecting_is_moved_on(
     manager: FakeManager, a: Netproxy, before: EndpointUpdate, after: EndpointUpdate
 ) -> None:
-    """A client whose connect to the first task hangs gets the second after an update."""
+    """Check that a client whose connect to the first task hangs gets the second after an update."""
     await publish(manager, [a], before)
     async with connected(a) as (reader, _):
         await eventually(lambda: of_web(a.traffic).active == 1)
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await publish(manager, [a], after)
         assert await reader.readline() == b"t2\n"
-        # Not by the timeout of the attempt, which is 2 s.
-        assert asyncio.get_running_loop().time() - began < 1.5
+        # The update must cause the move, not the attempt's 2 s timeout.
+        assert asyncio.get_running_loop().time() - started_at < 1.5
 
 
 def test_pending_connect_to_a_removed_task_moves_to_another(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
-            deaf, alive = DeafTask("t1", "a"), await FakeTask("t2", "a").start()
-            before = complete(5, service(deaf), nodes=(a,))
+            unresponsive, alive = DeafTask("t1", "a"), await FakeTask("t2", "a").start()
+            before = complete(5, service(unresponsive), nodes=(a,))
             await connecting_is_moved_on(
                 manager, a, before, complete(6, service(alive), nodes=(a,))
             )
-            await deaf.stop()
+            await unresponsive.stop()
             await alive.stop()
 
     run(loop, scenario())
 
 
-def test_port_in_use_is_reported_and_opened_once_given_to_services(loop: str) -> None:
+def test_port_in_use_is_reported_and_opened_once_released_to_services(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
-            other = socket.create_server((a.host, PORT))
+            host_process = socket.create_server((a.host, PORT))
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
             conversation = await manager.follower("a")
             assert conversation.applied[-1].errors == (f"web: port {PORT}: Address already in use",)
-            given = replace(a.entry, service_ports=(PORT,))
-            await publish(manager, [a], complete(6, service(task), entries=(given,)))
-            other.close()
+            entry = replace(a.entry, service_ports=(PORT,))
+            await publish(manager, [a], complete(6, service(task), entries=(entry,)))
+            host_process.close()
             await eventually(lambda: conversation.applied[-1].errors == ())
             assert conversation.applied[-1].version == 6
             assert await request_name(a.ingress()) == "t1"
@@ -418,13 +420,13 @@ def test_closing_waits_for_short_connections_and_resets_the_rest(loop: str) -> N
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()
             await publish(manager, [a], complete(5, service(task), nodes=(a,)))
-            async with connected(a) as (short, ending), connected(a) as (long, _):
+            async with connected(a) as (short, short_writer), connected(a) as (long, _):
                 await short.readline()
                 await long.readline()
                 closing = asyncio.create_task(a.relay.close(0.2))
                 await eventually(lambda: a.relay.listeners == ())
                 assert await is_refused(a)
-                ending.write_eof()
+                short_writer.write_eof()
                 assert await short.read() == b""
                 with pytest.raises(ConnectionResetError):
                     await long.read()
@@ -441,7 +443,7 @@ def test_many_simultaneous_connections_succeed(loop: str) -> None:
             tasks = [await FakeTask("t1", "a").start(), await FakeTask("t2", "b").start()]
             await publish(manager, [a, b], complete(5, service(*tasks), nodes=(a, b)))
             names = await asyncio.gather(*(request_name(a.ingress()) for _ in range(100)))
-            # Half each, but for those that were too slow on a busy machine.
+            # About half each, except for attempts that timed out on a busy machine.
             assert names.count("t1") + names.count("t2") == 100
             assert names.count("t2") >= 25
             await eventually(lambda: a.relay.totals.connections == 0)
@@ -453,7 +455,7 @@ def test_many_simultaneous_connections_succeed(loop: str) -> None:
     run(loop, scenario())
 
 
-def test_client_that_resets_before_it_is_served_leaves_nothing(loop: str) -> None:
+def test_client_that_resets_before_it_is_served_leaks_nothing(loop: str) -> None:
     async def scenario() -> None:
         async with cluster("a") as (manager, [a]):
             task = await FakeTask("t1", "a").start()

@@ -1,4 +1,4 @@
-"""Datagrams through two real relay workers."""
+"""Tests for relaying datagrams through two real relay workers."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ pytestmark = [pytest.mark.process, pytest.mark.usefixtures("forked_parts")]
 
 PORT, TARGET = 15300, 15353
 WORKERS = 2
-# Enough that all of them on one worker is practically impossible (1 in 2^31).
+# Enough clients that they almost never all land on one worker (1 in 2^31).
 CLIENTS = 32
 
 
 class Task(asyncio.DatagramProtocol):
-    """A task that answers with its name and the payload."""
+    """A task that replies with its name and the payload."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -50,7 +50,7 @@ class Task(asyncio.DatagramProtocol):
         await loop.create_datagram_endpoint(lambda: self, (self.host, TARGET))
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.DatagramTransport, transport)  # only resembles one
+        self._transport = cast(asyncio.DatagramTransport, transport)  # not a real subclass
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
         assert self._transport is not None
@@ -111,7 +111,7 @@ class Node:
         assert await self.relay.serve(listeners) == ()
 
     def counted(self, way: str) -> tuple[int, int]:
-        """Return the numbers of all flows so far and of the current ones."""
+        """Return the total number of flows and the number of active flows."""
         total = self.relay.totals.services.get(("dns", way))
         return (total.connections, total.active) if total is not None else (0, 0)
 
@@ -148,13 +148,13 @@ async def ask_all(clients: list[Client], data: bytes) -> list[bytes]:
 
 
 def names(answers: list[bytes]) -> list[bytes]:
-    return [answer.partition(b":")[0] for answer in answers]
+    return [response.partition(b":")[0] for response in answers]
 
 
 def test_flows_stay_with_their_worker_and_task() -> None:
     async def scenario() -> None:
-        async with relayed("t1", "t2") as (node, [one, two]):
-            await node.serve(1, here(one), here(two))
+        async with relayed("t1", "t2") as (node, [task1, task2]):
+            await node.serve(1, here(task1), here(task2))
             with clients_of(node, CLIENTS) as clients:
                 first = names(await ask_all(clients, b"1"))
                 for _ in range(5):
@@ -163,9 +163,9 @@ def test_flows_stay_with_their_worker_and_task() -> None:
                 # Each worker balances over the tasks on its own.
                 assert set(first) == {b"t1", b"t2"}
                 # Every worker has the new candidates when `serve` returns.
-                await node.serve(2, here(two))
+                await node.serve(2, here(task2))
                 assert set(names(await ask_all(clients, b"3"))) == {b"t2"}
-                seen = Counter(one.seen)
+                seen = Counter(task1.seen)
                 assert b"3" not in seen
 
     run("asyncio", scenario())
@@ -182,40 +182,40 @@ def test_all_workers_get_flows() -> None:
                 os.kill(victim, signal.SIGKILL)
                 await eventually(lambda: 0 < node.counted("ingress_udp")[1] < CLIENTS)
                 await eventually(lambda: victim not in node.relay.worker_pids)
-                # Its replacement serves its clients: what they send meanwhile
-                # waits in the socket, which outlives the worker.
+                # The replacement serves the same clients. In the meantime, their datagrams wait in
+                # the socket, which outlives the worker.
                 assert set(names(await ask_all(clients, b"2"))) == {b"t1"}
 
     run("asyncio", scenario())
 
 
 def test_tcp_and_udp_ports_are_separate() -> None:
-    async def answer(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(b"by tcp\n")
         writer.close()
         await writer.wait_closed()
 
-    async def ask_by_tcp(host: str) -> bytes:
+    async def request_over_tcp(host: str) -> bytes:
         reader, writer = await asyncio.open_connection(host, PORT)
-        said = await reader.readline()
+        line = await reader.readline()
         writer.close()
         await writer.wait_closed()
-        return said
+        return line
 
     async def scenario() -> None:
         async with relayed("t1") as (node, [task]):
-            server = await asyncio.start_server(answer, task.host, TARGET)
+            server = await asyncio.start_server(respond, task.host, TARGET)
             with clients_of(node, 1) as [client]:
                 await node.serve(1, here(task))
                 assert f"{node.host}:{PORT}/udp" in node.relay.listeners
                 assert await client.ask(b"1") == b"t1:1"
                 with pytest.raises(ConnectionRefusedError):
-                    await ask_by_tcp(node.host)
+                    await request_over_tcp(node.host)
                 await node.serve(2, here(task), protocols=("tcp", "udp"))
-                assert await ask_by_tcp(node.host) == b"by tcp\n"
+                assert await request_over_tcp(node.host) == b"by tcp\n"
                 assert await client.ask(b"2") == b"t1:2"
                 await node.serve(3, here(task), protocols=("tcp",))
-                assert await ask_by_tcp(node.host) == b"by tcp\n"
+                assert await request_over_tcp(node.host) == b"by tcp\n"
                 with pytest.raises(ConnectionRefusedError):
                     await client.ask(b"3")
             server.close()
@@ -227,17 +227,17 @@ def test_tcp_and_udp_ports_are_separate() -> None:
 def test_port_in_use_is_an_error_and_not_shared() -> None:
     async def scenario() -> None:
         async with relayed("t1") as (node, [task]):
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
-                other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                other.bind((node.host, PORT))
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as foreign_socket:
+                foreign_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                foreign_socket.bind((node.host, PORT))
                 with pytest.raises(AssertionError, match="Address already in use"):
                     await node.serve(1, here(task))
-            # No service wants it for a moment.
+            # No service publishes the port for a moment.
             node.relay.set_services(ClusterSnapshot())
             await node.serve(2, here(task))
-            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
-                other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as foreign_socket:
+                foreign_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 with pytest.raises(OSError, match="Address already in use"):
-                    other.bind((node.host, PORT))
+                    foreign_socket.bind((node.host, PORT))
 
     run("asyncio", scenario())

@@ -1,4 +1,4 @@
-"""The relay's worker processes: configuration and replacement."""
+"""Tests for configuring and replacing the relay's worker processes."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ def web(*tasks: FakeTask) -> Listener:
     )
 
 
-async def serve(of: Relay, *listeners: Listener) -> tuple[str, ...]:
-    return await of.serve([replace(each, host=of.config.host) for each in listeners])
+async def serve(relay: Relay, *listeners: Listener) -> tuple[str, ...]:
+    return await relay.serve([replace(listener, host=relay.config.host) for listener in listeners])
 
 
 @asynccontextmanager
-async def relay(workers: int = 1, limit: int = 1000) -> AsyncIterator[Relay]:
+async def running_relay(workers: int = 1, limit: int = 1000) -> AsyncIterator[Relay]:
     config = RelayConfig(
         node_id=NodeId("a"),
         host=fresh_host(),
@@ -64,23 +64,23 @@ async def relay(workers: int = 1, limit: int = 1000) -> AsyncIterator[Relay]:
         workers=workers,
         report_period_s=REPORT_PERIOD_S,
     )
-    made = Relay(make_env(MemoryTransport({}), MemoryDisk()), config)
+    relay = Relay(make_env(MemoryTransport({}), MemoryDisk()), config)
     try:
-        yield made
+        yield relay
     finally:
-        await made.close(0.0)
-        assert made.totals.connections == 0
+        await relay.close(0.0)
+        assert relay.totals.connections == 0
 
 
-def ingress(of: Relay) -> tuple[str, int]:
-    return of.config.host, PORT
+def ingress(relay: Relay) -> tuple[str, int]:
+    return relay.config.host, PORT
 
 
-async def first_bytes(of: socket.socket) -> bytes:
-    """Return the first data a client receives, then close it."""
-    with of:
-        of.setblocking(False)
-        return await asyncio.get_running_loop().sock_recv(of, 100)
+async def first_bytes(relay: socket.socket) -> bytes:
+    """Return the first data that a client receives, then close the client."""
+    with relay:
+        relay.setblocking(False)
+        return await asyncio.get_running_loop().sock_recv(relay, 100)
 
 
 def is_running(pid: int) -> bool:
@@ -94,25 +94,25 @@ def is_running(pid: int) -> bool:
 def test_killed_worker_is_replaced_and_no_waiting_client_is_lost() -> None:
     async def scenario() -> None:
         task = await FakeTask("t1", "a").start()
-        async with relay() as of, asyncio.timeout(DEADLINE_S):
-            assert await serve(of, web(task)) == ()
-            reader, writer = await asyncio.open_connection(*ingress(of))
+        async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
+            assert await serve(relay, web(task)) == ()
+            reader, writer = await asyncio.open_connection(*ingress(relay))
             assert await reader.readline() == b"t1\n"
-            await eventually(lambda: of_web(of.totals).connections == 1)
-            [pid] = of.worker_pids
+            await eventually(lambda: of_web(relay.totals).connections == 1)
+            [pid] = relay.worker_pids
             suspend(pid)  # so that the dying worker doesn't accept these
-            waiting = [socket.create_connection(ingress(of)) for _ in range(20)]
+            waiting = [socket.create_connection(ingress(relay)) for _ in range(20)]
             os.kill(pid, signal.SIGKILL)
-            # Its connections end with a reset, never with what looks like an orderly end.
+            # Its connections are reset, and never appear to close normally.
             with pytest.raises(ConnectionResetError):
                 await reader.read()
             for client in waiting:
                 assert await first_bytes(client) == b"t1\n"
             assert not is_running(pid)
-            assert of.restarts == 1
-            assert await serve(of, web(task)) == ()
-            await eventually(lambda: of_web(of.totals).connections == 21)
-            await eventually(lambda: of_web(of.totals).active == 0)
+            assert relay.restarts == 1
+            assert await serve(relay, web(task)) == ()
+            await eventually(lambda: of_web(relay.totals).connections == 21)
+            await eventually(lambda: of_web(relay.totals).active == 0)
             writer.close()
         await task.stop()
 
@@ -124,16 +124,16 @@ def test_hanging_worker_is_reported_killed_and_replaced(monkeypatch: pytest.Monk
 
     async def scenario() -> None:
         old, new = await FakeTask("t1", "a").start(), await FakeTask("t2", "a").start()
-        async with relay() as of, asyncio.timeout(DEADLINE_S):
-            assert await serve(of, web(old)) == ()
-            [pid] = of.worker_pids
+        async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
+            assert await serve(relay, web(old)) == ()
+            [pid] = relay.worker_pids
             suspend(pid)
-            errors = await serve(of, web(new))
+            errors = await serve(relay, web(new))
             assert errors == ("relay worker 0 did not respond within 0.3 s; restarting it",)
             # It may not have received the last update, so it must be gone when apply returns.
             assert not is_running(pid)
-            assert await request_name(ingress(of)) == "t2"
-            assert await serve(of, web(new)) == ()
+            assert await request_name(ingress(relay)) == "t2"
+            assert await serve(relay, web(new)) == ()
         await old.stop()
         await new.stop()
 
@@ -143,24 +143,25 @@ def test_hanging_worker_is_reported_killed_and_replaced(monkeypatch: pytest.Monk
 def test_workers_share_a_port_and_their_counts_are_summed() -> None:
     async def scenario() -> None:
         task = await FakeTask("t1", "a").start()
-        async with relay(workers=3) as of, asyncio.timeout(DEADLINE_S):
-            assert await serve(of, web(task)) == ()
-            assert len(set(of.worker_pids)) == 3
+        async with running_relay(workers=3) as relay, asyncio.timeout(DEADLINE_S):
+            assert await serve(relay, web(task)) == ()
+            assert len(set(relay.worker_pids)) == 3
             assert (
-                await asyncio.gather(*(request_name(ingress(of)) for _ in range(90))) == ["t1"] * 90
+                await asyncio.gather(*(request_name(ingress(relay)) for _ in range(90)))
+                == ["t1"] * 90
             )
-            await eventually(lambda: of_web(of.totals).connections == 90)
-            await eventually(lambda: of_web(of.totals).active == 0)
-            shares = [held.counts for held in of.totals._workers.values()]
+            await eventually(lambda: of_web(relay.totals).connections == 90)
+            await eventually(lambda: of_web(relay.totals).active == 0)
+            shares = [held.counts for held in relay.totals._workers.values()]
             assert all(counts[("web", "ingress")].connections > 5 for counts in shares)
-            assert sum(of_web(of.totals).latencies) == 90
+            assert sum(of_web(relay.totals).latencies) == 90
             # No worker uses a removed task, and all close a removed port.
-            assert await serve(of, web()) == ()
-            assert {await request_name(ingress(of)) for _ in range(20)} == {""}
-            assert await serve(of) == ()
+            assert await serve(relay, web()) == ()
+            assert {await request_name(ingress(relay)) for _ in range(20)} == {""}
+            assert await serve(relay) == ()
             for _ in range(20):
                 with pytest.raises(ConnectionRefusedError):
-                    await asyncio.open_connection(*ingress(of))
+                    await asyncio.open_connection(*ingress(relay))
         await task.stop()
 
     run("uvloop", scenario())
@@ -174,24 +175,26 @@ def test_port_is_never_shared_with_other_processes(count: int, protocol: str) ->
     ours.open(address)
     with pytest.raises(OSError, match="in use"):
         theirs.open(address)
-    stranger = socket.socket(type=socket.SOCK_STREAM if protocol == TCP else socket.SOCK_DGRAM)
-    stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    foreign_socket = socket.socket(
+        type=socket.SOCK_STREAM if protocol == TCP else socket.SOCK_DGRAM
+    )
+    foreign_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
     if count == 1 or os.geteuid() == 0:
         with pytest.raises(OSError, match="in use"):
-            stranger.bind(address.address)
+            foreign_socket.bind(address.address)
     ours.close(address)
-    stranger.bind(address.address)
+    foreign_socket.bind(address.address)
     if protocol == TCP:
-        stranger.listen()
+        foreign_socket.listen()
     with pytest.raises(OSError, match="in use"):
         ours.open(address)
     assert ours.addresses == ()
-    stranger.close()
+    foreign_socket.close()
 
 
 @pytest.mark.parametrize("protocol", [TCP, UDP])
 def test_nodes_of_a_machine_share_an_explicit_address(protocol: str) -> None:
-    # The second one isn't an address of this machine, but may become one.
+    # The last two are not addresses of this machine, but could be assigned later.
     for host in (fresh_host(), "192.0.2.7", "2001:db8::7"):
         address = Key(host, PORT, protocol)
         ours, theirs = ListenerSockets(2), ListenerSockets(1)
@@ -203,75 +206,75 @@ def test_nodes_of_a_machine_share_an_explicit_address(protocol: str) -> None:
         theirs.close(address)
 
 
-def test_ipv6_listener_takes_only_ipv6() -> None:
-    both = ListenerSockets(2)
+def test_ipv6_listener_accepts_only_ipv6() -> None:
+    listeners = ListenerSockets(2)
     any_port = Key("::1", 0)
-    both.open(any_port)
-    port = both.of(0, any_port).getsockname()[1]
-    both.close(any_port)
-    both.open(Key("::", port))
-    both.open(Key("0.0.0.0", port))
+    listeners.open(any_port)
+    port = listeners.of(0, any_port).getsockname()[1]
+    listeners.close(any_port)
+    listeners.open(Key("::", port))
+    listeners.open(Key("0.0.0.0", port))
     with socket.create_connection(("::1", port)):
         pass
-    for address in both.addresses:
-        both.close(address)
+    for address in listeners.addresses:
+        listeners.close(address)
 
 
 def test_fifty_megabytes_each_way_arrive_unchanged() -> None:
     block = bytes(range(256)) * 1024
     blocks = 200
-    whole = hashlib.sha256(block * blocks).hexdigest()
+    expected_digest = hashlib.sha256(block * blocks).hexdigest()
 
-    async def pour(writer: asyncio.StreamWriter) -> None:
+    async def send_blocks(writer: asyncio.StreamWriter) -> None:
         for _ in range(blocks):
             writer.write(block)
             await writer.drain()
         writer.write_eof()
 
-    async def swallow(reader: asyncio.StreamReader) -> str:
-        seen = hashlib.sha256()
+    async def read_digest(reader: asyncio.StreamReader) -> str:
+        hasher = hashlib.sha256()
         while data := await reader.read(1 << 18):
-            seen.update(data)
-        return seen.hexdigest()
+            hasher.update(data)
+        return hasher.hexdigest()
 
     received: list[str] = []
 
     async def both_ways(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        _, digest = await asyncio.gather(pour(writer), swallow(reader))
+        _, digest = await asyncio.gather(send_blocks(writer), read_digest(reader))
         received.append(digest)
 
     async def scenario() -> None:
         task = await FakeTask("t1", "a").start(both_ways)
-        async with relay() as of, asyncio.timeout(60.0):
-            await serve(of, web(task))
-            reader, writer = await asyncio.open_connection(*ingress(of))
-            _, digest = await asyncio.gather(pour(writer), swallow(reader))
+        async with running_relay() as relay, asyncio.timeout(60.0):
+            await serve(relay, web(task))
+            reader, writer = await asyncio.open_connection(*ingress(relay))
+            _, digest = await asyncio.gather(send_blocks(writer), read_digest(reader))
             writer.close()
             await eventually(lambda: received)
-            assert [digest, *received] == [whole] * 2
-            await eventually(lambda: of.totals.connections == 0)
-            counts = of_web(of.totals)
+            assert [digest, *received] == [expected_digest] * 2
+            await eventually(lambda: relay.totals.connections == 0)
+            counts = of_web(relay.totals)
             assert (counts.received, counts.errors) == ([len(block) * blocks] * 2, {})
         await task.stop()
 
     run("uvloop", scenario())
 
 
-def test_connections_over_the_limit_are_refused_and_counted() -> None:
+def test_connections_over_the_limit_are_rejected_and_counted() -> None:
     async def scenario() -> None:
         task = await FakeTask("t1", "a").start()
-        async with relay(limit=2) as of, asyncio.timeout(DEADLINE_S):
-            await serve(of, web(task))
-            held = [await asyncio.open_connection(*ingress(of)) for _ in range(2)]
-            for reader, _ in held:
+        async with running_relay(limit=2) as relay, asyncio.timeout(DEADLINE_S):
+            await serve(relay, web(task))
+            connections = [await asyncio.open_connection(*ingress(relay)) for _ in range(2)]
+            for reader, _ in connections:
                 assert await reader.readline() == b"t1\n"
-            assert await request_name(ingress(of)) == ""
-            await eventually(lambda: of.totals.connections == 2)
-            for _, each in held:
-                each.close()
-            await eventually(lambda: of.totals.connections == 0)
-            assert await request_name(ingress(of)) == "t1"
-            await eventually(lambda: of_web(of.totals).errors == {"too_many": 1})
+            assert await request_name(ingress(relay)) == ""
+            await eventually(lambda: relay.totals.connections == 2)
+            for _, writer in connections:
+                writer.close()
+            await eventually(lambda: relay.totals.connections == 0)
+            assert await request_name(ingress(relay)) == "t1"
+            await eventually(lambda: of_web(relay.totals).errors == {"too_many": 1})
         await task.stop()
 
     run("uvloop", scenario())
@@ -280,11 +283,11 @@ def test_connections_over_the_limit_are_refused_and_counted() -> None:
 def test_failing_task_is_skipped_and_counted() -> None:
     async def scenario() -> None:
         dead, alive = FakeTask("t1", "a"), await FakeTask("t2", "a").start()
-        async with relay() as of, asyncio.timeout(DEADLINE_S):
-            await serve(of, web(dead, alive))
-            assert [await request_name(ingress(of)) for _ in range(10)] == ["t2"] * 10
-            await eventually(lambda: of_web(of.totals).connections == 10)
-            assert of_web(of.totals).ejections == 1
+        async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
+            await serve(relay, web(dead, alive))
+            assert [await request_name(ingress(relay)) for _ in range(10)] == ["t2"] * 10
+            await eventually(lambda: of_web(relay.totals).connections == 10)
+            assert of_web(relay.totals).ejections == 1
         await alive.stop()
 
     run("uvloop", scenario())
@@ -294,7 +297,7 @@ def test_failing_task_is_skipped_and_counted() -> None:
 
 
 class ProxyHeaderTask(FakeTask):
-    """A task that answers with the addresses of the PROXY header and echoes the rest."""
+    """A task that responds with the addresses in the PROXY header and echoes the rest."""
 
     async def send_name_then_echo(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -307,13 +310,13 @@ class ProxyHeaderTask(FakeTask):
         writer.write_eof()
 
 
-async def add(of: Relay, listener: protocol.Listener) -> None:
+async def add(relay: Relay, listener: protocol.Listener) -> None:
     """Open an additional listener."""
-    of._sockets.open(listener.key)
-    for worker in of._workers.values():
-        worker.send_listeners([(listener.key, of._sockets.of(worker.number, listener.key))])
+    relay._sockets.open(listener.key)
+    for worker in relay._workers.values():
+        worker.send_listeners([(listener.key, relay._sockets.of(worker.number, listener.key))])
         change = Apply(changed=(listener,))
-        assert await of._answer(worker, worker.ask(change)) == ()
+        assert await relay._answer(worker, worker.ask(change)) == ()
 
 
 def proxying(task: FakeTask, host: str, **settings: object) -> protocol.Listener:
@@ -332,10 +335,10 @@ def proxying(task: FakeTask, host: str, **settings: object) -> protocol.Listener
 def test_task_gets_the_addresses_of_the_client(version: str) -> None:
     async def scenario() -> None:
         task = await ProxyHeaderTask("t1", "a").start()
-        async with relay() as of, asyncio.timeout(DEADLINE_S):
-            await serve(of)
-            host, _ = ingress(of)
-            await add(of, proxying(task, host, sends_proxy=version))
+        async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
+            await serve(relay)
+            host, _ = ingress(relay)
+            await add(relay, proxying(task, host, sends_proxy=version))
             reader, writer = await asyncio.open_connection(host, PORT)
             writer.write(b"hello\n")
             ours = writer.get_extra_info("sockname")
@@ -347,27 +350,27 @@ def test_task_gets_the_addresses_of_the_client(version: str) -> None:
     run("asyncio", scenario())
 
 
-def test_proxy_header_of_a_client_is_passed_on() -> None:
+def test_proxy_header_of_a_client_is_forwarded() -> None:
     async def scenario() -> None:
         task = await ProxyHeaderTask("t1", "a").start()
-        async with relay() as of, asyncio.timeout(DEADLINE_S):
-            await serve(of)
-            host, _ = ingress(of)
-            await add(of, proxying(task, host, sends_proxy="v2", accepts_proxy=True))
+        async with running_relay() as relay, asyncio.timeout(DEADLINE_S):
+            await serve(relay)
+            host, _ = ingress(relay)
+            await add(relay, proxying(task, host, sends_proxy="v2", accepts_proxy=True))
             source, destination = ("10.1.2.3", 5), ("10.9.9.9", 443)
             reader, writer = await asyncio.open_connection(host, PORT)
             writer.write(proxy_protocol.encode("v1", source, destination) + b"hello\n")
             assert await reader.readline() == f"{source} {destination}\n".encode()
             assert await reader.read() == b"hello\n"
             writer.close()
-            # Any other client is disconnected before a task is connected.
+            # A client without a header is disconnected before the relay connects to a task.
             reader, writer = await asyncio.open_connection(host, PORT)
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
             with pytest.raises(ConnectionResetError):
                 await reader.read()
             writer.close()
             assert len(task.peers) == 1
-            await eventually(lambda: of_web(of.totals).errors == {"no_header": 1})
+            await eventually(lambda: of_web(relay.totals).errors == {"no_header": 1})
         await task.stop()
 
     run("asyncio", scenario())
