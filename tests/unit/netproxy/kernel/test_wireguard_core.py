@@ -106,7 +106,9 @@ def test_differences_are_explained() -> None:
 
 def test_task_on_encrypted_network_waits_for_encryption_support() -> None:
     check_encryption([NETWORKS[APP], NETWORKS[INGRESS]], "no WireGuard")
-    with pytest.raises(Retryable, match=r"network secret is encrypted, .* can't: no WireGuard"):
+    with pytest.raises(
+        Retryable, match=r"network secret is encrypted, .* support encryption: no WireGuard"
+    ):
         check_encryption([NETWORKS[APP], SECRET], "no WireGuard")
 
 
